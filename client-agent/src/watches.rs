@@ -189,7 +189,7 @@ async fn follow(plan: Plan, send_request: SendRequest, handlers: Arc<HandlerCont
             Err(error) => {
                 let wait = progress.on_failure();
                 let error = error.to_string();
-                tracing::error!(kind = ?plan.watch.kind, retry = ?wait, error, "watch errored");
+                tracing::error!(kind = plan.watch.kind.to_string(), retry = ?wait, error, "watch errored");
                 sleep(wait).await;
             }
             Ok((index, data)) => {
@@ -211,7 +211,7 @@ impl HandlerContext {
     async fn handle(&self, plan: &Plan, index: u64, data: &Value) {
         // Go's encoder ends the document with a line break.
         let input = format!("{data}\n");
-        let kind = &plan.watch.kind;
+        let kind = plan.watch.kind.to_string();
         let outcome = match &plan.handler {
             Handler::Args(args) => match args.split_first() {
                 Some((program, args)) => script(program, args, index, &input).await,
@@ -223,9 +223,9 @@ impl HandlerContext {
             Handler::Http { request, timeout } => self.http(request, *timeout, index, input).await,
         };
         match outcome {
-            Ok(output) => tracing::debug!(?kind, output, "watch handler output"),
+            Ok(output) => tracing::debug!(kind, output, "watch handler output"),
             Err(error) => tracing::error!(
-                ?kind,
+                kind,
                 error = error.to_string(),
                 "failed to run watch handler"
             ),

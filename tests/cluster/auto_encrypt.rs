@@ -267,7 +267,7 @@ async fn an_agent_is_given_a_certificate_and_nobody_anything_else() {
         .unwrap();
     let text = String::from_utf8_lossy(&out.stderr).into_owned();
     assert!(
-        !out.status.success() && text.contains("is not signed by an authority"),
+        !out.status.success() && text.contains("is not signed by a CA"),
         "{text}"
     );
 

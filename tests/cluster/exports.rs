@@ -294,11 +294,11 @@ fn a_datacenter_sees_what_is_exported_to_it_and_no_more() {
     );
     let reason = child.try_cli(&["federation", "why", "dc1"]).1;
     assert!(
-        reason.contains("it may ask here: read all services, all keys"),
+        reason.contains("its access to this datacenter: read all services, all keys"),
         "{reason}"
     );
     assert!(
-        reason.contains("this datacenter may ask there: read+write services web d*, keys shared/"),
+        reason.contains("this datacenter's access to it: read+write services web d*, keys shared/"),
         "{reason}"
     );
     assert!(

@@ -442,7 +442,7 @@ async fn another_datacenter_is_sent_no_secret_whatever_is_used() {
         ("token for a copy of dc2's keys", "of-dc2"),
         ("gossip key", old),
         ("new gossip key", new),
-        ("key of the agents' authority", "PRIVATE KEY"),
+        ("key of the agents' CA", "PRIVATE KEY"),
     ] {
         assert!(
             !peer.has_received(secret.as_bytes()),

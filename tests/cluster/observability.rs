@@ -436,8 +436,7 @@ fn the_log_is_followed() {
         "{line}"
     );
     let text = text.join().unwrap();
-    let line =
-        regex::Regex::new(r" \[DEBUG\] causeway_http(\.\w+)+: request answered: code=200").unwrap();
+    let line = regex::Regex::new(r" \[DEBUG\] causeway\.http: request answered: code=200").unwrap();
     assert!(line.is_match(&text), "{text}");
     assert!(
         !agent.log().contains("request answered"),

@@ -85,7 +85,7 @@ fn spokes_answer_each_other_through_the_hub() {
         let words = [
             "dc3 is reached by relay via dc1",
             "* relay via dc1",
-            "it tells no address that could be dialled",
+            "it advertises no address",
         ];
         let all = list.contains("relay via dc1") && words.iter().all(|word| reason.contains(word));
         if all {

@@ -154,5 +154,5 @@ fn whoever_shows_a_revoked_certificate_is_cut_off_and_nobody_else() {
             other => Err(format!("{other:?}")),
         }
     });
-    assert!(log.contains("was revoked by its authority"), "{log}");
+    assert!(log.contains("was revoked by its CA"), "{log}");
 }

@@ -185,7 +185,7 @@ fn secrets_of_all_datacenters_are_replaced_from_one_place() {
         .map(|path| fs::read_to_string(path).unwrap());
     let done = run("causeway federation rotate authority");
     assert!(
-        done.contains("dc1: 2 members trust the new authority alone"),
+        done.contains("dc1: 2 members trust the new CA alone"),
         "{done}\n{}",
         web.log()
     );
@@ -369,7 +369,7 @@ fn nobody_loses_what_it_needs_by_a_rotation() {
 
     let done = datacenter.run("causeway federation rotate authority");
     assert!(
-        done.contains("dc1: 3 members trust the new authority alone"),
+        done.contains("dc1: 3 members trust the new CA alone"),
         "{done}\n{}",
         web.log()
     );
@@ -401,7 +401,7 @@ fn an_authority_whose_key_is_kept_elsewhere_is_replaced_as_the_command_says() {
     let rotate = "causeway federation rotate authority -key consul-agent-ca-key.pem";
     let output = wait("what is to be done", TEST_TIMEOUT, || {
         match datacenter.cli(rotate) {
-            Err(reason) if reason.contains("No gateway has the authority's key") => Ok(reason),
+            Err(reason) if reason.contains("No gateway has the CA key") => Ok(reason),
             other => Err(format!("{other:?}\n{}", datacenter.server.log())),
         }
     });
@@ -440,7 +440,7 @@ fn an_authority_whose_key_is_kept_elsewhere_is_replaced_as_the_command_says() {
 
     let done = datacenter.run(rotate);
     assert!(
-        done.contains("dc1: 1 members trust the new authority alone"),
+        done.contains("dc1: 1 members trust the new CA alone"),
         "{done}"
     );
     datacenter.run("causeway kv get hello");
@@ -492,9 +492,7 @@ fn a_gateway_that_holds_up_the_rotation_says_so_at_once() {
     ] {
         wait("its operators to be told", TEST_TIMEOUT, || {
             match there(line) {
-                text if text.contains("signs with the key of the old certificate authority") => {
-                    Ok(())
-                }
+                text if text.contains("signs with the key of the old CA") => Ok(()),
                 text => Err(format!("{text}\n{}", second.log())),
             }
         });

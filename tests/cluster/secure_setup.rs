@@ -304,7 +304,7 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
         other_key.log()
     });
     wait(
-        "the word that its authority is not known",
+        "the word that its CA is not known",
         TEST_TIMEOUT,
         || match printed(&here(&strange, "dc3", "causeway federation doctor")) {
             text if text.contains("FAIL") && text.contains("UnknownIssuer") => Ok(()),

@@ -346,10 +346,7 @@ fn a_reload_takes_up_tls_and_drops_no_connection() {
         assert_eq!(agent.get("/v1/kv/waits?raw&consistent").text(), "1");
     }
 
-    refused(
-        known().call(https),
-        "a certificate of the authority that went",
-    );
+    refused(known().call(https), "a certificate of the CA that went");
     let new_client = next.join("dc1-client-consul-0.pem");
     let new_key = next.join("dc1-client-consul-0-key.pem");
     let of_new = || TlsClient {

@@ -223,7 +223,7 @@ fn a_rotation_renews_the_certificates_of_members_and_no_other() {
     std::os::unix::fs::symlink(&target, &link).unwrap();
     wait("the rotation to reach the renewals", TEST_TIMEOUT, || {
         let output = printed(&first.cli(&["federation", "rotate", "authority", "-timeout=2s"]));
-        if output.contains("dc1: 4 members have certificates of the new authority") {
+        if output.contains("dc1: 4 members have certificates of the new CA") {
             Ok(())
         } else {
             Err(output)
@@ -244,11 +244,8 @@ fn a_rotation_renews_the_certificates_of_members_and_no_other() {
     let refused = call(first, &outsider, async |channel| {
         DirectoryClient::new(channel).renew(request).await
     });
-    let refused = refused.expect_err("the new authority renewed a certificate that no member has");
-    assert!(
-        refused.message().contains("of another authority"),
-        "{refused}"
-    );
+    let refused = refused.expect_err("the new CA renewed a certificate that no member has");
+    assert!(refused.message().contains("from another CA"), "{refused}");
 
     fs::rename(&target, &link).unwrap();
     wait("the rotation to end", TEST_TIMEOUT, || {

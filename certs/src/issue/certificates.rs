@@ -133,7 +133,7 @@ impl Authority {
     ) -> Result<(), IssueError> {
         let unusable = |e: &dyn std::fmt::Display| {
             IssueError(format!(
-                "the authority's own certificate does not allow this one ({e}): look at the domain, the additional names and the CA's name constraints"
+                "the CA's own certificate does not allow this one ({e}): look at the domain, the additional names and the CA's name constraints"
             ))
         };
 

@@ -23,7 +23,10 @@ impl Authority {
         now: SystemTime,
     ) -> Result<String, IssueError> {
         self.accepts(certificate, now).map_err(|_| {
-            IssueError("only a certificate that this authority issued, and that is still valid, is renewed".to_owned())
+            IssueError(
+                "only a certificate that this CA issued, and that is still valid, is renewed"
+                    .to_owned(),
+            )
         })?;
         self.reissue(certificate, csr, domain, now)
     }

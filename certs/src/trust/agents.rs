@@ -45,9 +45,8 @@ pub type Agents = Arc<dyn Fn() -> Option<Arc<AgentRoots>> + Send + Sync>;
 impl AgentRoots {
     /// Loads the authority's certificate, PEM.
     pub fn from_pem(pem: &str) -> Result<Self, LoadError> {
-        let unusable = |e: &dyn std::fmt::Display| {
-            LoadError(format!("the authority of agents cannot be used: {e}"))
-        };
+        let unusable =
+            |e: &dyn std::fmt::Display| LoadError(format!("the CA of agents cannot be used: {e}"));
         let mut roots = RootCertStore::empty();
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|e| unusable(&e))?;
         roots.add(der).map_err(|e| unusable(&e))?;

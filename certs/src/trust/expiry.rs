@@ -42,12 +42,9 @@ impl Validity {
     pub(crate) fn notice(&self, now: SystemTime) -> Option<String> {
         let (what, remedy) = if self.ends_with_authority() {
             let remedy = "run `causeway federation rotate authority`, which replaces it and all certificates; its key is needed";
-            (
-                "the certificate authority, and all certificates with it,",
-                remedy,
-            )
+            ("the CA, and all certificates with it,", remedy)
         } else {
-            let remedy = "issue another with `causeway tls cert create` and put it in its place, no restart is needed; or give a gateway the authority's key (gateway.ca_key_file), which renews all";
+            let remedy = "issue another with `causeway tls cert create` and put it in its place, no restart is needed; or give a gateway the CA key (gateway.ca_key_file), which renews all";
             ("a certificate in use, which was not renewed,", remedy)
         };
         match self.end().duration_since(now) {
@@ -164,7 +161,7 @@ mod tests {
         let (days, text) = announced(365, 100, false);
         assert_eq!(days, expected);
         assert!(
-            text.contains("the certificate authority, and all certificates with it"),
+            text.contains("the CA, and all certificates with it"),
             "{text}"
         );
         // For short lifetimes, the last third.

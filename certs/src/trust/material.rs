@@ -411,7 +411,7 @@ impl std::fmt::Display for Material {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &self.files.load().cert {
             Some(cert) => write!(f, "{}", cert.display()),
-            None => f.write_str("authorities without a certificate"),
+            None => f.write_str("CAs without a certificate"),
         }
     }
 }

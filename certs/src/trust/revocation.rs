@@ -80,7 +80,7 @@ impl RevokedCertificates {
                 tracing::warn!(
                     file = %path.display(),
                     issuer = %list.issuer(),
-                    "skipping a revocation list: its issuer is no authority in use"
+                    "skipping a revocation list: its issuer is not a trusted CA"
                 );
                 continue;
             }
@@ -150,8 +150,8 @@ impl Authority {
         let unreadable = |what: &str, e: &dyn std::fmt::Display| {
             IssueError(format!("{what} cannot be read: {e}"))
         };
-        let own = webpki::EndEntityCert::try_from(&self.der)
-            .map_err(|e| unreadable("the authority", &e))?;
+        let own =
+            webpki::EndEntityCert::try_from(&self.der).map_err(|e| unreadable("the CA", &e))?;
         let name = sequence(own.subject());
 
         let mut revoked = Vec::<(Vec<u8>, Duration)>::new();
@@ -190,7 +190,7 @@ impl Authority {
             let cert = webpki::EndEntityCert::try_from(certificate)
                 .map_err(|e| unreadable("a certificate", &e))?;
             if sequence(cert.issuer()) != name {
-                let text = "a certificate is of another authority: name the one that issued it with -ca and -key";
+                let text = "a certificate is from another CA: name the one that issued it with -ca and -key";
                 return Err(IssueError(text.to_owned()));
             }
             let id = CertificateId::new(&name, cert.serial());

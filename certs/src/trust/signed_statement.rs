@@ -42,8 +42,7 @@ fn statement(purpose: &str, body: &[u8]) -> Vec<u8> {
 
 /// Signs with the authority's key.
 pub fn sign(authority: &Authority, purpose: &str, body: &[u8]) -> Result<Signature, IssueError> {
-    let fail =
-        |e: &dyn std::fmt::Display| IssueError(format!("the authority's key cannot sign: {e}"));
+    let fail = |e: &dyn std::fmt::Display| IssueError(format!("the CA key cannot sign: {e}"));
     let key =
         PrivateKeyDer::from_pem_slice(authority.key_pem().as_bytes()).map_err(|e| fail(&e))?;
     let key: Arc<dyn SigningKey> = provider()

@@ -42,7 +42,7 @@ fn every_refusal_names_the_file_and_what_to_do() {
                 ca: strange.ca.clone(),
                 ..good.clone()
             },
-            ["dc1-server.pem", "is not signed by an authority in"],
+            ["dc1-server.pem", "is not signed by a CA in"],
         ),
         (
             Files {
@@ -91,7 +91,7 @@ fn every_refusal_names_the_file_and_what_to_do() {
                 ca: leaf_as_ca,
                 ..good.clone()
             },
-            ["dc1-server.pem", "is not of an authority"],
+            ["dc1-server.pem", "is not a CA certificate"],
         ),
     ] {
         let text = reason(files);
@@ -151,7 +151,7 @@ fn authorities_may_lie_in_a_directory_and_old_ones_beside_new() {
             ca: vec![empty.path().to_owned()],
             ..files
         })
-        .contains("there is no certificate")
+        .contains("contains no CA certificate")
     );
 }
 

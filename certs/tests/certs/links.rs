@@ -289,7 +289,7 @@ fn who_is_on_a_revocation_list_is_refused_by_every_link() {
             .revoke(&own, "", now)
             .unwrap_err()
             .0
-            .contains("another authority")
+            .contains("another CA")
     );
     // Lists in separate files; one with a flipped bit is refused.
     let lists = temp_dir();
@@ -306,7 +306,7 @@ fn who_is_on_a_revocation_list_is_refused_by_every_link() {
         Material::load(apart.clone(), "consul")
             .unwrap_err()
             .0
-            .contains("was revoked by its authority")
+            .contains("was revoked by its CA")
     );
     let at = list.find("\n-----END").unwrap() - 8;
     let other = if &list[at..=at] == "A" { "B" } else { "A" };

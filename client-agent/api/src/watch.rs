@@ -57,6 +57,23 @@ pub enum Kind {
     Event(String),
 }
 
+/// The watch's type and what it selects, such as `service web`.
+impl std::fmt::Display for Kind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let text = match self {
+            Self::Key(key) => format!("key {key}"),
+            Self::KeyPrefix(prefix) => format!("keyprefix {prefix}"),
+            Self::Services => "services".to_owned(),
+            Self::Nodes => "nodes".to_owned(),
+            Self::Service { name, tags, .. } => format!("service {name} {}", tags.join(",")),
+            Self::Checks { service, state } if service.is_empty() => format!("checks {state}"),
+            Self::Checks { service, .. } => format!("checks {service}"),
+            Self::Event(name) => format!("event {name}"),
+        };
+        f.write_str(text.trim_end())
+    }
+}
+
 /// What to watch: type, datacenter, token and filter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Watch {

@@ -76,7 +76,7 @@ pub enum KeyringError {
     #[error("its certificate is not renewed yet; if that lasts, the log of this node says why")]
     Pending,
     /// The change is not signed by a trusted CA.
-    #[error("the change of the authority is not signed by one that this node trusts")]
+    #[error("the change of the CA is not signed by one that this node trusts")]
     Unsigned,
     /// The member uses a token that ends, and got no replacement.
     #[error(
@@ -85,7 +85,7 @@ pub enum KeyringError {
     Shared,
     /// The member's gateway signs with the old CA.
     #[error(
-        "its gateway has the key of the old authority: put the new key into the file that gateway.ca_key_file names, and run `causeway reload` there; or restart it without that file"
+        "its gateway has the key of the old CA: put the new key into the file that gateway.ca_key_file names, and run `causeway reload` there; or restart it without that file"
     )]
     OldKey,
     /// The member runs release 0.1.0, which does not know the operation.

@@ -212,7 +212,7 @@ impl Leader {
 
             if let Bootstrap::Begin(voters) = begin {
                 let names: Vec<_> = voters.values().map(|p| p.node.as_str()).collect();
-                tracing::info!(servers = ?names, "bootstrapping the cluster");
+                tracing::info!(servers = %names.join(","), "bootstrapping the cluster");
                 match self.consensus.initialize(voters).await {
                     Ok(()) => return,
                     Err(error) => tracing::warn!(
@@ -515,7 +515,10 @@ impl Leader {
                 &configuration(&self.consensus),
                 &self.rules(),
             ) {
-                tracing::info!(?change, "changing the Raft configuration");
+                tracing::info!(
+                    change = change.to_string(),
+                    "changing the Raft configuration"
+                );
                 let changed = timeout(
                     WRITE_TIMEOUT,
                     peers::membership::change(&self.consensus, change),

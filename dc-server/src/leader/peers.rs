@@ -155,6 +155,24 @@ pub enum Change {
     Finish,
 }
 
+impl std::fmt::Display for Change {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::AddLearner(id, peer) => write!(
+                f,
+                "add server {id} ({} at {}) as a non-voter",
+                peer.node, peer.address
+            ),
+            Self::Promote(id) => write!(f, "promote server {id} to a voter"),
+            Self::Remove(id) => write!(f, "remove server {id}"),
+            Self::Update(id, peer) => {
+                write!(f, "update server {id} ({} at {})", peer.node, peer.address)
+            }
+            Self::Finish => f.write_str("finish an interrupted change"),
+        }
+    }
+}
+
 /// Tracks since when servers have been gone, and the configuration joint.
 #[derive(Debug, Default)]
 pub struct Tracker {

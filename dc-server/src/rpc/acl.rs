@@ -316,7 +316,7 @@ impl<L: Log> Acl for Service<L> {
             Reason::Refused => {
                 tracing::warn!(
                     reason = status.message(),
-                    file = ?reset_file,
+                    file = reset_file.map(|path| path.display().to_string()),
                     "refused an ACL bootstrap; for another one the file must have the reset index here, at the leader"
                 );
                 Reason::Denied.status(format!("Permission denied: {}", status.message()))

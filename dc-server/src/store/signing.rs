@@ -61,7 +61,7 @@ mod tests {
     fn the_first_counts_until_it_is_replaced_and_snapshots_have_it() {
         let store = Store::new();
         assert!(set(&store, 4, "one", 0));
-        assert!(!set(&store, 5, "two", 0), "two leaders, one authority");
+        assert!(!set(&store, 5, "two", 0), "two leaders, one CA");
         assert!(set(&store, 6, "three", 4));
         let found = store.state().authority().cloned().unwrap();
         assert_eq!((found.certificate.as_str(), found.index), ("three", 6));

@@ -133,7 +133,7 @@ pub enum Refusal {
     #[error("{0}")]
     Move(&'static str),
     /// The request has no authority.
-    #[error("an authority is missing")]
+    #[error("a CA is missing")]
     NoAuthority,
     /// No valid operation.
     #[error("Invalid prepared query operation")]

@@ -587,7 +587,7 @@ fn certificate_advice(error: &(dyn std::error::Error + 'static)) -> &'static str
         )
     });
     if is_unknown_authority {
-        "the agent does not know the authority of the client certificate. If certificates were just replaced, it may not have loaded them yet: try again in 10 s. Otherwise compare the authority that issued -client-cert (CONSUL_CLIENT_CERT) with those in the agent's ca_file"
+        "the agent does not know the CA of the client certificate. If certificates were just replaced, it may not have loaded them yet: try again in 10 s. Otherwise compare the CA that issued -client-cert (CONSUL_CLIENT_CERT) with those in the agent's ca_file"
     } else {
         "it may require a client certificate: set -client-cert and -client-key (CONSUL_CLIENT_CERT, CONSUL_CLIENT_KEY)"
     }

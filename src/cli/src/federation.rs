@@ -35,7 +35,7 @@ pub static TOKEN: Command = Command {
     name: "federation token",
     operands: "create",
     rest: Rest::Flags,
-    about: "Create a join token for a new datacenter (`federation token create`); ask a gateway",
+    about: "Create a join token for a new datacenter (`federation token create`); run it on a gateway",
     more: "The token can be used once: run `causeway federation join TOKEN` in the new datacenter. The gateway needs the CA key\n\
            (\"gateway.ca_key_file\"). With access control, the caller needs operator:write and acl:write.",
     flags: &[
@@ -116,7 +116,7 @@ pub static REMOVE: Command = Command {
     name: "federation remove",
     operands: "DATACENTER",
     rest: Rest::Flags,
-    about: "Remove a datacenter: reject its certificates and close its links; ask a gateway",
+    about: "Remove a datacenter: reject its certificates and close its links; run it on a gateway",
     more: "With the CA key (\"gateway.ca_key_file\"), it applies to all gateways of all datacenters, and deletes the ACL tokens\n\
            that were made for the datacenter; -undo creates others. Without the key, it applies to this gateway only. It survives restarts.",
     flags: &[
@@ -139,7 +139,7 @@ pub static GATEWAY: Command = Command {
     name: "federation gateway",
     operands: "remove NAME",
     rest: Rest::Flags,
-    about: "Remove the record of a retired gateway; ask another gateway of its datacenter",
+    about: "Remove the record of a retired gateway; run it on another gateway of its datacenter",
     more: "Without this, other datacenters try to connect to the gateway for up to 72 hours.",
     flags: &[],
     http: true,
@@ -158,7 +158,7 @@ pub static DOCTOR: Command = Command {
         flag(
             "config-dir",
             "dir",
-            "Ask no agent: check the ways to gateway.peers with the configuration and certificate of a gateway in this directory.",
+            "Without a running agent, check the paths to gateway.peers with the configuration and certificate of a gateway in this directory.",
         ),
     ],
     http: true,
@@ -208,7 +208,7 @@ fn token(input: &Input) -> ExitCode {
     client::run(input, "Error creating the token", |api| {
         let without = |error: client::ApiError| {
             eprintln!(
-                "{datacenter} gets no tokens of access control with this one: {error}. `federation join` says there how to make them"
+                "{datacenter} gets no ACL tokens with this join token: {error}. `federation join` will print the commands that create them"
             );
         };
         let request_token = |own: &[&str]| {
@@ -251,7 +251,7 @@ fn token(input: &Input) -> ExitCode {
             && let Ok(found) = api.read("/v1/internal/exports?dc=")
         {
             eprintln!(
-                "{datacenter} may ask of this datacenter: {}",
+                "Access granted to {datacenter} in this datacenter: {}",
                 exports::summary(&found, &datacenter)
             );
         }
@@ -268,10 +268,13 @@ fn or_dash(text: &str) -> String {
 
 /// Reason why a datacenter is unreachable.
 fn last_error(status: &DatacenterStatus) -> &str {
-    if status.last_error.is_empty() {
-        "no reason is known yet"
-    } else {
+    let gateways = &status.gateways;
+    if !status.last_error.is_empty() {
         &status.last_error
+    } else if !gateways.is_empty() && gateways.iter().all(|gateway| gateway.addresses.is_empty()) {
+        "its gateways only connect outbound, and have not reconnected"
+    } else {
+        "no reason is known yet"
     }
 }
 
@@ -305,7 +308,7 @@ fn list(input: &Input) -> ExitCode {
             "Path",
             "RTT",
             "Gateways",
-            "May ask here",
+            "Access granted",
         ];
         let mut rows = vec![head.map(str::to_owned).to_vec()];
         for status in &datacenters {
@@ -426,7 +429,7 @@ fn explain(input: &Input) -> ExitCode {
                 .map(|status| status.datacenter.as_str())
                 .collect();
             return Ok(fail(&format!(
-                "No path to datacenter {name}: never heard of, or removed, as `causeway federation doctor {name}` says. Known: {}",
+                "No path to datacenter {name}: it is unknown or was removed (see `causeway federation doctor {name}`). Known: {}",
                 known.join(", ")
             )));
         };
@@ -442,7 +445,7 @@ fn explain(input: &Input) -> ExitCode {
                 Err(_) => "not known: no server of it answers".to_owned(),
             };
             text.push_str(&format!(
-                "  it may ask here: {}\n",
+                "  its access to this datacenter: {}\n",
                 permissions("/v1/internal/exports", name)
             ));
             let own = datacenters
@@ -451,7 +454,7 @@ fn explain(input: &Input) -> ExitCode {
                 .map_or("", |own| &own.datacenter);
             let there = format!("/v1/internal/exports?dc={}", client::escape(name, false));
             text.push_str(&format!(
-                "  this datacenter may ask there: {}\n",
+                "  this datacenter's access to it: {}\n",
                 permissions(&there, own)
             ));
         }
@@ -481,7 +484,7 @@ fn describe_paths(name: &str, status: &DatacenterStatus) -> String {
                 links::milliseconds(status.rtt_us)
             )
         }
-        (_, "left") => format!("{name} left of its own will {since} ago"),
+        (_, "left") => format!("{name} left gracefully {since} ago"),
         _ => format!(
             "{name} has not been reached for {since}: {}",
             last_error(status)
@@ -495,7 +498,7 @@ fn describe_paths(name: &str, status: &DatacenterStatus) -> String {
         .map(String::as_str)
         .collect();
     let addresses = if addresses.is_empty() {
-        "none told: it dials out only".to_owned()
+        "no advertised address (outbound only)".to_owned()
     } else {
         addresses.join(", ")
     };
@@ -512,7 +515,7 @@ fn describe_paths(name: &str, status: &DatacenterStatus) -> String {
                 candidate.reason.clone(),
             ]
         });
-        text.push_str("  ways considered:\n");
+        text.push_str("  paths considered:\n");
         text.push_str(&columns(&rows.collect::<Vec<_>>()));
     }
     text
@@ -549,7 +552,7 @@ fn remove(input: &Input) -> ExitCode {
         let scope = if everywhere {
             "from the federation; all gateways of all datacenters learn it from each other"
         } else {
-            "at this gateway alone, which has not the authority's key (\"gateway.ca_key_file\")"
+            "at this gateway alone, which does not have the CA key (\"gateway.ca_key_file\")"
         };
         let scope = if undo {
             scope.replacen("from the federation", "to the federation", 1)
@@ -603,13 +606,13 @@ fn readmit_tokens(api: &client::Api, name: &str) {
     match access::renew(api, &name.to_ascii_lowercase()) {
         Ok(None) => {}
         Ok(Some(tokens)) => print_out(&format!(
-            "Its ACL tokens were deleted. New ones, for the settings of its servers, which `causeway reload` applies:\n\n\
+            "Its ACL tokens were deleted. Put these new tokens into the configuration of its servers, and run `causeway reload`:\n\n\
              \x20 \"acl\": {{ \"tokens\": {{ \"agent\": \"{}\", \"replication\": \"{}\" }} }}\n\n\
              For its operators (the file token): {}\n",
             tokens.agent, tokens.replication, tokens.operators
         )),
         Err(error) => eprintln!(
-            "New ACL tokens for it could not be created: {error}. Where you may write ACLs, create tokens with the policies {name}-servers and {name}-replication, for \"acl.tokens.agent\" and \"acl.tokens.replication\" in the settings of its servers"
+            "New ACL tokens for it could not be created: {error}. Where you may write ACLs, create tokens with the policies {name}-servers and {name}-replication, for \"acl.tokens.agent\" and \"acl.tokens.replication\" in the configuration of its servers"
         ),
     }
 }
@@ -747,10 +750,11 @@ fn checkup(all: &[Finding]) -> String {
     };
     out.push_str(&match (count("FAIL"), count("WARN")) {
         (0, 0) => "No check failed\n".to_owned(),
-        (0, _) => "No check failed, but there are warnings: what to do stands below each WARN\n"
-            .to_owned(),
+        (0, _) => {
+            "No check failed, but there are warnings: see the advice below each WARN\n".to_owned()
+        }
         (failed, _) => format!(
-            "{failed} of {} checks failed: what to do stands below each FAIL\n",
+            "{failed} of {} checks failed: see the advice below each FAIL\n",
             all.len()
         ),
     });

@@ -173,7 +173,7 @@ impl Rotation {
             .and_then(|gateway| gateway.ca_key.as_ref());
         let key = key.map_or_else(String::new, |path| path.display().to_string());
         let text = format!(
-            "its gateway signs with the key of the old certificate authority, which holds up the rotation: put the new key into {key} (gateway.ca_key_file) and run `causeway reload`, or restart it without that file"
+            "its gateway signs with the key of the old CA, which holds up the rotation: put the new key into {key} (gateway.ca_key_file) and run `causeway reload`, or restart it without that file"
         );
 
         let is_new = shared
@@ -211,10 +211,10 @@ impl Rotation {
             let mut is_key_missing = false;
             for material in materials.into_iter().filter(|material| known.insert(material.files().cert)) {
                 match renewal::renew(&material, &channel, Some(&voucher)).await {
-                    Ok(()) => tracing::info!(%material, "renewed a certificate for the new authority"),
+                    Ok(()) => tracing::info!(%material, "renewed a certificate for the new CA"),
                     Err(reason) => {
                         is_key_missing |= matches!(reason, RenewError::NoKey(_));
-                        tracing::warn!(%material, why = %reason, "cannot renew a certificate for the new authority");
+                        tracing::warn!(%material, why = %reason, "cannot renew a certificate for the new CA");
                     }
                 }
             }
@@ -249,7 +249,7 @@ impl Rotation {
             };
             let command = material
                 .create_command()
-                .unwrap_or_else(|| "another certificate of the new authority".to_owned());
+                .unwrap_or_else(|| "another certificate of the new CA".to_owned());
             let line = format!(
                 "\n    {command}\n      for {} and {}",
                 shown(&cert),
@@ -300,7 +300,7 @@ impl Rotation {
 
         if step != Step::Trust {
             let signs = signs_with(&self.reloader, &old).await.map_err(|error| {
-                tracing::error!(%error, "cannot look for the key of the old authority");
+                tracing::error!(%error, "cannot look for the key of the old CA");
                 KeyringError::Settings
             })?;
             if signs {
@@ -333,10 +333,10 @@ impl Rotation {
             Err(error) => Err(error),
         };
         applied.map_err(|error| {
-            tracing::error!(%error, "cannot change the file of authorities");
+            tracing::error!(%error, "cannot change the CA file");
             KeyringError::Settings
         })?;
-        tracing::info!(?step, "changed the certificate authorities");
+        tracing::info!(?step, "changed the CAs");
         Ok(())
     }
 }

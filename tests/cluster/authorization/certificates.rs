@@ -249,7 +249,7 @@ async fn every_method_denies_all_alike_and_a_certificate_is_good_for_its_own_alo
             false,
         ),
         (
-            "another authority's",
+            "another CA's",
             stranger.issue(&subject, 9, SystemTime::now()).unwrap(),
             false,
         ),

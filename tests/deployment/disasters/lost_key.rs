@@ -65,7 +65,7 @@ fn a_lost_ca_key_is_replaced_on_the_machines_and_not_remotely() {
     // A token with all permissions does not replace the CA, with the new key or without one.
     let old_ca = fs::read(operator.config_dir.join(CA)).unwrap();
     for (flags, reason) in [
-        ("", "the authority's key is needed"),
+        ("", "the CA key is needed"),
         ("-key new-ca/consul-agent-ca-key.pem", "does not match"),
     ] {
         let refused = operator

@@ -54,7 +54,7 @@ pub enum RemoveError {
     Unknown(String),
     /// It is not removed.
     #[error(
-        "{0} is not removed. If its certificates are refused, since they are from before it was readmitted, create others (`causeway federation token create -renew -datacenter {0}`), or accept them again (`causeway federation remove -undo -old-certificates {0}`). If its ACL tokens were lost, `causeway acl token list` in the primary datacenter names them, described {0}-servers and {0}-replication, and `causeway acl token read -id ACCESSOR` shows their secrets, for \"acl.tokens\" in the settings of its servers; if there are none, create tokens with the policies of these names"
+        "{0} is not removed. If its certificates are refused, since they are from before it was readmitted, create others (`causeway federation token create -renew -datacenter {0}`), or accept them again (`causeway federation remove -undo -old-certificates {0}`). If its ACL tokens were lost, `causeway acl token list` in the primary datacenter names them, described {0}-servers and {0}-replication, and `causeway acl token read -id ACCESSOR` shows their secrets, for \"acl.tokens\" in the configuration of its servers; if there are none, create tokens with the policies of these names"
     )]
     Member(String),
     /// The name is invalid.

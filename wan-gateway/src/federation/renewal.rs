@@ -34,13 +34,13 @@ impl Renewal {
         now: SystemTime,
     ) -> Result<RenewReply, Status> {
         let Some(authority) = &self.authority else {
-            let text = "no gateway here has the authority's key (\"gateway.ca_key_file\")";
+            let text = "no gateway here has the CA key (\"gateway.ca_key_file\")";
             return Err(Reason::NoPath.status(text));
         };
 
         let certificate = CertificateDer::from(request.certificate.as_slice());
         if !self.material.accepts(&certificate, now) {
-            let text = "the certificate is not accepted any more: it was revoked, has expired, is of another authority, or is from before its datacenter was readmitted";
+            let text = "the certificate is not accepted any more: it was revoked, has expired, is from another CA, or is from before its datacenter was readmitted";
             return Err(Reason::Denied.status(text));
         }
 
@@ -66,7 +66,7 @@ impl Renewal {
             // With this reason the caller asks other gateways, and then its operators. Release
             // 0.2.0 does so, too.
             return Err(Reason::NoPath.status(
-                "the certificate is of another authority than this gateway's: only `causeway federation rotate authority` renews it, for a member that runs a later release than 0.2.0",
+                "the certificate is from another CA than this gateway's: only `causeway federation rotate authority` renews it, for a member that runs a later release than 0.2.0",
             ));
         }
 
@@ -87,8 +87,8 @@ impl Renewal {
             .map(causeway_proto::peer::Identity::dns_name)
             .collect();
         tracing::info!(
-            ?datacenters,
-            ?names,
+            datacenters = %Vec::from_iter(datacenters.iter().map(String::as_str)).join(","),
+            names = %names.join(","),
             changes_authority,
             "renewed a certificate"
         );

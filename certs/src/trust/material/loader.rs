@@ -46,7 +46,7 @@ pub fn system_bundles() -> impl Iterator<Item = PathBuf> {
 
 pub(super) fn system_bundle() -> Result<PathBuf, LoadError> {
     system_bundles().next().ok_or_else(|| {
-        LoadError("this system has no bundle of authorities in a known place: install ca-certificates, or name one in SSL_CERT_FILE".to_owned())
+        LoadError("this system has no bundle of CAs in a known place: install ca-certificates, or name one in SSL_CERT_FILE".to_owned())
     })
 }
 
@@ -84,7 +84,7 @@ fn read(files: &Files) -> Result<FileContents, LoadError> {
     if ca.is_empty() && !files.ca.is_empty() {
         let named: Vec<_> = files.ca.iter().map(|p| p.display().to_string()).collect();
         return Err(LoadError(format!(
-            "{}: there is no certificate of an authority in it",
+            "{}: the file contains no CA certificate",
             named.join(", ")
         )));
     }

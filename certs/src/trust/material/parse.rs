@@ -125,7 +125,7 @@ pub(super) fn parse(
     } else {
         let built =
             WebPkiClientVerifier::builder_with_provider(roots.clone(), verify::provider()).build();
-        Some(built.map_err(|e| LoadError(format!("the authorities cannot be used: {e}")))?)
+        Some(built.map_err(|e| LoadError(format!("the CAs cannot be used: {e}")))?)
     };
 
     let mut current = Current {
@@ -213,7 +213,7 @@ fn add_own_certificate(
         let with =
             "issue another with `causeway tls cert create`, and see who has the key of this one";
         LoadError(format!(
-            "{}: was revoked by its authority: {with}",
+            "{}: was revoked by its CA: {with}",
             cert_path.display()
         ))
     })?;
@@ -225,7 +225,7 @@ fn add_own_certificate(
             .map_err(|e| {
                 let trusted: Vec<_> = raw.ca.iter().take(5).map(|(p, _)| p.display().to_string()).collect();
                 LoadError(format!(
-                    "{}: is not signed by an authority in {} ({e}): issue one with `causeway tls cert create`, or name its authority in ca_file",
+                    "{}: is not signed by a CA in {} ({e}): issue one with `causeway tls cert create`, or name its CA in ca_file",
                     cert_path.display(),
                     trusted.join(", ")
                 ))
@@ -288,7 +288,7 @@ fn authorities(
                     Ok(()) => validity = (validity.0.max(from), validity.1.max(to)),
                     Err(e) => {
                         reason = Some(LoadError(format!(
-                            "{}: cannot be used as an authority: {e}",
+                            "{}: cannot be used as a CA: {e}",
                             path.display()
                         )))
                     }
@@ -302,7 +302,7 @@ fn authorities(
         Some(reason) if roots.is_empty() => Err(reason),
         reason => {
             if let Some(reason) = reason {
-                tracing::warn!(error = %reason, "skipping an authority; the others are used");
+                tracing::warn!(error = %reason, "skipping a CA; the others are used");
             }
             if roots.is_empty() {
                 validity.1 = far_future();
@@ -386,7 +386,7 @@ fn check_is_authority(path: &Path, der: &CertificateDer<'_>) -> Result<(), LoadE
         return Ok(());
     }
     Err(LoadError(format!(
-        "{}: the certificate ({}) is not of an authority: name the file that `causeway tls ca create` made",
+        "{}: the certificate ({}) is not a CA certificate: name the file that `causeway tls ca create` made",
         path.display(),
         parsed.subject()
     )))
@@ -502,7 +502,7 @@ mod tests {
         let mut params = CertificateParams::default();
         params
             .distinguished_name
-            .push(DnType::CommonName, "An intermediate authority");
+            .push(DnType::CommonName, "An intermediate CA");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let pem = params.signed_by(&key, &root.issuer).unwrap().pem();

@@ -258,7 +258,9 @@ impl RetryJoin {
                 return Ok(());
             }
 
-            tracing::warn!(error = %last.to_string().trim_end(), retry_in_ms = delay.as_millis() as u64, "join failed");
+            // The error has a line for each address.
+            let error = Vec::from_iter(last.to_string().split_whitespace()).join(" ");
+            tracing::warn!(%error, retry_in_ms = delay.as_millis() as u64, "join failed");
             if stop
                 .run_until_cancelled(tokio::time::sleep(delay))
                 .await

@@ -431,9 +431,7 @@ impl Keyrings for Gossip {
             }
             (Verb::Authority, _) => match (request.authority, self.check_all_alive(|_| true)) {
                 (Some(change), _) if change.old.len() + change.new.len() > MAX_CA_BYTES => {
-                    return Err(
-                        Reason::Invalid.status("the certificates of the authorities are too long")
-                    );
+                    return Err(Reason::Invalid.status("the certificates of the CAs are too long"));
                 }
                 (Some(change), Ok(())) => {
                     self.keyring(
@@ -444,7 +442,7 @@ impl Keyrings for Gossip {
                 }
                 (Some(_), Err(report)) => report,
                 (None, _) => {
-                    return Err(Reason::Invalid.status("no change of the authority is given"));
+                    return Err(Reason::Invalid.status("no change of the CA is given"));
                 }
             },
             _ => {

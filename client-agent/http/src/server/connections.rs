@@ -443,7 +443,7 @@ async fn https(
             };
             tokio::select! {
                 () = served => {}
-                () = revoked => warn!(?ip, "closed an HTTPS connection: its client certificate is revoked"),
+                () = revoked => warn!(ip = ip.map(tracing::field::display), "closed an HTTPS connection: its client certificate is revoked"),
             }
         }
         Ok(Err(error)) => debug!(%error, "TLS handshake failed"),

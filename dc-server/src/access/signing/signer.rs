@@ -121,7 +121,7 @@ pub(crate) fn agents(store: Arc<Store>) -> Agents {
                 Some(roots)
             }
             Err(error) => {
-                tracing::error!(%error, "cannot read the authority for agents' certificates");
+                tracing::error!(%error, "cannot read the CA for agents' certificates");
                 None
             }
         }

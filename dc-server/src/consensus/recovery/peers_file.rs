@@ -100,7 +100,7 @@ pub async fn recover(
         })
         .collect();
     tracing::warn!(
-        ?voters,
+        voters = voters.join(", "),
         index = log_id.index,
         "deleted peers.json after successful recovery"
     );

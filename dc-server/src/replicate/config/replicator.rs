@@ -173,12 +173,18 @@ pub(crate) async fn catch_up<F: Future<Output = ()>>(
 fn announce(primary: &str, ours: &[Arc<Entry>], theirs: &[Entry], first: bool) {
     let (replaced, stay) = local_entries(ours, theirs);
     for entry in replaced {
-        // Logs the whole entry, since this is its last trace.
+        let resolver = entry.resolver.clone().unwrap_or_default();
+        let failover = resolver.failover.as_ref();
+        // Logs the resolver's settings, since this is their last trace.
         tracing::warn!(
             primary,
             kind = entry.kind,
             name = entry.name,
-            was = ?entry.resolver,
+            failover_datacenters = failover.map(|rule| rule.datacenters.join(",")),
+            failover_nearest = failover.map(|rule| rule.nearest),
+            hysteresis = resolver.hysteresis,
+            only_passing = resolver.only_passing,
+            connect_timeout = resolver.connect_timeout,
             "replaced a local config entry with that of the primary"
         );
     }

@@ -93,7 +93,7 @@ fn add_standbys(
 ) -> Result<(), String> {
     for name in names {
         if offline {
-            return Err("-standby gives a datacenter the authority's key, and -offline-ca gives it to none: choose one".to_owned());
+            return Err("-standby gives a datacenter the CA key, and -offline-ca gives it to none: choose one".to_owned());
         }
         let mut others = datacenters.iter_mut().skip(1);
         let standby = others.find(|datacenter| datacenter.name.eq_ignore_ascii_case(name));
@@ -205,7 +205,7 @@ pub(crate) fn created(input: &Input) -> Result<String, FederationError> {
         }
         if Path::new(&datacenter.name).exists() {
             return Err(usage(format!(
-                "{} is here already: take it away, or work in another directory",
+                "{} exists already: remove it, or work in another directory",
                 datacenter.name
             )));
         }
@@ -270,7 +270,7 @@ pub(crate) fn created(input: &Input) -> Result<String, FederationError> {
             format!(" as {dir}{name}")
         };
         text.push_str(&format!(
-            "==> {name}: copy the folder {name} to {hosts}{to}, and there: causeway agent -config-dir {dir}{name}\n"
+            "==> {name}: copy the directory {name} to {hosts}{to}, and run there: causeway agent -config-dir {dir}{name}\n"
         ));
     }
 
@@ -279,13 +279,13 @@ pub(crate) fn created(input: &Input) -> Result<String, FederationError> {
     let holders = Vec::from_iter(holders.map(|datacenter| datacenter.name.as_str())).join(" and ");
     text.push_str(&if offline {
         format!(
-            "==> No gateway has the authority's key: certificates expire after a year, and nothing renews them. Agents warn from 60 days before.\n\
+            "==> No gateway has the CA key: certificates expire after a year, and nothing renews them. Agents warn from 60 days before.\n\
              ==> {CA_KEY} makes certificates that all datacenters accept: keep it safe\n"
         )
     } else {
         format!(
-            "==> The gateways of {holders} have the authority's key: they renew all certificates, and admit datacenters (causeway federation token create)\n\
-             ==> {CA_KEY} makes certificates that all datacenters accept: keep a copy where nobody else gets it, and remove it here\n"
+            "==> The gateways of {holders} have the CA key: they renew all certificates, and admit datacenters (causeway federation token create)\n\
+             ==> {CA_KEY} makes certificates that all datacenters accept: store a copy securely, and remove it from this machine\n"
         )
     });
     if datacenters.len() > 1 {

@@ -27,7 +27,7 @@ pub static JOIN: Command = Command {
     more: "Needs no running agent. Tries UDP, TCP and the HTTP proxy, and takes what answers first. DIR/NAME is the directory of this datacenter,\n\
            as `federation create` makes it: `causeway agent -config-dir DIR/NAME` starts a server and gateway, `. DIR/NAME/env` sets the\n\
            address, certificate and token for the command line, and DIR/NAME/agent is for machines without a server. For other roles on\n\
-           other machines, DIR has settings for a gateway alone, DIR/server and DIR/agent for the others. With a token of\n\
+           other machines, DIR has the configuration of a separate gateway, DIR/server and DIR/agent for the others. With a token of\n\
            `federation token create -gateway`, DIR/NAME is the directory of another gateway; with one of -renew, new certificates replace those\n\
            in DIR/NAME.",
     flags: &[

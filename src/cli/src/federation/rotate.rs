@@ -24,10 +24,10 @@ pub static ROTATE: Command = Command {
     name: "federation rotate",
     operands: "gossip|tokens|authority",
     rest: Rest::Flags,
-    about: "Replace the gossip keys, the tokens or the certificate authority of all datacenters",
+    about: "Replace the gossip keys, the tokens or the CA of all datacenters",
     more: "gossip: each datacenter makes a new key for itself. tokens: those that `federation create` and `join` made; ask the primary datacenter.\n\
            authority: a new CA, and new certificates for all nodes; needs the old key, which is beside CONSUL_CACERT or is named by -key.\n\
-           Nothing is interrupted, and the new secrets replace the old ones in the settings files of all nodes; tokens and the CA's\n\
+           Nothing is interrupted, and the new secrets replace the old ones in the configuration files of all nodes; tokens and the CA's\n\
            key in those of servers and gateways that have the old ones. A datacenter that is busy or cannot be reached is asked again\n\
            until -timeout, while the others go on; afterwards, run the same command again. -datacenter, repeatable, selects datacenters\n\
            for gossip and tokens.",
@@ -79,7 +79,9 @@ fn run(input: &Input) -> ExitCode {
         })?;
         let done = body(api, input, &datacenters, &retries)?;
         if !done {
-            eprintln!("\nWhen this is mended, run the same command again: it goes on from there");
+            eprintln!(
+                "\nAfter you have fixed this, run the same command again: it resumes where it stopped"
+            );
         }
         Ok(if done {
             ExitCode::SUCCESS

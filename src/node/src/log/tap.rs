@@ -246,11 +246,13 @@ impl Line {
         out
     }
 
+    /// The component that logged the event, such as `causeway.gateway`.
     fn module_name(&self) -> String {
-        self.target.replace("::", ".")
+        let package = self.target.split("::").next().unwrap_or_default();
+        package.replace("causeway_", "causeway.")
     }
 
-    /// Formats as Consul does: `2026-11-21T19:32:39.129345Z [INFO]  causeway.run: ready: http=...`
+    /// Formats as Consul does: `2026-11-21T19:32:39.129345Z [INFO]  causeway.node: ready: http=...`
     fn text(&self) -> Bytes {
         let level = match self.level {
             Level::ERROR => "[ERROR]",
@@ -319,11 +321,13 @@ mod tests {
             let mut info = tap.follow(Level::INFO, false).unwrap();
             let mut all = tap.follow(Level::TRACE, true).unwrap();
             tracing::debug!(target: "causeway::a", n = 3, "low");
-            tracing::info!(target: "causeway::a::b", site = "dc 2", ok = true, "the link\nis up");
+            tracing::info!(target: "causeway_gateway::a::b", site = "dc 2", ok = true, "the link\nis up");
             tracing::debug!(target: "h2::codec", "of a library");
             let line = text(info.try_recv().unwrap());
             assert!(
-                line.ends_with(" [INFO]  causeway.a.b: the link\\nis up: site=\"dc 2\" ok=true\n"),
+                line.ends_with(
+                    " [INFO]  causeway.gateway: the link\\nis up: site=\"dc 2\" ok=true\n"
+                ),
                 "{line}"
             );
             assert!(info.try_recv().is_err());
@@ -333,7 +337,7 @@ mod tests {
                 (&"debug".into(), &"low".into(), &3.into())
             );
             assert!(json["@timestamp"].as_str().unwrap().ends_with('Z'));
-            assert!(text(all.try_recv().unwrap()).contains("causeway.a.b"));
+            assert!(text(all.try_recv().unwrap()).contains("causeway.gateway"));
             assert!(all.try_recv().is_err());
             tracing::info!(target: "causeway::a", name = "web\rforged", "seen");
             assert!(text(info.try_recv().unwrap()).ends_with(": seen: name=web\\rforged\n"));
@@ -367,7 +371,7 @@ mod tests {
                 warning.contains("[WARN]") && warning.ends_with("count=7\n"),
                 "{warning}"
             );
-            assert!(text(slow.try_recv().unwrap()).ends_with("causeway.slow: again\n"));
+            assert!(text(slow.try_recv().unwrap()).ends_with("causeway: again\n"));
             let followers: Vec<_> = (0..MAX_FOLLOWERS)
                 .map(|_| tap.follow(Level::INFO, false))
                 .collect();

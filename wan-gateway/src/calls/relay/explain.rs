@@ -84,7 +84,7 @@ pub fn usage(links: &[LinkSummary]) -> Vec<(bool, String)> {
                     "a direct link; none by QUIC works".to_owned()
                 }
                 (TransportKind::Relay, _) => {
-                    "no direct link works; this way has the least round trip".to_owned()
+                    "no direct link works; this path has the lowest round-trip time".to_owned()
                 }
             },
             (State::Up, Some(c))
@@ -132,7 +132,7 @@ pub fn candidates(facts: &KnownPaths<'_>) -> Vec<Candidate> {
         let reason = match (facts.refused, facts.dialable, facts.direct_error) {
             (Some(error), ..) => format!("it dials this gateway, and {error}"),
             (None, false, _) => {
-                "it tells no address that could be dialled, and does not dial us now".to_owned()
+                "it advertises no address, and has not connected to this gateway".to_owned()
             }
             (None, true, "") if facts.is_on_demand => ON_DEMAND.to_owned(),
             (None, true, "") => "not linked".to_owned(),
@@ -186,7 +186,7 @@ pub fn candidates(facts: &KnownPaths<'_>) -> Vec<Candidate> {
             out.push(Candidate {
                 path: format!("relay via {neighbour}"),
                 via: (*neighbour).to_owned(),
-                reason: format!("{neighbour} tells of no way to it, or carries nothing for others"),
+                reason: format!("{neighbour} has no route to it, or relaying is off"),
                 ..Candidate::default()
             });
         }
@@ -264,18 +264,18 @@ mod tests {
                 (
                     "relay via b",
                     true,
-                    "no direct link works; this way has the least round trip"
+                    "no direct link works; this path has the lowest round-trip time"
                 ),
                 (
                     "direct",
                     false,
-                    "it tells no address that could be dialled, and does not dial us now"
+                    "it advertises no address, and has not connected to this gateway"
                 ),
                 ("relay via c", false, "not dialled: 60.0 ms against 21.0 ms"),
                 (
                     "relay via d",
                     false,
-                    "d tells of no way to it, or carries nothing for others"
+                    "d has no route to it, or relaying is off"
                 ),
             ]
         );

@@ -214,7 +214,7 @@ impl RemovedDatacenters {
                 Ok(next) if self.is_signed(&next) => signed.push(next),
                 Ok(_) => {
                     tracing::warn!(
-                        "cannot renew the signatures of removed datacenters: this gateway does not trust the authority of its own key (gateway.ca_key_file); add its certificate to ca_file and run `causeway reload`"
+                        "cannot renew the signatures of removed datacenters: this gateway does not trust the CA of its own key (gateway.ca_key_file); add its certificate to ca_file and run `causeway reload`"
                     );
                     return;
                 }
@@ -235,10 +235,7 @@ impl RemovedDatacenters {
         }
         self.publish(&all);
         drop(all);
-        tracing::info!(
-            renewed,
-            "signed the removed datacenters with the new certificate authority"
-        );
+        tracing::info!(renewed, "signed the removed datacenters with the new CA");
         self.save_or_log();
     }
 
@@ -538,7 +535,7 @@ mod tests {
         );
         let before = signs.notices();
         signs.renew_signatures();
-        assert_eq!(signs.notices(), before, "they are of this authority");
+        assert_eq!(signs.notices(), before, "they are of this CA");
         let newcomer = gateway(trusting(&[&new]), None);
         assert_eq!(
             newcomer.apply_notices(&before),

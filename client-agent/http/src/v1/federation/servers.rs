@@ -31,7 +31,7 @@ pub(super) fn silent(own: &str, status: &Status) -> Finding {
             status.message()
         ),
         advice: format!(
-            "check that the servers of {own} run, that \"retry_join\" in the settings of this agent names them, and that a firewall lets this machine reach them"
+            "check that the servers of {own} run, that \"retry_join\" in the configuration of this agent names them, and that a firewall lets this machine reach them"
         ),
     }
 }
@@ -61,7 +61,7 @@ pub(super) fn replication(at: &str, reply: &ReplicationReply) -> Option<Finding>
     };
 
     let advice = format!(
-        "set the tokens described {at}-servers and {at}-replication as \"agent\" and \"replication\" of \"acl.tokens\" in the settings of the servers of {at}, and run `causeway reload` there. In {source}, `causeway acl token list` names them, and `causeway acl token read -id ACCESSOR` shows their secrets"
+        "set the tokens described {at}-servers and {at}-replication as \"agent\" and \"replication\" of \"acl.tokens\" in the configuration of the servers of {at}, and run `causeway reload` there. In {source}, `causeway acl token list` names them, and `causeway acl token read -id ACCESSOR` shows their secrets"
     );
     Some(Finding {
         at: at.to_owned(),

@@ -88,7 +88,7 @@ pub(crate) async fn rotate(call: &Call<'_>) -> Result<Reply, Failure> {
         }
         "authority" => {
             let change = authority(&call.body)
-                .ok_or_else(|| Failure::bad("the body is no signed change of authority"))?;
+                .ok_or_else(|| Failure::bad("the body is not a signed change of the CA"))?;
             let request = OperateRequest {
                 verb: Verb::Authority.into(),
                 relay_factor: RELAY_FACTOR,

@@ -41,7 +41,7 @@ pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), Federat
         "{name} has joined the federation of {issuer}. Start it, and use the command line there:\n\n\
          \x20 causeway agent -config-dir {out}/{name}\n\
          \x20 . {out}/{name}/env\n\n\
-         {out}/{name}/agent is for machines without a server. Settings for a gateway or a server alone are in {out}; they lack data_dir,\n\
+         {out}/{name}/agent is for machines without a server. Configurations for a separate gateway or server are in {out}; they lack data_dir,\n\
          retry_join and tokens.\n\n\
          Other datacenters may read and write all services and keys of {name} until \"exports\" is set on its servers\n\
          (`causeway federation exports`). Gossip is encrypted with a new key: where agents run already, write theirs into \"encrypt\".\n{access}",
@@ -136,7 +136,7 @@ fn token_instructions(name: &str, access: &Access) -> String {
     format!(
         "\nAccess control is on, here too (default policy {default_policy}); {primary} keeps the tokens, and made none for {name}. There:\n\n\
          {servers}{copies}\n\
-         Their SecretIDs go into your own settings of {name}: \"acl\": {{ \"tokens\": {{ \"agent\": \"...\", \"replication\": \"...\" }} }}.\n\
+         Their SecretIDs go into the configuration of {name}: \"acl\": {{ \"tokens\": {{ \"agent\": \"...\", \"replication\": \"...\" }} }}.\n\
          acl = \"read\" is enough for the second one once {primary} runs this release.\n"
     )
 }

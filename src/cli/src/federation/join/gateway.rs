@@ -29,7 +29,7 @@ impl Neighbour {
         let name = &machine.name;
         let Some(path) = path else {
             return Err(FederationError::Usage(format!(
-                "the token is for another gateway of {name}, which joins the servers there with their gossip key. Copy the folder \"agent\" beside the settings of one of them to this machine, and repeat the command with -settings agent. The token was not used"
+                "the token is for another gateway of {name}, which joins the servers there with their gossip key. Copy the directory \"agent\" from one of those servers to this machine, and repeat the command with -settings agent. The token was not used"
             )));
         };
         let mut settings = Settings::default();
@@ -187,7 +187,7 @@ fn config(datacenter: &Datacenter, neighbour: &Neighbour, token: &str) -> Value 
 /// Instructions for creating an ACL token if the response had none.
 fn token_instructions(name: &str, file: &Path) -> String {
     format!(
-        "\nIt needs a token of access control, and none came with the join token. Where you may write ACLs:\n\n\
+        "\nIt needs an ACL token, and none came with the join token. Where you may write ACLs:\n\n\
          \x20 causeway acl token create -description {name}-servers -policy-name {name}-servers\n\n\
          Its SecretID goes into {}: \"acl\": {{ \"tokens\": {{ \"agent\": \"...\" }} }}. If there is no such policy, create it first:\n\n\
          \x20 causeway acl policy create -name {name}-servers -rules '{}'\n\n",

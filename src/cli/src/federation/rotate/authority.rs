@@ -48,7 +48,7 @@ fn named(input: &Input) -> Result<(PathBuf, PathBuf), ApiError> {
             .map(|path| PathBuf::from(format!("{path}-key.pem")))
     };
     let key = input.value("key").map(PathBuf::from).or_else(beside);
-    let key = key.ok_or_else(|| settings(&ca, "name the authority's private key with -key"))?;
+    let key = key.ok_or_else(|| settings(&ca, "name the CA's private key with -key"))?;
     Ok((ca, key))
 }
 
@@ -81,7 +81,7 @@ impl Succession {
         let trusted = read(ca)?;
         let old_key = read(key).map_err(|e| {
             ApiError::Settings(format!(
-                "the authority's key is needed, since it signs its successor: {e}. Name a copy with -key; it is read here, and sent nowhere"
+                "the CA key is needed, since it signs its successor: {e}. Name a copy with -key; it is read here, and sent nowhere"
             ))
         })?;
         let old = Authority::from_pem(trusted.as_bytes(), old_key.as_bytes())
@@ -212,7 +212,7 @@ fn everywhere(
         api.reload_certificates();
         match request_rotation(api, "authority", datacenter, both.step(step, datacenter)?) {
             Err(RotationError::ByHand(text)) if !asks_for_its_own(all, datacenter, &text) => {
-                let reason = "its nodes ask for more than certificates of their own: make none before you know whether somebody broke in there";
+                let reason = "its nodes request more than certificates of their own: create none until you have ruled out an intrusion";
                 Err(RotationError::Refused(reason.to_owned()))
             }
             outcome => outcome.map(|members| format!("{members} members {done}")),
@@ -246,7 +246,7 @@ pub(super) fn rotate(
 ) -> Result<bool, ApiError> {
     if !input.values("datacenter").is_empty() {
         return Err(ApiError::Settings(
-            "all datacenters have one authority: leave out -datacenter".to_owned(),
+            "all datacenters have one CA: leave out -datacenter".to_owned(),
         ));
     }
 
@@ -263,20 +263,20 @@ pub(super) fn rotate(
     let both = Succession::begin(&ca, &key)?;
     let missing = || {
         eprintln!(
-            "\nUntil every datacenter has done this step, the old authority stays in force, too; both are kept in {}. To leave out a datacenter that is gone for good: causeway federation remove",
+            "\nUntil every datacenter has done this step, the old CA stays in force, too; both are kept in {}. To leave out a datacenter that is gone for good: causeway federation remove",
             both.file.display()
         );
         Ok(false)
     };
 
-    print_out("==> Announcing the new authority...\n");
+    print_out("==> Announcing the new CA...\n");
     if everywhere(
         api,
         retries,
         datacenters,
         &both,
         Step::Trust,
-        "trust the new authority, too",
+        "trust the new CA, too",
     ) != Outcome::Done
     {
         return missing();
@@ -297,7 +297,7 @@ pub(super) fn rotate(
     let failed = retries.everywhere(std::slice::from_ref(&own), &|own| {
         let nodes = request_rotation(api, "secrets", own, secrets.clone())?;
         Ok(format!(
-            "{nodes} servers and gateways have the new authority's key, if they had the old one"
+            "{nodes} servers and gateways have the new CA key, if they had the old one"
         ))
     });
     if !failed.is_empty() {
@@ -316,31 +316,31 @@ pub(super) fn rotate(
         datacenters,
         &both,
         Step::Renew,
-        "have certificates of the new authority",
+        "have certificates of the new CA",
     ) {
         Outcome::Done => {}
         Outcome::ByHand => {
             eprintln!(
-                "\nNo gateway has the authority's key, or these nodes, their servers or that gateway run release 0.2.0, so nobody renews these certificates. Upgrade such nodes, or run each \"causeway tls cert create\" above with\n  -ca {} -key {}\nand put the two files that it makes in the place of those that are named with it. No restart is needed",
+                "\nNo gateway has the CA key, or these nodes, their servers or that gateway run release 0.2.0, so nobody renews these certificates. Upgrade such nodes, or run each \"causeway tls cert create\" above with\n  -ca {} -key {}\nand put the two files that it makes in the place of those that are named with it. No restart is needed",
                 ca.display(),
                 key.display()
             );
             return missing();
         }
         Outcome::Failed => {
-            eprintln!("\nThe new authority's key is in {}", key.display());
+            eprintln!("\nThe new CA key is in {}", key.display());
             return missing();
         }
     }
 
-    print_out("==> Retiring the old authority...\n");
+    print_out("==> Retiring the old CA...\n");
     if everywhere(
         api,
         retries,
         datacenters,
         &both,
         Step::Retire,
-        "trust the new authority alone",
+        "trust the new CA alone",
     ) != Outcome::Done
     {
         return missing();
@@ -349,7 +349,7 @@ pub(super) fn rotate(
     std::fs::remove_file(&both.file).map_err(|e| settings(&both.file, e))?;
 
     print_out(&format!(
-        "The new authority is in {} and {}. Copy the first to other machines that use the command line or HTTPS, and make their certificates anew\n",
+        "The new CA is in {} and {}. Copy the first to other machines that use the command line or HTTPS, and make their certificates anew\n",
         ca.display(),
         key.display()
     ));
@@ -391,7 +391,7 @@ mod tests {
             asks_for_its_own(&all, "dc2", &text)
         };
         let own = "causeway tls cert create -server -dc dc2";
-        assert!(asks(own) && asks("another certificate of the new authority"));
+        assert!(asks(own) && asks("another certificate of the new CA"));
         let more = "-additional-dnsname 'server.example.net' -additional-dnsname 's1.server.dc2.consul' -additional-ipaddress 2001:db8::1";
         assert!(asks(&format!("{own} {more}")));
         for more in [

@@ -55,7 +55,7 @@ impl ReleaseTracker {
         let configured = self.context.config.send_tokens_to.as_ref();
         let found = recipients(&self.releases, &known, configured);
         if **self.context.secrets.load() != found.secrets {
-            tracing::info!(datacenters = ?found.secrets, "sending ACL tokens to datacenters that run an older release");
+            tracing::info!(datacenters = %Vec::from_iter(found.secrets.iter().map(String::as_str)).join(","), "sending ACL tokens to datacenters that run an older release");
             self.context.secrets.store(Arc::new(found.secrets));
         }
 
