@@ -7,12 +7,14 @@
 mod fixture;
 
 mod api;
+mod diagnosis;
 mod disasters;
 mod federation_state;
 mod gateways;
 mod health;
 mod import;
 mod manual;
+mod monitoring;
 mod operating;
 mod permissions;
 mod postgres;

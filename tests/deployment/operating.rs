@@ -110,7 +110,7 @@ fn the_unit_keeps_new_data_in_the_state_directory_and_never_hides_existing_data(
     let manual = code_blocks("install.md", "### Where the data is")[0]
         .replace("sudo ", "")
         .replace("/etc/causeway/dc1", "dc2")
-        .replace("/var/lib/causeway/dc1", "state/dc2");
+        .replace("/var/lib/causeway/dc1", "$PWD/state/dc2");
     for (change, is_in_state_directory) in [
         ("", true),
         // The configuration directory is deployed again.

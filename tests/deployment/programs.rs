@@ -11,10 +11,15 @@ use serde_json::{Value, json};
 use crate::fixture::{Deployment, Machine, succeeded};
 
 fn installed(program: &str) -> PathBuf {
+    installed_in("conda/bin", program)
+}
+
+/// A program in one of the directories that `.ci/clients` fills.
+pub(crate) fn installed_in(directory: &str, program: &str) -> PathBuf {
     let default = || Path::new(env!("CARGO_MANIFEST_DIR")).join("target/clients");
     let path = std::env::var_os("CLIENTS_DIR")
         .map_or_else(default, PathBuf::from)
-        .join("conda/bin")
+        .join(directory)
         .join(program);
     assert!(
         path.is_file(),

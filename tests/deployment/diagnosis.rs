@@ -1,0 +1,169 @@
+//! `health`, `doctor`, `resolve` and the log tell an operator what is wrong.
+
+use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use regex::Regex;
+use serde_json::{Value, json};
+
+use crate::fixture::{Deployment, Machine, printed};
+
+/// Waits until `causeway health` reports these states for dc1, dc2 and dc3, and returns its table.
+fn await_health<const N: usize>(machine: &Machine, token: &str, expected: [&str; N]) -> String {
+    let code = wait(&format!("the states {expected:?}"), TEST_TIMEOUT, || {
+        let output = machine.cli_as(token, &["health", "-format=json"]);
+        let reports: Vec<Value> = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        let states = reports
+            .iter()
+            .map(|report| report["State"].as_str().unwrap());
+        states
+            .eq(expected)
+            .then_some(output.status.code())
+            .ok_or_else(|| printed(&output))
+    });
+    assert_eq!(code, Some(if expected == ["healthy"; N] { 0 } else { 2 }));
+    let table = printed(&machine.cli_as(token, &["health"]));
+    println!("{table}");
+    table
+}
+
+fn assert_matches(text: &str, pattern: &str) {
+    assert!(
+        Regex::new(pattern).unwrap().is_match(text),
+        "no {pattern} in:\n{text}"
+    );
+}
+
+#[test]
+fn health_never_calls_a_hidden_or_unreachable_datacenter_healthy() {
+    let deployment = Deployment::start("health-command");
+    let (agent, root) = (deployment.agent("dc2"), &deployment.token("dc1"));
+    let reader = &deployment
+        .create_token(r#"operator = "read" node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#)
+        .secret;
+    let without_web = &deployment
+        .create_token(r#"operator = "read" node_prefix "" { policy = "read" } service "consul" { policy = "read" }"#)
+        .secret;
+    await_health(agent, reader, ["healthy"; 3]);
+    // The fourth row says that the list of datacenters may be incomplete.
+    await_health(agent, "", ["hidden"; 4]);
+
+    let sick = deployment.agent("dc3");
+    sick.set_healthy("web", false);
+    let table = await_health(agent, reader, ["healthy", "healthy", "failing"]);
+    assert_matches(
+        &table,
+        r"dc3 +critical +\d\S* +dc3-agent +web +service:web .*503",
+    );
+    await_health(agent, without_web, ["healthy", "healthy", "hidden"]);
+    await_health(
+        agent,
+        &deployment.token("dc2"),
+        ["hidden", "healthy", "hidden"],
+    );
+    let one = printed(&agent.cli_as(reader, &["health", "-datacenter", "dc3"]));
+    assert!(one.contains("failing") && !one.contains("dc2"), "{one}");
+    assert_eq!(
+        agent.cli_as(reader, &["health", "-stale"]).status.code(),
+        Some(1)
+    );
+
+    let server = deployment.server("dc3");
+    for (service, state) in [("consul", "hidden"), ("*", "failing")] {
+        server.write_config(
+            "exports.json",
+            &json!({ "exports": { "to": "dc2", "services": [service] } }),
+        );
+        server.signal("HUP");
+        await_health(agent, reader, ["healthy", "healthy", state]);
+    }
+
+    sick.put("/v1/agent/maintenance?enable=true&reason=repairs", root, "")
+        .ok()
+        .unwrap();
+    let table = await_health(agent, reader, ["healthy"; 3]);
+    assert_matches(&table, "dc3 +maintenance .* repairs");
+
+    server.terminate();
+    await_health(agent, reader, ["healthy", "healthy", "unavailable"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn after_a_cut_the_doctor_leads_with_the_last_working_path() {
+    let deployment = Deployment::start("cut-doctor");
+    let (server, root) = (deployment.server("dc3"), &deployment.token("dc1"));
+    await_health(server, root, ["healthy"; 3]);
+    deployment.cut("dc3");
+    let await_doctor = |outages: usize, machine: &Machine| {
+        let text = wait("the doctor to name the outages", TEST_TIMEOUT, || {
+            let text = printed(&machine.cli(&["federation", "doctor"]));
+            if text.matches("down since").count() == outages {
+                Ok(text)
+            } else {
+                Err(text)
+            }
+        });
+        println!("{text}");
+        text
+    };
+
+    await_health(server, root, ["unavailable", "unavailable", "healthy"]);
+    // The first run may have started before the gateway noticed the cut.
+    await_doctor(2, server);
+    let text = await_doctor(2, server);
+    assert_matches(
+        &text,
+        r"^At dc3.*\nFAIL +link +dc1 .*last working path was (quic|tcp) with 198.51.100.1, down since 20",
+    );
+    assert_matches(
+        &text,
+        r"FAIL +link +dc2 .*was relay via dc1.*\n.*restore the link to dc1 first",
+    );
+    // dc2's private address has never worked, so it is not the cause.
+    assert_matches(&text, r"SKIP +udp +10.2.0.1:443 .*did not use");
+    assert_matches(&text, r"SKIP +tcp +10.2.0.1:443 .*did not use");
+
+    let hub = deployment.server("dc1");
+    assert_matches(&await_doctor(1, hub), r"^At dc1.*\nFAIL +link +dc3 ");
+    let why = printed(&hub.cli(&["federation", "why", "dc3"]));
+    assert!(
+        why.contains("not been reached") && !why.contains("no reason is known"),
+        "{why}"
+    );
+}
+
+#[test]
+fn resolve_describes_shares_without_a_failover_rule() {
+    let deployment = Deployment::shared();
+    let server = deployment.server("dc1");
+    let entry = json!({ "Kind": "service-resolver", "Name": "only-shares", "Shares": { "dc1": 80, "dc2": 20 } });
+    server
+        .put("/v1/config", &deployment.token("dc1"), &entry.to_string())
+        .ok()
+        .unwrap();
+    let text = wait("the entry to apply", TEST_TIMEOUT, || {
+        let text = printed(&server.cli(&["resolve", "only-shares"]));
+        if text.contains("\"only-shares\" applies") {
+            Ok(text)
+        } else {
+            Err(text)
+        }
+    });
+    assert!(
+        text.contains("dc1 = 80, dc2 = 20") && !text.contains("fails over"),
+        "{text}"
+    );
+}
+
+#[test]
+fn the_log_has_no_rust_syntax() {
+    let deployment = Deployment::start("plain-log");
+    let rust = Regex::new(r#"causeway_\w+::|\\n|=\["|=\{"|=[A-Z]\w+(\(| \{)"#).unwrap();
+    for machine in &deployment.machines {
+        let log = machine.log();
+        assert!(log.contains("ready"), "{log}");
+        // Libraries log only errors, in their own words.
+        let own = log.lines().filter(|line| !line.contains(" ERROR "));
+        let lines: Vec<&str> = own.filter(|line| rust.is_match(line)).collect();
+        assert!(lines.is_empty(), "{lines:#?}");
+    }
+}
