@@ -8,6 +8,7 @@ mod fixture;
 
 mod api;
 mod auditing;
+mod diagnosis;
 mod disasters;
 mod external_services;
 mod federation_state;
@@ -15,6 +16,7 @@ mod gateways;
 mod health;
 mod import;
 mod manual;
+mod monitoring;
 mod operating;
 mod permissions;
 mod postgres;
