@@ -302,7 +302,7 @@ async fn first_response(
     mut rest: Option<Body>,
 ) -> Result<ForwardedResponse, Status> {
     let repeatable = (call.class.repeatable || call.keyed.is_some()) && rest.is_none();
-    let is_read = repeatable && call.class.repeatable;
+    let is_read = repeatable && matches!(call.class.kind, Kind::Read | Kind::Stream);
     let target = call.target;
     let unreachable = || routes.load().unreachable(std::time::Instant::now(), target);
     let mut attempts_in_flight = FuturesUnordered::new();
@@ -805,22 +805,23 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_read_precedes_the_greeting_and_its_response_waits_for_it() {
         for (method, outcome) in [
-            ("Get", State::Up),
-            ("Get", State::Draining),
-            ("Apply", State::Up),
+            ("kv.v1.Kv/Get", State::Up),
+            ("kv.v1.Kv/Get", State::Draining),
+            ("kv.v1.Kv/Apply", State::Up),
+            ("event.v1.Events/Fire", State::Up),
         ] {
             let (near, far) = link(1, TransportKind::Relay).await;
             let far = Transport::Tcp(Box::new(far));
             let mut routes = table(&[], &[("dc2".to_owned(), true)].into());
             routes.add_opening(Arc::clone(&near));
             let routes = arc_swap::ArcSwap::from_pointee(routes);
-            let request = http::Request::post(format!("/causeway.kv.v1.Kv/{method}"));
+            let request = http::Request::post(format!("/causeway.{method}"));
             let request = request.header(DATACENTER, "dc2").body(Body::empty());
             let mut response = pin!(call(&routes, "dc1", 1024, request.unwrap()));
 
             assert!(timeout(MOMENT, &mut response).await.is_err());
             let arrived = timeout(MOMENT, far.accept_bi()).await;
-            assert_eq!(arrived.is_ok(), method == "Get");
+            assert_eq!(arrived.is_ok(), method == "kv.v1.Kv/Get");
             let Ok(Ok((send, _request))) = arrived else {
                 continue;
             };
