@@ -252,13 +252,17 @@ impl Directory {
     }
 
     /// Orders neighbours for our record, in which the last ones may become hashes. A datacenter
-    /// comes first if its hash is ambiguous, or if it is a hub that may omit the round trip too.
+    /// comes first if its hash is ambiguous, if others need its identity to settle a dispute about
+    /// its name, or if it is a hub that may omit the round trip too.
     fn in_announced_order(&self, neighbours: BTreeSet<String>) -> Vec<String> {
         let mut neighbours: Vec<String> = neighbours.into_iter().collect();
         if neighbours.len() > FEW_NEIGHBOURS {
             let names = self.names_by_hash();
+            let contradicted = self.contradicted_neighbours();
             neighbours.sort_by_cached_key(|name| {
-                !names.is_ambiguous(name) && self.of(name).all(|r| r.hashed_neighbours.is_empty())
+                !names.is_ambiguous(name)
+                    && !contradicted.contains(name)
+                    && self.of(name).all(|r| r.hashed_neighbours.is_empty())
             });
         }
         neighbours

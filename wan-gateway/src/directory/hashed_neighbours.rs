@@ -142,6 +142,33 @@ mod tests {
     }
 
     #[test]
+    fn a_spoke_is_named_when_another_datacenter_claims_its_name() {
+        let link = |directory: &mut Directory, names: &BTreeSet<String>, identity: &str| {
+            let linked = names.iter().map(|name| (name.clone(), identity.to_owned()));
+            directory.set_name_claims(&linked.collect(), Vec::new(), Vec::new(), 0);
+            directory.update(Vec::new(), names.clone());
+        };
+        let spokes: BTreeSet<String> = (0..1000).map(|n| format!("s{n}")).collect();
+        let twice = BTreeSet::from(["s999".to_owned()]);
+        let mut other = Directory::new("other", "g", 1, Vec::new());
+        link(&mut other, &twice, "second");
+
+        let mut hub = knowing("hub", &spokes);
+        hub.merge_signed(
+            Instant::now(),
+            1,
+            vec![(other.own().clone(), SignedRecord::default())],
+        );
+        link(&mut hub, &spokes, "first");
+        other.merge_signed(
+            Instant::now(),
+            1,
+            vec![(hub.own().clone(), SignedRecord::default())],
+        );
+        assert_eq!(other.disputed(|_| true), twice);
+    }
+
+    #[test]
     fn hashes_are_limited_and_never_taken_from_hearsay() {
         let spokes: BTreeSet<String> = (0..3000).map(|n| format!("s{n}")).collect();
         let mut hub = Directory::new("hub", "g", 1, Vec::new());

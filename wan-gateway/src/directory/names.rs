@@ -118,6 +118,25 @@ impl Directory {
             .collect()
     }
 
+    /// The neighbours for whose names other gateways report another identity, or refuse one.
+    pub(super) fn contradicted_neighbours(&self) -> BTreeSet<&String> {
+        let differs = |(name, theirs): &(&String, &u32)| {
+            **theirs != 0
+                && self
+                    .linked_with
+                    .get(*name)
+                    .is_some_and(|ours| ours != *theirs)
+        };
+        let reports = self.current(|_| true).flat_map(|record| {
+            let linked = record.neighbours.iter().zip(&record.neighbour_identities);
+            linked
+                .filter(differs)
+                .map(|(name, _)| name)
+                .chain(&record.contested)
+        });
+        reports.collect()
+    }
+
     /// Records confirmed by a datacenter's own gateways.
     fn first_hand(&self, datacenter: &str) -> impl Iterator<Item = &Entry> {
         let records = self.records.range((datacenter.to_owned(), String::new())..);
