@@ -196,7 +196,7 @@ const PUBLIC_PATHS: &[&str] = &[
 
 /// Whether a response reveals nothing: an empty list, object or body.
 fn is_empty(answer: &http::Answer) -> bool {
-    let nothing = r#"{"CompleteAfter":0,"Changes":[]}"#;
+    let nothing = r#"{"CompleteAfter":0,"Changes":[],"Authors":"hidden"}"#;
     matches!(
         answer.text().trim(),
         "" | "[]" | "{}" | "null" | "[[],[]]" | r#"{"Node":null,"Services":null}"#
