@@ -3,10 +3,10 @@
 use std::fs;
 use std::io::Read;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{TEST_TIMEOUT, dns, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, dns, pace_until, wait};
 use causeway_testkit::lab::{Space, cable};
-use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 
@@ -44,6 +44,8 @@ fn ask(container: &Space, address: &str) -> Result<String, String> {
 }
 
 fn dig(container: &Space, name: &str, kind: RecordType) -> Result<dns::Reply, String> {
+    // Above 500 queries a second, a container gets truncated responses without records.
+    pace_until(Instant::now() + Duration::from_millis(10));
     let server = SocketAddr::from((Ipv4Addr::new(172, 17, 0, 1), 53));
     container.within(|| dns::query_at(server, name, kind, TEST_TIMEOUT))
 }
@@ -57,18 +59,6 @@ fn await_address(container: &Space, name: &str, expected: &str) {
             Err(found)
         }
     });
-}
-
-/// The ports in the first response that is not an error.
-fn ports(container: &Space, name: &str) -> Vec<u16> {
-    wait(&format!("SRV records of {name}"), TEST_TIMEOUT, || {
-        let reply = dig(container, name, RecordType::SRV)?;
-        if reply.code == ResponseCode::NoError {
-            Ok(reply.ports())
-        } else {
-            Err(format!("{reply:?}"))
-        }
-    })
 }
 
 fn await_refusal(host: &Machine, container: &Space, token: &str, reason: &str) {
@@ -128,11 +118,19 @@ fn a_listener_serves_the_networks_that_both_datacenters_allow() {
     await_address(&stranger, NAME, "127.0.0.2");
     await_address(&allowed, NAME, "172.17.0.1");
     await_address(&stranger, NAME, "127.0.0.2");
-    assert_eq!(ports(&allowed, NAME), [15432]);
+    assert_eq!(
+        dig(&allowed, NAME, RecordType::SRV).unwrap().ports(),
+        [15432]
+    );
     // Each listener learns of the export by itself.
     let tagged_name = format!("primary.{NAME}");
     await_address(&allowed, &tagged_name, "172.17.0.1");
-    assert_eq!(ports(&allowed, &tagged_name), [25432]);
+    assert_eq!(
+        dig(&allowed, &tagged_name, RecordType::SRV)
+            .unwrap()
+            .ports(),
+        [25432]
+    );
     let local = host
         .within(|| dns::query_at(host.local(53), NAME, RecordType::A, TEST_TIMEOUT))
         .unwrap();
