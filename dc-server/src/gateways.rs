@@ -1,6 +1,7 @@
 //! Routes to other datacenters: the choice of gateways, and network distances.
 
 pub(crate) mod client;
+pub(crate) mod conditional;
 pub(crate) mod distance;
 pub(crate) mod rendezvous;
 

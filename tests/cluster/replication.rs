@@ -56,25 +56,87 @@ fn arrives(federation: &Federation, key: &str, value: Option<&str>) -> Duration 
     began.elapsed()
 }
 
-/// Waits until the list of jobs shows that this one ran.
-fn ran(node: &Node, name: &str) {
+/// Waits until the list of jobs shows more than `count` runs of this one, and returns their number.
+fn ran_more_than(node: &Node, name: &str, count: u64) -> u64 {
     wait(
         &format!("runs of {name} at {}", node.name),
         TEST_TIMEOUT,
         || {
             let all = node.get("/v1/operator/jobs").json()?;
-            let job = all
-                .as_array()
-                .into_iter()
-                .flatten()
-                .find(|job| job["Name"] == name);
-            if job.is_some_and(|job| job["Runs"].as_u64() > Some(0)) {
-                Ok(())
-            } else {
-                Err(all.to_string())
-            }
+            let mut jobs = all.as_array().into_iter().flatten();
+            jobs.find(|job| job["Name"] == name)
+                .and_then(|job| job["Runs"].as_u64())
+                .filter(|runs| *runs > count)
+                .ok_or(all.to_string())
         },
+    )
+}
+
+fn ran(node: &Node, name: &str) {
+    ran_more_than(node, name, 0);
+}
+
+#[test]
+fn unchanged_data_crosses_the_link_only_once() {
+    const ITEM_BYTES: usize = 200_000;
+    let mut federation = Federation::prepare("unchanged", 2, 1);
+    federation.configure(|_| json!({"primary_datacenter": "dc2"}));
+    set(
+        &federation,
+        "dc1",
+        "kv_replication",
+        &json!([{"from": "dc2", "prefix": "shared/"}]),
     );
+    federation.nodes.iter_mut().for_each(Node::start);
+    federation.settle();
+
+    let large = "v".repeat(ITEM_BYTES);
+    let entry = json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"a": large}});
+    let query = json!({"Name": "q", "Service": {"Service": "web", "Tags": [large]}});
+    let source = federation.agent("dc2");
+    source.put("/v1/kv/shared/a", &large).ok().unwrap();
+    source.put("/v1/config", &entry.to_string()).ok().unwrap();
+    source
+        .request("POST", "/v1/query", "", &query.to_string())
+        .ok()
+        .unwrap();
+
+    let replica = federation.node("dc1-server-1");
+    let copies = [
+        "/v1/kv/shared/a",
+        "/v1/config/proxy-defaults/global",
+        "/v1/query/q/explain",
+    ];
+    for path in copies {
+        wait(path, TEST_TIMEOUT, || replica.get(path).ok());
+    }
+    let jobs = ["key-replication", "config-replication", "query-replication"];
+    for (job, runs) in jobs.map(|job| (job, ran_more_than(replica, job, 0))) {
+        ran_more_than(replica, job, runs + 1);
+    }
+
+    let metrics = federation
+        .node("dc1-gateway")
+        .get("/v1/agent/metrics?format=prometheus")
+        .text();
+    let bytes: usize = metrics
+        .lines()
+        .filter(|line| line.starts_with("causeway_gateway_link_bytes") && line.contains("\"rpc\""))
+        .map(|line| line.rsplit(' ').next().unwrap().parse::<usize>().unwrap())
+        .sum();
+    assert!((1..4 * ITEM_BYTES).contains(&bytes), "{bytes} bytes");
+    for path in copies {
+        assert!(replica.get(path).text().len() > ITEM_BYTES, "{path}");
+    }
+
+    // A change of `exports` changes the response, but not its index.
+    set(
+        &federation,
+        "dc2",
+        "exports",
+        &json!([{"to": "*", "kv": ["other/"]}]),
+    );
+    copy(&federation, "dc1", "refused");
 }
 
 #[test]

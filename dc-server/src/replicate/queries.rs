@@ -59,6 +59,12 @@ pub(crate) fn prepare_copy(query: &mut PreparedQuery, to: &str, known: &[String]
     derive(query, to);
 }
 
+/// Whether [`prepare_copy`] needs the list of all datacenters for this query.
+pub(crate) fn lends_to_all(query: &PreparedQuery) -> bool {
+    let failover = query.service.as_ref().and_then(|s| s.failover.as_ref());
+    !query.token.is_empty() && failover.is_some_and(|failover| failover.nearest_n > 0)
+}
+
 /// Keeps the token of the existing copy if the primary does not know the query's token.
 fn keep_known_token(query: &mut PreparedQuery, ours: Option<&PreparedQuery>) {
     if let Some(ours) = ours.filter(|ours| !ours.token.is_empty() && query.token == unknown_token())

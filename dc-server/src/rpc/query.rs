@@ -29,7 +29,7 @@ use tonic::{Request, Response, Status};
 
 use super::{Log, Service, call_id, publishers, time_left};
 use crate::access::neighbour::Neighbour;
-use crate::replicate::queries::prepare_copy;
+use crate::replicate::queries::{lends_to_all, prepare_copy};
 use crate::store::query::is_template;
 use crate::store::{State, Topic};
 
@@ -335,32 +335,39 @@ impl<L: Log> Queries for Service<L> {
             .extensions()
             .get::<Neighbour>()
             .filter(|_| request.get_ref().copies);
-        let known = if remote_caller.is_some() {
-            self.log.others().await.unwrap_or_default()
-        } else {
-            Vec::new()
-        };
         let successor = |state: &State| {
             let primary = state.promoted().map(|record| record.datacenter.clone());
             primary.filter(|primary| *primary != self.datacenter)
         };
-        let response = self
+        let mut response = self
             .read(&request, &[Topic::Queries], |state| {
                 let (queries, index) = state.queries();
                 let mut queries: Vec<_> = queries.iter().map(|query| for_clients(query)).collect();
-                if let Some(remote_caller) = remote_caller {
+                if remote_caller.is_some() {
                     let successor = successor(state);
                     for query in &mut queries {
                         // The next primary catches up with the queries that were handed to it.
                         if successor.as_ref() == Some(&query.origin) {
                             query.origin.clear();
                         }
-                        prepare_copy(query, &remote_caller.datacenter, &known);
                     }
                 }
                 (QueriesReply { queries }, index)
             })
             .await?;
+
+        if let Some(caller) = remote_caller {
+            let queries = &mut response.get_mut().queries;
+            // Listing all datacenters for each of them would cost a hub quadratic time.
+            let known = if queries.iter().any(lends_to_all) {
+                self.log.others().await.unwrap_or_default()
+            } else {
+                Vec::new()
+            };
+            for query in queries {
+                prepare_copy(query, &caller.datacenter, &known);
+            }
+        }
 
         // A replica must not take the queries of a former primary for complete. This is checked
         // last, since a promotion also ends the blocking queries that began before it.

@@ -70,6 +70,7 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
     propose: impl Fn(Command) -> F,
 ) {
     copy.confirm(primary, None);
+    let gateways = &gateways.for_repeated_read();
     let mut index = 0;
     let mut failures = 0_u32;
     let mut first = true;

@@ -209,6 +209,7 @@ impl Replicator {
     ) where
         F: Future<Output = Result<Outcome, Status>>,
     {
+        let gateways = self.gateways.for_repeated_read();
         let mut failures = 0_u32;
         let mut index = 0;
         let mut looked: Option<Instant> = None;
@@ -253,7 +254,7 @@ impl Replicator {
                 looked = Some(Instant::now());
             }
 
-            match self.replicate_once(job, index, propose).await {
+            match self.replicate_once(&gateways, job, index, propose).await {
                 Ok((at, written)) => {
                     duty.record_success(Instant::now());
                     failures = 0;
@@ -291,6 +292,7 @@ impl Replicator {
     /// before the next round.
     async fn replicate_once<F>(
         &self,
+        gateways: &Gateways,
         job: &Job,
         after: u64,
         propose: &impl Fn(Command) -> F,
@@ -310,8 +312,7 @@ impl Replicator {
         let list = ListRequest {
             prefix: job.source.clone(),
         };
-        let answer = self
-            .gateways
+        let answer = gateways
             .call(
                 &meta,
                 BLOCKING_QUERY_WAIT + RESPONSE_TIMEOUT,
@@ -398,6 +399,7 @@ impl Replicator {
         let meta = Meta {
             datacenter: Some(dc.to_owned()),
             token,
+            is_background: true,
             ..Meta::default()
         };
         let within = Duration::from_secs(5);

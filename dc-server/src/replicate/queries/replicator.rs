@@ -37,6 +37,7 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
     job: &Job,
     propose: impl Fn(Command) -> F,
 ) {
+    let gateways = &gateways.for_repeated_read();
     let mut index = 0;
     let mut failures = 0_u32;
     // A name that is taken or freed here changes what can be copied.

@@ -104,6 +104,9 @@ impl Acls {
         let mut last = Comparison::default();
         let mut failures = 0_u32;
         let mut followed = None;
+        let mut last_reason = None;
+        // Every failure is followed by a complete comparison, which must not add to an overload.
+        let gateways = &gateways.for_repeated_read();
 
         loop {
             let mut changes = inner.store.watch(&[Topic::Acls]);
@@ -120,20 +123,24 @@ impl Acls {
                 continue;
             };
             let mut delay = Duration::ZERO;
-            let (error, refused) = match self.copy_once(primary, gateways, &last, &propose).await {
+            let (error, reason) = match self.copy_once(primary, gateways, &last, &propose).await {
                 Ok(comparison) => {
                     delay = query_delay(last.index, comparison.index);
                     (last, failures) = (comparison, 0);
-                    (last.lacks.clone(), false)
+                    (last.lacks.clone(), None)
                 }
                 Err(status) => {
                     (last, failures) = (Comparison::default(), failures.saturating_add(1));
                     (
                         status.message().to_owned(),
-                        Reason::from_status(&status) == Reason::Denied,
+                        Some(Reason::from_status(&status)),
                     )
                 }
             };
+            let refused = reason == Some(Reason::Denied);
+            // The text of such a refusal has numbers, which change with each attempt.
+            let is_still_overloaded = [last_reason, reason] == [Some(Reason::Overloaded); 2];
+            last_reason = reason;
 
             match error.as_str() {
                 "" => job.record_success(Instant::now()),
@@ -145,7 +152,7 @@ impl Acls {
                     (copied.index, copied.equal, copied.success_ms) =
                         (last.index, Some(Instant::now()), now_ms());
                 } else {
-                    if copied.error != error {
+                    if copied.error != error && !is_still_overloaded {
                         tracing::warn!(
                             primary,
                             error,
