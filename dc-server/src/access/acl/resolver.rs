@@ -38,6 +38,9 @@ use crate::store::{State, Store, Topic};
 const MAX_IDENTITIES: usize = 4096;
 /// How long a token unknown to the primary is cached.
 const UNKNOWN_TOKEN_TTL: Duration = Duration::from_secs(1);
+/// How long a token is accepted while its copy is on the way. If the token is deleted before that,
+/// replication never shows the deletion.
+const UNREPLICATED_TOKEN_TTL: Duration = Duration::from_secs(2);
 /// Timeout for a lookup at the primary.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a write that is forwarded to the primary.
@@ -438,10 +441,10 @@ impl Acls {
         };
         let mut before = None;
         if let Some(answer) = inner.primary_answers.lock().get(&key) {
-            let holds = if answer.identity.is_some() {
-                inner.settings.ttl
-            } else {
-                UNKNOWN_TOKEN_TTL
+            let holds = match answer.identity {
+                Some(_) if copies => inner.settings.ttl.min(UNREPLICATED_TOKEN_TTL),
+                Some(_) => inner.settings.ttl,
+                None => UNKNOWN_TOKEN_TTL,
             };
             let same = answer.index == index;
             if answer.at.elapsed() < holds && (same || answer.identity.is_none()) {

@@ -625,3 +625,34 @@ async fn a_replication_that_is_refused_is_a_failed_job() {
         assert_eq!(credential.last_error.unwrap().1, says.error);
     }
 }
+
+#[tokio::test]
+async fn a_token_that_is_deleted_before_its_copy_arrives_soon_stops_working() {
+    let gateways = gateways(Channel::closed(not_found()));
+    let (store, _, propose) = copying(&gateways);
+    let change = Change {
+        set: vec![super::super::write::global_management()],
+        copied: true,
+        ..Change::default()
+    };
+    propose(Command {
+        call: None,
+        command: Some(command::Command::Acl(change)),
+    })
+    .await;
+    let index = store.state().acl_index(Kind::Unspecified);
+    let settings = Settings {
+        ttl: Duration::from_secs(3600),
+        ..settings()
+    };
+    let acls = Acls::new(settings, "dc2".into(), Some("dc1".into()), store, gateways);
+
+    let earlier = PrimaryAnswer {
+        identity: Some(acls.anonymous()),
+        at: Instant::now().checked_sub(UNREPLICATED_TOKEN_TTL).unwrap(),
+        index,
+    };
+    let key = DerivedToken::new(SECRET, "dc2");
+    acls.0.primary_answers.lock().insert(key, earlier);
+    assert!(acls.resolve(Credential::Secret(SECRET)).await.is_err());
+}
