@@ -145,7 +145,7 @@ impl Doctor {
                 }
             }
         }
-        addresses.truncate(MAX_ADDRESSES);
+        let unchecked = addresses.split_off(addresses.len().min(MAX_ADDRESSES));
 
         let is_shared = |address: &&Address| {
             addresses
@@ -212,6 +212,15 @@ impl Doctor {
         let summary = links.chain(super::uplink(&results, &linked));
         found.splice(0..0, self.lead_with_outages(summary, &history(), &linked));
         found.extend(findings.into_iter().flatten());
+        found.extend(unchecked.iter().map(|address| {
+            let subject = address.datacenter.as_ref().unwrap_or(&address.text);
+            let text = format!(
+                "{} was not checked, because one run checks {MAX_ADDRESSES} addresses",
+                address.text
+            );
+            let advice = "check one datacenter at a time: causeway federation doctor DATACENTER";
+            Finding::new(CheckResult::Skip, "udp", subject, text, advice)
+        }));
         found.extend(omitted.finding());
         for finding in &mut found {
             finding.at.clone_from(&self.config.datacenter);
@@ -274,6 +283,9 @@ impl Doctor {
             let dials_us = super::dials_us(status, &gateway.name);
             advertised.extend(gateway.addresses.iter().map(|address| (address, dials_us)));
         }
+        // Gateways behind a load balancer share an address.
+        let mut seen = BTreeSet::new();
+        advertised.retain(|(address, _)| seen.insert(*address));
         advertised.truncate(MAX_ADDRESSES_FOR_PEERS);
 
         let mut addresses: Vec<(&String, String, bool)> = Vec::new();

@@ -12,6 +12,10 @@ use crate::call::backend::Finding;
 
 /// Number of datacenters that are asked at the same time.
 const MAX_CONCURRENT_PROBES: usize = 16;
+/// With more datacenters, most have no link, and the search ends at the first holder.
+const MAX_FULL_MESH: usize = 20;
+/// The nearest datacenters of such a federation are probably its hubs, and are asked first.
+const LIKELY_HUBS: usize = 2;
 
 /// What the gateways of a datacenter revealed about the CA key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,34 +35,42 @@ pub(super) async fn finding(call: &Call<'_>, known: &[GatewayStatus]) -> (Findin
         holders.map(|(name, _)| name.clone()).collect::<Vec<_>>()
     };
 
-    let others = known
+    let mut others: Vec<&GatewayStatus> = known
         .iter()
-        .filter(|status| !status.local && status.state() != GatewayState::Left);
-    let others: Vec<(String, bool)> = others
-        .filter_map(|status| {
-            Some((
-                status.record.as_ref()?.datacenter.clone(),
-                status.state() == GatewayState::Linked,
-            ))
-        })
+        .filter(|status| !status.local && status.state() != GatewayState::Left)
         .collect();
-    let probes = futures::stream::iter(others).map(|(name, is_linked)| async move {
+    let count = others.len();
+    let (enough, hubs) = if count < MAX_FULL_MESH {
+        (2, 0)
+    } else {
+        others.sort_by_key(|status| (status.rtt_us == 0, status.rtt_us));
+        (1, LIKELY_HUBS)
+    };
+    let mut others = others.into_iter().filter_map(|status| {
+        let name = status.record.as_ref()?.datacenter.clone();
+        Some((name, status.state() == GatewayState::Linked))
+    });
+    let ask = |(name, is_linked): (String, bool)| async move {
         let key = if is_linked {
             probe(call, Some(name.clone())).await
         } else {
             CaKey::Unknown
         };
         (name, key)
-    });
-    let mut probes = probes.buffered(MAX_CONCURRENT_PROBES);
-    while let Some(answer) = probes.next().await {
+    };
+    let first: Vec<_> = others.by_ref().take(hubs).map(ask).collect();
+    let rest: Vec<_> = others.map(ask).collect();
+    let mut probes = futures::stream::iter(first)
+        .buffered(1)
+        .chain(futures::stream::iter(rest).buffered(MAX_CONCURRENT_PROBES));
+    while holders(&answers).len() < enough
+        && let Some(answer) = probes.next().await
+    {
         answers.push(answer);
-        if holders(&answers).len() > 1 {
-            break;
-        }
     }
 
-    let is_complete = answers.iter().all(|(_, key)| *key != CaKey::Unknown);
+    let is_complete =
+        answers.len() > count && answers.iter().all(|(_, key)| *key != CaKey::Unknown);
     let only = <[String; 1]>::try_from(holders(&answers))
         .ok()
         .filter(|_| is_complete);
