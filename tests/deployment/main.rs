@@ -15,6 +15,7 @@ mod federation_state;
 mod gateways;
 mod health;
 mod import;
+mod large_federation;
 mod manual;
 mod monitoring;
 mod operating;

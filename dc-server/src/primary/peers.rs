@@ -59,10 +59,15 @@ impl Primary {
             standing: true,
             baseline,
         };
+        // After a promotion this question is repeated forever, and must not keep all links in use.
+        let meta = Meta {
+            is_background: true,
+            ..to(datacenter)
+        };
         let gateways = &self.parts.gateways;
         let mut reply = match gateways
             .call(
-                &to(datacenter),
+                &meta,
                 READ_TIMEOUT,
                 request,
                 client!(AclClient::replication),

@@ -702,6 +702,10 @@ impl Connections {
             }
             active.metrics = LinkMetrics::read(&active.link, active.address_changes);
         }
+
+        let links = self.active.values().map(|active| &active.link);
+        let in_use = links.filter(|link| !link.is_idle.load(Ordering::Relaxed));
+        metrics::gauge!("causeway_gateway_links_in_use").set(in_use.count() as f64);
     }
 
     /// Passes the gateways to dial to the state machine, if they have changed.
