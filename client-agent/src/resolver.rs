@@ -226,7 +226,8 @@ pub fn resolve(
         usize::MAX
     };
     let mut considered = vec![first];
-    for Fallback { target, cost } in plan.fallbacks(datacenters).0.into_iter().take(limit) {
+    let (fallbacks, _) = plan.fallbacks_including(machine.current(), datacenters);
+    for Fallback { target, cost } in fallbacks.into_iter().take(limit) {
         let one = assess(target);
         candidates.push(Candidate {
             target: Some(one.target.id.clone()),

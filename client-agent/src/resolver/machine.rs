@@ -102,15 +102,18 @@ pub struct Machine<T> {
     spill: Option<Option<T>>,
 }
 
-/// Whether `a` is preferred to `b`. Round trip times must differ by a tenth and a millisecond, so
-/// that targets at similar distances do not alternate.
+/// Whether the round-trip time `a_us` is shorter than `b_us` by a tenth and a millisecond. Without
+/// that margin, targets at similar distances would alternate.
+pub(crate) fn is_clearly_nearer(a_us: u64, b_us: u64) -> bool {
+    a_us.saturating_add(a_us / 10).saturating_add(1000) < b_us
+}
+
+/// Whether `a` is preferred to `b`.
 fn is_better<T>(a: &Candidate<T>, b: &Candidate<T>, measured: bool) -> bool {
     match (&a.target, &b.target) {
         (_, None) => false,
         (None, Some(_)) => true,
-        (Some(_), Some(_)) if measured => {
-            a.cost.saturating_add(a.cost / 10).saturating_add(1000) < b.cost
-        }
+        (Some(_), Some(_)) if measured => is_clearly_nearer(a.cost, b.cost),
         (Some(_), Some(_)) => a.cost < b.cost,
     }
 }

@@ -618,6 +618,16 @@ impl Plan {
 
     /// The fallbacks in the order of preference, and the reasons why others cannot be used.
     pub fn fallbacks(&self, datacenters: &[KnownDatacenter]) -> (Vec<Fallback>, Vec<RuleError>) {
+        self.fallbacks_including(None, datacenters)
+    }
+
+    /// As [`Plan::fallbacks`], but the target that is `serving` stays among them when others become
+    /// nearer, because those may not have the service.
+    pub fn fallbacks_including(
+        &self,
+        serving: Option<&TargetId>,
+        datacenters: &[KnownDatacenter],
+    ) -> (Vec<Fallback>, Vec<RuleError>) {
         let Some(rule) = &self.failover else {
             return Default::default();
         };
@@ -669,8 +679,9 @@ impl Plan {
 
         let mut fallbacks: Vec<Fallback> = Vec::new();
         for ((id, is_pinned), cost) in named {
-            // Datacenters with a share are always followed.
-            if fallbacks.len() >= MAX_FALLBACKS && !self.shares.contains_key(&*id.datacenter) {
+            let is_always_followed = self.shares.contains_key(&*id.datacenter)
+                || rule.nearest && serving.is_some_and(|of| of.datacenter == id.datacenter);
+            if fallbacks.len() >= MAX_FALLBACKS && !is_always_followed {
                 if !errors.contains(&RuleError::TooManyTargets) {
                     errors.push(RuleError::TooManyTargets);
                 }

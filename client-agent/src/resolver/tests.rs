@@ -126,6 +126,32 @@ fn datacenters_are_ordered_by_the_list_or_by_round_trip() {
 }
 
 #[test]
+fn the_serving_datacenter_stays_when_many_without_the_service_become_nearer() {
+    let rules = rules(&[json!({"Name": "web", "Failover": {"*": {"Nearest": true}}})]);
+    let plan = rules.plan(&Request::plain("web")).unwrap();
+    let view = |target: &Target| {
+        let has_web = &*target.id.datacenter == "with-web";
+        let web = has_web.then(|| Arc::new(instance("n1", "10.0.0.1", "w", "web", 80)));
+        Some(Snapshot {
+            view: Arc::new(ServiceView {
+                instances: web.into_iter().collect(),
+            }),
+            is_current: true,
+        })
+    };
+
+    let mut machine = Machine::default();
+    for rtt_us in [10_000, 30_000] {
+        let others = (0..20).map(|n| known(&format!("spoke-{n}"), Some(20_000), true));
+        let all: Vec<_> = others
+            .chain([known("with-web", Some(rtt_us), true)])
+            .collect();
+        let resolution = resolve(&plan, &all, &mut machine, Instant::now(), view);
+        assert_eq!(&*resolution.target.id.datacenter, "with-web", "{rtt_us}");
+    }
+}
+
+#[test]
 fn a_misspelt_datacenter_is_reported() {
     let rules = rules(&[
         json!({"Name": "web", "Failover": {"*": {"Nearest": true}}, "Shares": {"dc1": 1, "dc22": 1}}),

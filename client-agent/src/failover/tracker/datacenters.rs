@@ -1,6 +1,7 @@
 //! Follows the datacenters of the federation at a gateway: whether they are reachable, and their
 //! round-trip times.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,6 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{Datacenters, FIRST_LOOKUP_TIMEOUT, Inner, MAX_RESPONSE_BYTES, RPC_TIMEOUT};
 use crate::resolver::KnownDatacenter;
+use crate::resolver::machine::is_clearly_nearer;
 
 /// How long a gateway blocks a request for datacenters, and so roughly the maximum age of round
 /// trip times. Changes of reachability are reported at once.
@@ -20,6 +22,27 @@ const DATACENTERS_QUERY_WAIT: Duration = Duration::from_secs(5);
 const DATACENTERS_QUERY_DELAY: Duration = Duration::from_millis(200);
 /// The same delay if the gateway answers at once, or not at all.
 const DATACENTERS_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Keeps the round-trip times that have hardly changed. The spokes of a hub are about equally far
+/// away, so noise would bring each of them among the nearest in turn, and open a link to it.
+fn without_noise(
+    last: &[KnownDatacenter],
+    measured: impl Iterator<Item = KnownDatacenter>,
+) -> Vec<KnownDatacenter> {
+    let last: HashMap<&str, u64> = last
+        .iter()
+        .filter_map(|known| Some((&*known.datacenter, known.rtt_us?)))
+        .collect();
+    let damp = |mut known: KnownDatacenter| {
+        if let (Some(&old), Some(new)) = (last.get(&*known.datacenter), known.rtt_us)
+            && !is_clearly_nearer(old.min(new), old.max(new))
+        {
+            known.rtt_us = Some(old);
+        }
+        known
+    };
+    measured.map(damp).collect()
+}
 
 impl Inner {
     pub(super) fn set_datacenters(&self, list: Vec<KnownDatacenter>) {
@@ -66,14 +89,8 @@ impl Inner {
                     })
                 };
                 let index = ResponseMeta::from_response(&reply).index;
-                self.set_datacenters(
-                    reply
-                        .into_inner()
-                        .gateways
-                        .into_iter()
-                        .filter_map(convert)
-                        .collect(),
-                );
+                let measured = reply.into_inner().gateways.into_iter().filter_map(convert);
+                self.set_datacenters(without_noise(&self.datacenters.load().list, measured));
                 return Some(index);
             }
             // The last known datacenters stay valid, since the views know their own age.
@@ -104,5 +121,21 @@ impl Inner {
                 } => {}
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::without_noise;
+    use crate::failover::fake::site;
+
+    #[test]
+    fn only_a_clear_change_of_a_round_trip_counts() {
+        let last = [site("a", 40_000), site("b", 40_000), site("gone", 1)];
+        let measured = [site("a", 37_000), site("b", 46_000), site("new", 5)];
+        assert_eq!(
+            without_noise(&last, measured.into_iter()),
+            [site("a", 40_000), site("b", 46_000), site("new", 5)]
+        );
     }
 }

@@ -48,11 +48,12 @@ impl Failover {
         deadline: Instant,
     ) -> Result<Explanation, RuleError> {
         let inner = &*self.0;
-        let plan = self.decide(request, deadline).await?.plan;
+        let Selection { plan, target, .. } = self.decide(request, deadline).await?;
         let deadline = deadline.min(Instant::now() + 2 * FIRST_LOOKUP_TIMEOUT);
         inner.wait_for_datacenters(&plan, deadline).await;
 
-        let (fallbacks, skipped) = plan.fallbacks(&inner.datacenters.load().list);
+        let (fallbacks, skipped) =
+            plan.fallbacks_including(Some(&target.id), &inner.datacenters.load().list);
         let targets = std::iter::once(plan.first.clone())
             .chain(fallbacks.into_iter().map(|fallback| fallback.target));
         let with_view = async |target: Arc<Target>| {
