@@ -19,25 +19,18 @@ fn setting<'a>(unit: &'a str, key: &str) -> &'a str {
 
 #[test]
 fn a_restart_by_the_unit_keeps_services_and_sessions() {
-    // A busy machine may take longer to start an agent than gossip waits by default.
-    let prepare = |machine: &Machine| {
-        machine.write_config(
-            "patient.json",
-            &json!({ "gossip_lan": { "suspicion_mult": 100 } }),
-        )
-    };
-    let deployment = Deployment::start_with(
-        "restart",
-        &Options {
-            prepare: &prepare,
-            ..Options::default()
-        },
-    );
+    let deployment = Deployment::start("restart");
     let (server, agent, token) = (
         deployment.server("dc2"),
         deployment.agent("dc2"),
         &deployment.token("dc2"),
     );
+    let unit = fs::read_to_string(server.config_dir.join("causeway.service")).unwrap();
+    let (_, option) = setting(&unit, "ExecStart").split_once(" -hcl=").unwrap();
+    fs::write(agent.config_dir.join("unit.hcl"), option).unwrap();
+    agent.kill();
+    agent.start();
+
     let session = wait("a session", TEST_TIMEOUT, || {
         agent.put("/v1/session/create", token, "").json()
     });
@@ -47,15 +40,14 @@ fn a_restart_by_the_unit_keeps_services_and_sessions() {
     let before = registered_at();
     assert!(before.is_some());
 
-    let unit = fs::read_to_string(server.config_dir.join("causeway.service")).unwrap();
-    let (_, option) = setting(&unit, "ExecStart").split_once(" -hcl=").unwrap();
-    fs::write(agent.config_dir.join("unit.hcl"), option).unwrap();
-    agent.kill();
-    agent.start();
     for _ in 0..3 {
         agent.stop_with(setting(&unit, "RestartKillSignal").trim_start_matches("SIG"));
         assert!(agent.log().trim_end().ends_with("ended"), "{}", agent.log());
         assert_eq!(registered_at(), before);
+        wait("the server to expect the agent back", TEST_TIMEOUT, || {
+            let members = server.get("/v1/agent/members", token).text();
+            members.contains("restarting").then_some(()).ok_or(members)
+        });
         agent.start();
         wait("the agent to reach its server", TEST_TIMEOUT, || {
             agent.get("/v1/status/leader", "").ok()

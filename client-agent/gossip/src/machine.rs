@@ -14,7 +14,7 @@
 //!   of it in time.
 //! - **Paused is not dead**: if a suspect's host refuses the connection, the suspect is dead at
 //!   once. If the host accepts it and nothing answers, the process exists but does not run, and
-//!   gets more time.
+//!   gets more time. So does a member that has announced a restart.
 //! - **Failed is not left**: a record marked as `leaving` makes the difference, and a `down` update
 //!   carries it.
 //! - **Exchange of the whole state** with a random member now and then, and with failed ones, which
@@ -60,6 +60,8 @@ use super::wire::{
     Claim, Header, Id, Item, MAX_MEMBERS, Message, Packet, Record, State, Update, WireError, sender,
 };
 
+/// The tag of a member that stops and is expected back. Earlier releases forward and ignore it.
+pub(crate) const RESTARTING_TAG: &str = "restarting";
 /// Largest datagram accepted, in bytes, envelope included.
 pub const MAX_RECEIVED_PACKET_BYTES: usize = 1400;
 /// Largest datagram sent. With the IPv6 and UDP headers it has 1280 bytes, which every path

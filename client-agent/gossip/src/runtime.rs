@@ -351,6 +351,13 @@ impl Gossip {
         let _ = timeout(Duration::from_millis(100), self.leave_step(LeaveStep::End)).await;
     }
 
+    /// Asks the other members to wait longer before they declare this node failed. Takes at most
+    /// 3 s.
+    pub async fn announce_restart(&self) {
+        self.set_tag(crate::machine::RESTARTING_TAG, "1");
+        let _ = timeout(LEAVE_TIMEOUT, self.rounds()).await;
+    }
+
     async fn rounds(&self) {
         for _ in 0..20 {
             tokio::time::sleep(LEAVE_GOSSIP_INTERVAL).await;

@@ -225,7 +225,13 @@ impl Node {
 
         loop {
             tokio::select! {
-                () = next(int) => return by_signal(plan.leave_on_interrupt, &t::SKIP_LEAVE_ON_INTERRUPT),
+                () = next(int) => {
+                    // The systemd unit restarts a node with this signal and this setting.
+                    if plan.settings.optional_bool(&t::SKIP_LEAVE_ON_INTERRUPT) == Some(true) {
+                        gossip.announce_restart().await;
+                    }
+                    return by_signal(plan.leave_on_interrupt, &t::SKIP_LEAVE_ON_INTERRUPT);
+                }
                 () = next(term) => return by_signal(plan.leave_on_terminate, &t::LEAVE_ON_TERMINATE),
                 Some(end) = self.ends.recv() => return end,
                 () = &mut orphaned => return ShutdownReason::Stop,

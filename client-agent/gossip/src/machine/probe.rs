@@ -6,13 +6,16 @@ use std::time::Duration;
 
 use causeway_proto::coordinate::Coordinate;
 
-use super::{Effect, HEALTH_RECOVERY_INTERVAL, MAX_HEALTH, Machine};
+use super::{Effect, HEALTH_RECOVERY_INTERVAL, MAX_HEALTH, Machine, RESTARTING_TAG};
 use crate::table::Entry;
 use crate::wire::{Header, Id, Message, State, Update};
 
 /// Factor for the time of a suspect whose process exists. With the defaults it has 4.5 s after the
 /// second of its probe, so that a pause of 5 s does not count as a failure.
 const PAUSED_SUSPECT_FACTOR: f64 = 2.25;
+/// Time for a suspect that has announced a restart. A closed port would otherwise make it fail
+/// within a second, which ends its sessions.
+const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(15);
 /// Number of members asked for an indirect probe.
 const INDIRECT_PROBES: usize = 3;
 /// Maximum number of suspects notified at a time.
@@ -34,6 +37,7 @@ pub(super) struct Probe {
 pub(super) struct Suspicion {
     id: Arc<Id>,
     incarnation: u16,
+    since: Duration,
     until: Duration,
     /// Whether its process exists and it got more time, which happens once.
     was_extended: bool,
@@ -230,6 +234,7 @@ impl Machine {
         let suspicion = Suspicion {
             id: Arc::clone(id),
             incarnation,
+            since: now,
             until,
             was_extended: false,
         };
@@ -259,6 +264,11 @@ impl Machine {
             let Some(suspicion) = self.suspects.remove(&name) else {
                 continue;
             };
+            let until = suspicion.since + RESTART_GRACE_PERIOD;
+            if now < until && self.is_restarting(&suspicion.id) {
+                self.suspects.insert(name, Suspicion { until, ..suspicion });
+                continue;
+            }
             let down = Update {
                 state: State::Down,
                 ..suspicion.update()
@@ -268,6 +278,16 @@ impl Machine {
             self.send(&suspicion.id, Message::Dead);
             self.gossip();
         }
+    }
+
+    fn is_restarting(&self, id: &Id) -> bool {
+        let record = self
+            .table
+            .get(&id.name)
+            .and_then(|entry| entry.record.as_ref());
+        record.is_some_and(|record| {
+            record.generation == id.generation && record.tags.contains_key(RESTARTING_TAG)
+        })
     }
 
     /// How long a suspect has to refute its failure. It grows above 30 members, since updates take

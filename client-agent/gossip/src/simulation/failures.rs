@@ -62,6 +62,42 @@ fn a_host_that_is_gone_is_failed_everywhere_in_about_5_seconds() {
 }
 
 #[test]
+fn a_member_that_announced_a_restart_has_time_to_return() {
+    for seed in 0..12 {
+        let mut world = World::cluster(seed, 0.01, [2, 3, 30][seed as usize % 3]);
+        world.hosts_live = true;
+        let tag = (crate::machine::RESTARTING_TAG.to_owned(), "1".to_owned());
+        world
+            .nodes
+            .get_mut(&addr(1))
+            .unwrap()
+            .set_tags([tag].into());
+        world.run(s(1));
+        world.nodes.remove(&addr(1));
+        world.run(s(14));
+        assert!(
+            world.failures.is_empty(),
+            "seed {seed}: {:?}",
+            world.failures
+        );
+
+        if seed % 2 == 0 {
+            world.start_at("n1", addr(1), u64::from(u32::MAX));
+            world.exchange(addr(1), addr(0)).unwrap();
+            world.run(s(30));
+            assert!(
+                world.failures.is_empty(),
+                "seed {seed}: {:?}",
+                world.failures
+            );
+            // The announcement does not cover a later crash.
+            world.nodes.remove(&addr(1));
+        }
+        world.until("n1", Some(Failed), s(8));
+    }
+}
+
+#[test]
 fn loss_makes_no_false_failure() {
     for seed in 0..6 {
         let mut world = World::cluster(seed, 0.2, 12);
