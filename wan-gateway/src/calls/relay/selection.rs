@@ -145,6 +145,8 @@ struct Attempt {
 
 #[derive(Debug)]
 struct RelayTarget {
+    /// The length of the path of each link that the other end dialled.
+    accepted_hops: BTreeMap<ConnId, u32>,
     attempt: Option<Attempt>,
     /// Since when no relayed link works; `None`: one does.
     missing_since: Option<Instant>,
@@ -182,6 +184,7 @@ impl RelayTarget {
             bypass_hold_down: (now, 1),
             direct_since: None,
             redundant_since: None,
+            accepted_hops: BTreeMap::new(),
             requested: None,
             relayed: false,
             is_served: false,
@@ -636,6 +639,17 @@ fn path_to_dial<'a>(
     let sound: Vec<&&Relay> = up.iter().filter(|l| route_of(l).is_some()).collect();
     let best = entry.select_path(now, routes);
 
+    // Only the dialler knows a link's path. It is most likely the one that we knew at the time.
+    let hops_of = |l: &Relay| {
+        let earlier = entry.accepted_hops.get(&l.conn).copied();
+        Some((l.conn, earlier.or(route_of(l).map(|route| route.hops))?))
+    };
+    entry.accepted_hops = up
+        .iter()
+        .filter(|l| !l.ours)
+        .filter_map(|l| hops_of(l))
+        .collect();
+
     if sound.is_empty() {
         // No link works, or its path is gone and it will break: dial at once, but not from both
         // ends.
@@ -670,7 +684,11 @@ fn path_to_dial<'a>(
     }
     // With two hops, the link takes the only path through its relay; extra time is spent at its
     // ends.
-    if sound.iter().any(|l| l.via == best.via && l.hops == Some(2)) {
+    let hops = |l: &Relay| l.hops.or(entry.accepted_hops.get(&l.conn).copied());
+    if sound
+        .iter()
+        .any(|l| l.via == best.via && hops(l) == Some(2))
+    {
         return None;
     }
 

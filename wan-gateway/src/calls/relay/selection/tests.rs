@@ -723,3 +723,24 @@ fn only_datacenters_in_use_count_towards_the_limit() {
     assert_eq!(relays.promising(now).count(), MAX_TARGETS);
     relays.check_invariants();
 }
+
+#[test]
+fn a_slow_link_of_the_other_end_is_replaced_only_if_its_path_got_shorter() {
+    let now = Instant::now();
+    let accepted = [relay(1, "b", false, 500)];
+    let short = table(&[("b", 20, 2)]);
+    assert_eq!(
+        relays("a").next_actions(now, &short, &accepted, &nobody()),
+        []
+    );
+
+    let mut a = relays("a");
+    assert_eq!(
+        a.next_actions(now, &table(&[("b", 500, 3)]), &accepted, &nobody()),
+        []
+    );
+    assert_eq!(
+        dials(&a.next_actions(now, &short, &accepted, &nobody())),
+        ["b"]
+    );
+}
