@@ -79,6 +79,8 @@ pub(super) struct Dialing {
     state: DialState,
     failures: u32,
     outage: Option<Instant>,
+    /// When to try again if the target has never answered, and nothing depends on it.
+    slow_retry_at: Instant,
     /// Whether the handshake is done but the peer has sent no greeting: it may still refuse us.
     greeting: bool,
     /// Datacenter and gateway that answered at a configured address.
@@ -127,6 +129,7 @@ impl Dialing {
             state,
             failures: 0,
             outage: None,
+            slow_retry_at: now,
             greeting: false,
             found: None,
             error: String::new(),
@@ -200,6 +203,11 @@ impl Dialing {
     /// Whether a call would wake it, or its first attempt since it woke has no result yet.
     pub(super) fn is_untried(&self) -> bool {
         !self.is_spare && (self.is_dormant() || self.has_just_woken)
+    }
+
+    /// Whether the target has never answered, and another attempt is not worth its cost yet.
+    pub(super) fn is_unpromising(&self, now: Instant) -> bool {
+        !self.answered && now < self.slow_retry_at
     }
 
     /// Whether the last attempt did not reach this gateway.
@@ -431,10 +439,10 @@ impl Dialing {
         }
         let outage = *self.outage.get_or_insert(now);
         let silent = now.saturating_duration_since(outage);
+        let slow = (silent / 4).clamp(MIN_UNPROVEN_BACKOFF, MAX_UNPROVEN_BACKOFF);
+        self.slow_retry_at = now + slow;
         let max = match silent {
-            _ if self.is_unproven() => {
-                (silent / 4).clamp(MIN_UNPROVEN_BACKOFF, MAX_UNPROVEN_BACKOFF)
-            }
+            _ if self.is_unproven() => slow,
             _ if silent < OLD_OUTAGE_AGE => MAX_BACKOFF,
             _ => MAX_OLD_OUTAGE_BACKOFF,
         };

@@ -80,6 +80,8 @@ impl Links {
             Duration::ZERO
         };
 
+        // A generated configuration may name many peers that a firewall hides.
+        let needs_every_peer = self.demand.size.is_small() || established.is_empty();
         let spares = self.spares();
         let mut ready = Vec::new();
         for (key, dialing) in &mut self.dialings {
@@ -102,8 +104,10 @@ impl Links {
             }
 
             dialing.advance(now, &mut self.rng);
-            let discovered = dialing.target.discovered.as_ref();
-            let is_wanted = discovered.is_none_or(|(datacenter, _)| self.demand.wants(datacenter));
+            let is_wanted = match &dialing.target.discovered {
+                Some((datacenter, _)) => self.demand.wants(datacenter),
+                None => needs_every_peer || !dialing.is_unpromising(now),
+            };
             dialing.set_wanted(now, is_wanted && !dialing.is_spare);
             dialing.spread_over(spread, &mut self.rng);
             if let Some((answered, since)) = dialing.ready(now) {

@@ -110,3 +110,33 @@ fn replication_keeps_a_datacenter_wanted_but_idle() {
         assert_eq!(links.used().count(), expected);
     }
 }
+
+#[test]
+fn a_configured_peer_that_never_answers_is_dialled_rarely_while_another_link_works() {
+    let dials_in_ten_minutes = |has_link: bool| {
+        let (mut links, t0) = large();
+        links.handle(t0, Event::Targets(vec![target("hidden:443")]));
+        if has_link {
+            up(&mut links, t0, 1, "g", None);
+        }
+        let mut dials = 0;
+        for now in (1..=600).map(|second| t0 + ms(1000 * second)) {
+            links.review(now, &Reachable::new());
+            if let Some((key, attempt)) = dial(&mut links) {
+                dials += 1;
+                let reason = "timeout".to_owned();
+                links.handle(
+                    now,
+                    Event::DialFailed {
+                        key,
+                        attempt,
+                        reason,
+                    },
+                );
+            }
+        }
+        dials
+    };
+    assert_eq!(dials_in_ten_minutes(false), 600);
+    assert!((10..40).contains(&dials_in_ten_minutes(true)));
+}
