@@ -2,9 +2,9 @@
 //! datacenter is one process, and all run on the loopback of one network namespace.
 //!
 //! `CONSUL_BIN=/path/to/consul cargo bench --bench idle [-- SHAPE:DATACENTERS ...]`, as root. The
-//! shapes are `hub`, where all but the first datacenter only dial out, `reachable`, and `consul`.
-//! `SETTLE=30` sets the seconds before the measurement, and `PRIMARY=1` has all datacenters
-//! replicate from the first.
+//! shapes are `hub`, where all but the first datacenter only dial out, `reachable`, `consul`, and
+//! `replicating`, whose hub has three gateways and is the primary for ACLs and 100 config entries.
+//! `SETTLE=30` sets the seconds before the measurement.
 #![allow(clippy::disallowed_methods, reason = "a benchmark touches the world")]
 #![allow(unreachable_pub, reason = "a benchmark is a crate of its own")]
 
@@ -28,7 +28,7 @@ fn main() {
     let mut selected: Vec<String> = arguments.filter(|a| !a.starts_with('-')).collect();
     if selected.is_empty() {
         let has_consul = std::env::var_os("CONSUL_BIN").is_some();
-        let shapes = ["hub", "reachable", "consul"].into_iter();
+        let shapes = ["hub", "reachable", "replicating", "consul"].into_iter();
         for shape in shapes.filter(|shape| has_consul || *shape != "consul") {
             selected.extend([5, 15, 50].map(|count| format!("{shape}:{count}")));
         }

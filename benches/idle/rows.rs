@@ -9,8 +9,8 @@ use causeway_testkit::usage;
 use serde_json::json;
 
 pub const HEADER: &str = "\
-| shape | datacenters | all know all, s | % of a core (hub) | MB (hub) | packets a second | kB a second | first call; later, ms | hub restart, s |
-|---|---|---|---|---|---|---|---|---|";
+| shape | datacenters | all know all, s | % of a core (hub) | MB (hub) | packets a second | kB a second | first call; later, ms | hub restart, s | list; doctor; metrics at the hub, s (kB) |
+|---|---|---|---|---|---|---|---|---|---|";
 /// Time in which the idle federation is measured.
 const WINDOW: Duration = Duration::from_secs(15);
 /// Time for all datacenters to know or to answer each other.
@@ -18,8 +18,10 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// Pairs of datacenters that call each other.
 const PAIRS: usize = 20;
 
-fn causeway(count: usize, are_reachable: bool) -> Federation {
-    let mut federation = Federation::prepare("idle", count, 1);
+/// The management token of the shape `replicating`.
+const TOKEN: &str = "4f6d1c52-8a0e-4b37-9d21-6c5e7a90b3f8";
+
+fn causeway(mut federation: Federation, are_reachable: bool) -> Federation {
     let hub = format!("127.0.0.1:{}", federation.nodes[0].wan);
     federation.one_process_each(|node| match format!("127.0.0.1:{}", node.wan) {
         own if own == hub => json!({"listen": own}),
@@ -27,6 +29,44 @@ fn causeway(count: usize, are_reachable: bool) -> Federation {
         _ => json!({"listen": "none", "peers": [hub]}),
     });
     federation
+}
+
+/// The hub's two additional gateways are the last nodes.
+fn replicating(mut federation: Federation) -> Federation {
+    let tokens = json!({"master": TOKEN, "replication": TOKEN, "default": TOKEN});
+    let acl = json!({"enabled": true, "default_policy": "deny", "enable_token_replication": true, "tokens": tokens});
+    federation.configure(|_| json!({"primary_datacenter": "dc1", "acl": acl}));
+    federation.add_gateway("dc1");
+    let is_sibling = |node: &mut Node| node.name.starts_with("dc1-gateway");
+    let siblings: Vec<Node> = federation.nodes.extract_if(.., is_sibling).collect();
+    let mut federation = causeway(federation, false);
+    federation.nodes.extend(siblings);
+    federation
+}
+
+/// The time and the output size of the tools that cover all datacenters.
+fn tools(hub: &Node) -> String {
+    let timed = |tool: &dyn Fn() -> String| {
+        let began = Instant::now();
+        let kilobytes = tool().len() / 1000;
+        format!("{:.2} ({kilobytes})", began.elapsed().as_secs_f64())
+    };
+    let command = |line: &str| {
+        let (code, text) = hub.cli_line(line);
+        assert_eq!(code, Some(0), "{line}: {text}");
+        text
+    };
+    [
+        timed(&|| command("federation list")),
+        timed(&|| command("federation doctor")),
+        timed(&|| {
+            hub.get("/v1/agent/metrics?format=prometheus")
+                .ok()
+                .unwrap()
+                .text()
+        }),
+    ]
+    .join("; ")
 }
 
 fn consul_servers(count: usize) -> Federation {
@@ -100,23 +140,26 @@ fn at_rest(nodes: &[Node]) -> String {
 
 /// Prints the row of one federation.
 pub fn measure(shape: &str, count: usize) {
+    let prepare = || Federation::prepare("idle", count, 1);
     let mut federation = match shape {
-        "hub" => causeway(count, false),
-        "reachable" => causeway(count, true),
+        "hub" => causeway(prepare(), false),
+        "reachable" => causeway(prepare(), true),
+        "replicating" => replicating(prepare()),
         "consul" => consul_servers(count),
-        _ => panic!("unknown shape {shape}: use hub, reachable or consul"),
+        _ => panic!("unknown shape {shape}: use hub, reachable, replicating or consul"),
     };
-    if std::env::var_os("PRIMARY").is_some() {
-        federation.configure(|_| json!({"primary_datacenter": "dc1"}));
-    }
     let start = |node: &mut Node| match shape {
         "consul" => node.start_consul(&consul(), "err"),
         _ => node.start_quietly(),
     };
-    let nodes = &mut federation.nodes;
 
     let began = Instant::now();
-    nodes.iter_mut().for_each(start);
+    std::thread::scope(|scope| {
+        for node in &mut federation.nodes {
+            scope.spawn(move || start(node));
+        }
+    });
+    let nodes = &mut federation.nodes[..count];
     for node in nodes.iter() {
         wait("all datacenters are known", TIMEOUT, || {
             let known = node.get("/v1/catalog/datacenters").json()?;
@@ -125,6 +168,14 @@ pub fn measure(shape: &str, count: usize) {
         });
     }
     let known = began.elapsed().as_secs_f64();
+
+    for n in (0..100).filter(|_| shape == "replicating") {
+        let failover = json!({"*": {"Datacenters": ["dc1", "dc2"]}});
+        let entry = json!({"Kind": "service-resolver", "Name": format!("service-{n}"), "Failover": failover});
+        wait("a config entry", TIMEOUT, || {
+            nodes[0].put("/v1/config", &entry.to_string()).ok()
+        });
+    }
 
     // A gateway visits each datacenter that it can dial once, one in two seconds.
     let visits = if shape == "reachable" && count > 20 {
@@ -153,8 +204,13 @@ pub fn measure(shape: &str, count: usize) {
         wait("the hub answers", TIMEOUT, || read(caller, &nodes[0]));
         wait("a spoke answers", TIMEOUT, || read(caller, callee));
     }
-    println!(
-        "{first:.1}; {later:.1} | {:.1} |",
+    print!(
+        "{first:.1}; {later:.1} | {:.1} | ",
         began.elapsed().as_secs_f64()
     );
+    std::io::Write::flush(&mut std::io::stdout()).unwrap();
+    match shape {
+        "consul" => println!("|"),
+        _ => println!("{} |", tools(&nodes[0])),
+    }
 }

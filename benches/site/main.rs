@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! CONSUL_BIN=/path/to/consul cargo bench --bench site [-- ROW ...]
-//!                     rows: names overload writes syncs change history stall readers views failure size checks lists
+//!                     rows: names overload writes syncs change history stall readers views failure size disk audit checks lists
 //! ROUNDS=5            rounds of the short rows, of which medians are printed
 //! INSTANCES=100000    for `size`; READERS=10000 for `readers`; VIEWS=1000 for `views`; AGENTS=30 for `failure`
 //! SERVICES=5000       for `lists`, with three instances each
@@ -25,6 +25,7 @@ mod names;
 mod paced;
 mod quorum;
 mod size;
+mod storage;
 mod subject;
 mod writes;
 
@@ -145,6 +146,16 @@ fn main() {
             datacenter.start();
             size::registrations(&runtime, &mut table, &datacenter);
         }
+    }
+
+    if on("disk") {
+        for mut datacenter in make("disk") {
+            datacenter.start();
+            storage::disk(&runtime, &mut table, &datacenter);
+        }
+    }
+    if on("audit") {
+        storage::audit(&runtime, &mut table, rounds);
     }
 
     if on("checks") {

@@ -260,6 +260,15 @@ pub fn registrations(runtime: &Runtime, table: &mut Table, datacenter: &Datacent
         );
     }
 
+    let disk = usage::disk_mb(&leader.dir.join("data"));
+    table.add(
+        "17 data directory of an idle leader",
+        "MB",
+        false,
+        datacenter.kind(),
+        disk,
+    );
+
     let before = kb(&[leader.pid()]);
     let registration = |n: usize| {
         let body = json!({
@@ -303,6 +312,14 @@ pub fn registrations(runtime: &Runtime, table: &mut Table, datacenter: &Datacent
         false,
         datacenter.kind(),
         kb(&[leader.pid()]) / 1024.0,
+    );
+    let disk = usage::disk_mb(&leader.dir.join("data"));
+    table.add(
+        "17 data directory of the leader then",
+        "MB",
+        false,
+        datacenter.kind(),
+        disk,
     );
 }
 

@@ -1,7 +1,9 @@
-//! CPU time and memory of processes and of the machine. Requests per CPU-second are comparable
+//! CPU time, memory and disk space that processes use. Requests per CPU-second are comparable
 //! between machines with different load; requests per second are not.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 
 /// User and system CPU time of the processes, in seconds.
 fn cpu(pids: &[u32]) -> f64 {
@@ -59,4 +61,11 @@ pub fn status_kb(pid: u32, field: &str) -> f64 {
 /// Resident memory of the processes, in kB.
 pub fn rss_kb(pids: &[u32]) -> f64 {
     pids.iter().map(|pid| status_kb(*pid, "VmRSS")).sum()
+}
+
+/// The disk space of a file or directory, in MB. Files that disappear meanwhile do not count.
+pub fn disk_mb(path: &Path) -> f64 {
+    let own = fs::metadata(path).map_or(0, |metadata| metadata.blocks() * 512);
+    let entries = fs::read_dir(path).into_iter().flatten().flatten();
+    own as f64 / 1e6 + entries.map(|entry| disk_mb(&entry.path())).sum::<f64>()
 }
