@@ -6,7 +6,9 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use causeway_testkit::harness::{Dir, Federation, Node, TEST_TIMEOUT, causeway, wait_for_log};
+use causeway_testkit::harness::{
+    Dir, Federation, Node, TEST_TIMEOUT, causeway, run_cli, wait_for_log,
+};
 use serde_json::json;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -316,4 +318,17 @@ fn links_that_are_refused_at_first_are_followed() {
     let follow = format!("causeway changes -follow -http-addr={addr}");
     let follows = crate::secure_setup::Running::start(&dir.0, &dir.0, &follow);
     wait_for_log("link of g to dc2", || follows.log());
+}
+
+#[test]
+fn validate_warns_about_a_directory_without_configuration() {
+    let dir = Dir::new("validate-empty");
+    let warns = || {
+        let output = run_cli(&["validate", dir.0.to_str().unwrap()]);
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stderr).contains("has no .json or .hcl file")
+    };
+    assert!(warns());
+    std::fs::write(dir.0.join("agent.json"), "{}").unwrap();
+    assert!(!warns());
 }

@@ -59,5 +59,26 @@ pub(super) fn warnings(input: &Input) -> Result<Vec<String>, ConfigError> {
     .read()?;
     let mut warnings = causeway_node::check(&plan)?;
     warnings.extend(causeway_node::check_machine(&mut plan)?);
+    let empty = input
+        .operands
+        .iter()
+        .filter(|path| is_without_configuration(path));
+    warnings.extend(
+        empty
+            .filter(|_| input.value("config-format").is_none())
+            .map(|path| {
+                format!("{path} has no .json or .hcl file, and its subdirectories are not read")
+            }),
+    );
     Ok(warnings)
+}
+
+fn is_without_configuration(directory: &str) -> bool {
+    std::fs::read_dir(directory).is_ok_and(|entries| {
+        let mut paths = entries.flatten().map(|entry| entry.path());
+        !paths.any(|path| {
+            path.extension()
+                .is_some_and(|end| end == "json" || end == "hcl")
+        })
+    })
 }

@@ -150,15 +150,22 @@ impl Routes {
         Reason::Unreachable.status(text)
     }
 
-    /// Records since when datacenters have no link, based on the previous table.
-    pub(crate) fn mark_unlinked(&mut self, before: &Self, now: Instant) {
+    /// Records since when datacenters have no link, based on the previous table. The time in which
+    /// one `has_path` for a link on demand does not count.
+    pub(crate) fn mark_unlinked(
+        &mut self,
+        before: &Self,
+        now: Instant,
+        has_path: impl Fn(&str) -> bool,
+    ) {
         for (datacenter, route) in &mut self.by_datacenter {
             let earlier = before
                 .by_datacenter
                 .get(datacenter)
                 .and_then(|r| r.unlinked_since);
-            route.unlinked_since = (route.links.is_empty() && route.siblings.is_empty())
-                .then(|| earlier.unwrap_or(now));
+            route.unlinked_since =
+                (route.links.is_empty() && route.siblings.is_empty() && !has_path(datacenter))
+                    .then(|| earlier.unwrap_or(now));
         }
     }
 

@@ -73,7 +73,7 @@ pub static PRIMARY: Command = Command {
     name: "federation primary",
     operands: "",
     rest: Rest::Flags,
-    about: "Show the primary of each datacenter, and the writes that this one dropped when it yielded",
+    about: "Show the primary of each datacenter, and the writes that this datacenter lost when another one was promoted",
     more: "",
     flags: &[FORMAT],
     http: true,

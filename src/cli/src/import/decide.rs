@@ -7,7 +7,7 @@ use super::record::Entry;
 /// The reason why an item is left as it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Conflict {
-    #[error("import did not write the one at the destination")]
+    #[error("the destination has a different item that import did not write")]
     NotImported,
     #[error("it was changed at the destination since import wrote it")]
     Changed,

@@ -792,7 +792,13 @@ impl Inner {
                 () = inner.parts.stop.cancelled() => CloseCode::Stopping,
             };
             served.transport.close(code);
-            tracing::info!(datacenter = served.datacenter, ?code, "flow connection closed");
+            let reason = match code {
+                CloseCode::Silent => "the other end closed it or stopped answering",
+                CloseCode::Distrusted => "its certificate is no longer trusted",
+                CloseCode::Removed => "its datacenter was removed",
+                _ => "this gateway closed it",
+            };
+            tracing::info!(datacenter = served.datacenter, reason, "flow connection closed");
             if let Some(peer) = inner.peers().get_mut(&served.datacenter) {
                 peer.connections.retain(|other| !Arc::ptr_eq(other, &served));
                 inner.widen(peer);

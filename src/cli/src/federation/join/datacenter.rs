@@ -44,7 +44,7 @@ pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), Federat
          {out}/{name}/agent is for machines without a server. Configurations for a separate gateway or server are in {out}; they lack data_dir,\n\
          retry_join and tokens.\n\n\
          Other datacenters may read and write all services and keys of {name} until \"exports\" is set on its servers\n\
-         (`causeway federation exports`). Gossip is encrypted with a new key: where agents run already, write theirs into \"encrypt\".\n{access}",
+         (`causeway federation exports`). Gossip uses a new key. If this datacenter already has agents, set \"encrypt\" to their key.\n{access}",
     );
     Ok((done, granted))
 }

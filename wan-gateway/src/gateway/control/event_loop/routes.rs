@@ -154,7 +154,7 @@ impl RoutePublisher {
                 routes.add_opening(Arc::clone(&active.link));
             }
         }
-        routes.mark_unlinked(&context.routes.load(), now);
+        routes.mark_unlinked(&context.routes.load(), now, has_path);
         context.routes.swap(Arc::new(routes)).retire();
         self.next_at = next_due(started, BATCH_DELAY, MAX_ROUTES_INTERVAL);
     }
