@@ -5,7 +5,7 @@ use std::io::Read;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{TEST_TIMEOUT, dns, pace_until, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, dns, wait};
 use causeway_testkit::lab::{Space, cable};
 use hickory_proto::rr::RecordType;
 use serde_json::json;
@@ -44,8 +44,6 @@ fn ask(container: &Space, address: &str) -> Result<String, String> {
 }
 
 fn dig(container: &Space, name: &str, kind: RecordType) -> Result<dns::Reply, String> {
-    // Above 500 queries a second, a container gets truncated responses without records.
-    pace_until(Instant::now() + Duration::from_millis(10));
     let server = SocketAddr::from((Ipv4Addr::new(172, 17, 0, 1), 53));
     container.within(|| dns::query_at(server, name, kind, TEST_TIMEOUT))
 }
@@ -73,6 +71,19 @@ fn await_refusal(host: &Machine, container: &Space, token: &str, reason: &str) {
             Err(listed)
         }
     });
+}
+
+/// Above 500 queries a second, a container would get truncated responses without records.
+#[test]
+#[ignore = "needs root"]
+fn a_wait_pauses_between_its_probes_in_a_namespace() {
+    let space = Space::new("polling");
+    let (began, mut probes) = (Instant::now(), 0);
+    wait("eleven probes", TEST_TIMEOUT, || {
+        space.within(|| probes += 1);
+        (probes > 10).then_some(()).ok_or_else(String::new)
+    });
+    assert!(began.elapsed() >= Duration::from_millis(100));
 }
 
 #[test]

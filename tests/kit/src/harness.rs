@@ -93,7 +93,7 @@ pub fn wait<T>(what: &str, within: Duration, mut probe: impl FnMut() -> Result<T
             waited <= within,
             "{what}: not within {within:?}; at last: {last}"
         );
-        std::thread::park_timeout((waited / 32).clamp(POLL_INTERVAL, 16 * POLL_INTERVAL));
+        pace_until(Instant::now() + (waited / 32).clamp(POLL_INTERVAL, 16 * POLL_INTERVAL));
     }
 }
 
@@ -102,17 +102,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(15);
 
 /// One step of a polling loop that a test writes itself.
 pub fn poll_delay() {
-    std::thread::park_timeout(POLL_INTERVAL);
+    pace_until(Instant::now() + POLL_INTERVAL);
 }
 
 /// As [`poll_delay`], for loops that measure when a condition became true.
 pub fn short_poll_delay() {
-    std::thread::park_timeout(Duration::from_millis(1));
+    pace_until(Instant::now() + Duration::from_millis(1));
 }
 
 /// Paces a load generator: returns when the next request is due. Never use it between an action and
 /// the check of its effect.
 pub fn pace_until(due: Instant) {
+    // The end of a scoped thread, as in `Space::within`, makes the next park return at once.
     while let Some(left) = due
         .checked_duration_since(Instant::now())
         .filter(|left| !left.is_zero())
