@@ -282,8 +282,16 @@ impl Settings {
             } else {
                 format!("{prefix}.{name}")
             };
+            // Release 0.2.0 accepted any value for `audit`, and its files must still start.
+            let is_lenient = key
+                .split('.')
+                .next()
+                .is_some_and(|block| block.eq_ignore_ascii_case("audit"));
             if let Some(def) = find(&key) {
-                self.put(def, v, origin)?;
+                match self.put(def, v, origin) {
+                    Err(error) if is_lenient => self.warn(format!("{error}, so it has no effect")),
+                    result => result?,
+                }
                 continue;
             }
             let inner = format!("{key}.");
@@ -303,6 +311,9 @@ impl Settings {
                         self.read_object(origin, &key, object, unknown)?;
                     }
                 }
+                _ if is_lenient => self.warn(format!(
+                    "{origin}: key {key:?} has no effect: only \"audit.path\" enables the audit log"
+                )),
                 _ if is_object => {
                     return Err(ConfigError::new(
                         origin,
@@ -676,6 +687,26 @@ mod tests {
              invalid config key \"statsd_addr\"; it is called \"telemetry.statsd_address\" since Consul 1.0; \
              invalid config key \"zzz\"; remove it (`causeway reference config` lists all keys)"
         );
+    }
+
+    #[test]
+    fn any_audit_block_is_accepted_with_a_warning_that_names_the_key() {
+        for (value, key) in [
+            (r#"{"pth":"a"}"#, "audit.pth"),
+            (r#"[{"x":{"y":1}}]"#, "audit.x"),
+            (r#"{"path":{}}"#, "audit.path"),
+            ("true", "audit"),
+            ("[1]", "audit"),
+        ] {
+            let settings = read(&[("x.json", &format!(r#"{{"audit":{value}}}"#))]).unwrap();
+            let warning = settings.warnings().concat();
+            assert!(
+                warning.starts_with(&format!("x.json: key {key:?}"))
+                    && warning.contains("has no effect"),
+                "{warning}"
+            );
+        }
+        assert!(read(&[("x.json", r#"{"auditing":{}}"#)]).is_err());
     }
 
     fn read(texts: &[(&str, &str)]) -> Result<Settings, ConfigError> {
