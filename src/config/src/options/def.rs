@@ -75,9 +75,17 @@ pub fn closest_match<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> Op
         .map(|(_, k)| k)
 }
 
-/// Levenshtein distance.
+/// Levenshtein distance, in which a word with two neighbouring letters swapped has the distance 1.
 fn distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
+    let is_swapped_at = |at: usize| {
+        let mut swapped = b.clone();
+        swapped.swap(at - 1, at);
+        swapped != b && a.chars().eq(swapped)
+    };
+    if (1..b.len()).any(is_swapped_at) {
+        return 1;
+    }
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, ca) in a.chars().enumerate() {
         let mut diagonal = row[0];
@@ -100,6 +108,10 @@ mod tests {
         let known = || ["datacenter", "data_dir", "dns_config.node_ttl"].into_iter();
         assert_eq!(closest_match("datacentre", known()), Some("datacenter"));
         assert_eq!(closest_match("datadir", known()), Some("data_dir"));
+        assert_eq!(
+            closest_match("gte", ["put", "get"].into_iter()),
+            Some("get")
+        );
         assert_eq!(closest_match("zzz", known()), None);
     }
 }
