@@ -79,7 +79,7 @@ fn is_hidden(change: &Change) -> bool {
 }
 
 fn includes(kinds: &[i32], place: usize) -> bool {
-    // Only agents of release 0.2.0 name no kind. They would show the later kinds as empty rows.
+    // Clients of release 0.2.0 name no kind. They would show the later kinds as empty rows.
     if kinds.is_empty() {
         return place <= LEADERS;
     }

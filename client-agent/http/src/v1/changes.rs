@@ -246,7 +246,8 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
     let mut kinds: Vec<i32> = kinds.into_iter().map(kind).collect::<Result<_, _>>()?;
     let names_later_kind = kinds.iter().any(|kind| *kind > i32::from(Kind::Leader));
-    if kinds.is_empty() {
+    // Without kinds, servers list those of release 0.2.0, whose clients know no others.
+    if kinds.is_empty() && call.params.flag("all")? {
         kinds.extend(KINDS.map(|(_, kind)| i32::from(kind)));
     }
     let request = ChangesRequest {
