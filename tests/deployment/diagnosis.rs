@@ -157,13 +157,12 @@ fn resolve_describes_shares_without_a_failover_rule() {
 #[test]
 fn the_log_has_no_rust_syntax() {
     let deployment = Deployment::start("plain-log");
-    let rust = Regex::new(r#"causeway_\w+::|\\n|=\["|=\{"|=[A-Z]\w+(\(| \{)"#).unwrap();
+    let rust = Regex::new(r#"[a-z_]{5}::|end=[A-Z]|\\n|=\["|=\{"|=[A-Z]\w+(\(| \{)"#).unwrap();
     for machine in &deployment.machines {
+        machine.stop_with("INT");
         let log = machine.log();
         assert!(log.contains("ready"), "{log}");
-        // Libraries log only errors, in their own words.
-        let own = log.lines().filter(|line| !line.contains(" ERROR "));
-        let lines: Vec<&str> = own.filter(|line| rust.is_match(line)).collect();
+        let lines: Vec<&str> = log.lines().filter(|line| rust.is_match(line)).collect();
         assert!(lines.is_empty(), "{lines:#?}");
     }
 }

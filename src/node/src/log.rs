@@ -60,11 +60,12 @@ pub fn filter(settings: &Settings) -> Result<EnvFilter, ConfigError> {
         }
     };
 
-    // Libraries log one level less, so that a log at INFO is about Causeway.
+    // Libraries log one level less, so that a log at INFO is about Causeway. openraft logs errors
+    // even at a clean shutdown, and the server itself reports those that stop Raft.
     let libraries = if matches!(level, "trace" | "debug") {
         "info"
     } else {
-        "error"
+        "error,openraft=off"
     };
     let ours = [
         "causeway",
@@ -395,6 +396,34 @@ mod tests {
             log.lines().count() == 2 && log.ends_with("as ever\n") && !log.contains('\r'),
             "{log}"
         );
+    }
+
+    #[test]
+    fn openraft_is_logged_only_for_debugging() {
+        for (level, is_logged) in [(tracing::Level::INFO, false), (tracing::Level::DEBUG, true)] {
+            let mut settings = Settings::default();
+            settings.set_flag(&t::LOG_LEVEL, level.as_str()).unwrap();
+            let file = tempfile::NamedTempFile::new().unwrap();
+            let layer = tracing_subscriber::fmt::layer()
+                .with_writer(file.reopen().unwrap())
+                .with_filter(filter(&settings).unwrap());
+            let tap = Tap::default();
+            let mut monitor = tap.follow(level, false).unwrap();
+            tracing::subscriber::with_default(
+                Registry::default().with(layer).with(tap.layer()),
+                || {
+                    tracing::error!(target: "openraft::raft::raft_inner", "raft stopped");
+                    tracing::error!(target: "quinn", "another library");
+                },
+            );
+            let log = std::fs::read_to_string(file.path()).unwrap();
+            assert!(log.contains("another library"), "{log}");
+            assert_eq!(log.contains("raft stopped"), is_logged, "{log}");
+            assert_eq!(
+                monitor.try_recv().unwrap().ends_with(b"raft stopped\n"),
+                is_logged
+            );
+        }
     }
 
     #[test]

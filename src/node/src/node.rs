@@ -103,7 +103,14 @@ impl Node {
     /// standard input.
     pub(super) async fn run_until_shutdown(mut self, mut signals: Signals) -> ExitCode {
         let end = self.wait_for_shutdown(&mut signals).await;
-        tracing::info!(?end, "ending");
+        let how = match end {
+            ShutdownReason::Stop => "without leaving the datacenter",
+            ShutdownReason::Leave => "leaving the datacenter",
+            ShutdownReason::LeaveToOthers => "leaving the datacenter if other gateways remain",
+            ShutdownReason::Left => "after leaving the datacenter",
+            ShutdownReason::Broken => "after a failure",
+        };
+        tracing::info!(end = how, "ending");
         systemd::notify(systemd::STOPPING);
 
         // Before it leaves the gossip pool: from then on the other gateways take no packets from

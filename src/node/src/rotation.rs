@@ -336,7 +336,12 @@ impl Rotation {
             tracing::error!(%error, "cannot change the CA file");
             KeyringError::Settings
         })?;
-        tracing::info!(?step, "changed the CAs");
+        let step = if step == Step::Trust {
+            "trust the new CA"
+        } else {
+            "retire the old CA"
+        };
+        tracing::info!(step, "changed the CAs");
         Ok(())
     }
 }

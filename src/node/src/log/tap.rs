@@ -59,6 +59,7 @@ fn wants(follows: u8, meta: &Metadata<'_>) -> bool {
         0 => 0,
         _ if ours => follows,
         4.. => 3,
+        _ if meta.target().starts_with("openraft") => 0,
         _ => 1,
     };
     rank(*meta.level()) <= limit

@@ -588,7 +588,7 @@ impl JoinService {
             (JoinDecision::Refuse(refusal, text), _) => {
                 tracing::warn!(
                     datacenter = request.datacenter,
-                    ?refusal,
+                    refusal = text,
                     "refused a joining datacenter"
                 );
                 JoinReply::refused(refusal, text)
