@@ -66,6 +66,13 @@ groups:
           severity: warning
         annotations:
           summary: 'The {{ $labels.listener }} listener of {{ $labels.instance }} drops connections at the limit {{ $labels.limit }}.'
+      - alert: CausewayAuditLinesLost
+        expr: 'increase(causeway_audit_lost_lines_total[15m]) > 0 or (causeway_audit_lost_lines_total > 0 unless causeway_audit_lost_lines_total offset 15m)'
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} is losing lines of its audit log. Check whether the disk of audit.path is full.'
       - alert: CausewayBackupMissing
         expr: 'time() - max by (dc) (causeway_backup_last_success_timestamp_seconds) > 7200 or (max by (dc) (consul_server_isLeader) unless max by (dc) (causeway_backup_last_success_timestamp_seconds))'
         for: 30m

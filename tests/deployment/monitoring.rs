@@ -127,6 +127,7 @@ fn prepare(machine: &Machine) {
     }
     let mut config = json!({
         "raft_snapshot_threshold": 20, "raft_snapshot_interval": "1s",
+        "audit": { "path": machine.home.join("audit/audit.json") },
         "limits": { "http_max_conns_per_client": CONNECTION_LIMIT },
     });
     if machine.space.is_some() {
@@ -172,6 +173,11 @@ fn the_dashboard_has_data_and_a_fault_fires_each_alert() {
     });
     prometheus.expect(&["CausewayBackupMissing"], || {
         first.shell("rm backups/*").unwrap();
+    });
+    prometheus.expect(&["CausewayAuditLinesLost"], || {
+        first
+            .shell("mv audit moved; touch audit; rm -r moved; causeway reload")
+            .unwrap();
     });
     prometheus.expect(&["CausewayConnectionsDropped"], || {
         let connect = |_| second.within(|| TcpStream::connect(second.local(8501)));
