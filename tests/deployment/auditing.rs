@@ -4,13 +4,18 @@ use std::fs;
 use std::io::{ErrorKind, Read};
 use std::net::TcpStream;
 
-use causeway_testkit::harness::{TEST_TIMEOUT, earlier_release, wait, wait_for_log};
+use causeway_testkit::harness::{TEST_TIMEOUT, causeway, earlier_release, wait, wait_for_log};
 use serde_json::{Value, json};
 
 use crate::fixture::{Deployment, Machine, Options, code_blocks, printed, succeeded};
+use crate::health::SmallDisk;
 
 const PAGE: &str = "auditing.md";
 const VALUE: &str = "a-confidential-value";
+const PUBLIC_KEY: &str = "-----BEGIN PUBLIC KEY-----
+MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAEXVfzFVYga13ctj18ycVWvsFpY6mt
+yajCt/VnryR0UEWje5+mWozW1SbFLKhPC7I+G2FuWcxunOvhUGTcBhGFFw==
+-----END PUBLIC KEY-----";
 const WEB: &str = "web.service.dc3.consul";
 
 /// A code block about the audit log, with the machine's own directory.
@@ -230,14 +235,15 @@ fn find_refusals(deployment: &Deployment) {
                 answer => Err(answer.text()),
             }
         });
-        await_line(
+        let line = await_line(
             deployment,
             "dc1",
             &["\"denied\"", operation, &reader.accessor],
         );
+        assert_eq!(line["Author"]["Node"], agent.name, "{line}");
     }
 
-    let journal = get(agent, "/v1/changes", &reader.secret);
+    let journal = get(agent, "/v1/changes?all", &reader.secret);
     let changes = journal["Changes"].as_array().unwrap();
     assert!(
         changes.len() == 1 && changes[0].get("Author").is_none(),
@@ -295,6 +301,131 @@ fn lose_lines_and_recover(deployment: &Deployment) {
     put(server, "/v1/kv/logged", token, "");
     await_line(deployment, "dc2", &["key logged"]);
     assert!(await_line(deployment, "dc2", &["\"lost\""])["Lines"].as_u64() > Some(0));
+}
+
+#[test]
+fn the_api_lists_the_later_kinds_only_on_request() {
+    let deployment = Deployment::shared();
+    for (query, is_listed) in [("", false), ("?all", true), ("?kind=acl", true)] {
+        let journal = get(
+            deployment.agent("dc1"),
+            &format!("/v1/changes{query}"),
+            &deployment.token("dc1"),
+        );
+        assert_eq!(
+            journal.to_string().contains(r#""Kind":"acl""#),
+            is_listed,
+            "{query:?}"
+        );
+    }
+}
+
+#[test]
+fn failed_logins_and_misplaced_secrets_are_logged_without_the_secret() {
+    let deployment = start("audit-secrets");
+    let (agent, root) = (deployment.agent("dc1"), &deployment.token("dc1"));
+    let method =
+        json!({ "Name": "ci", "Type": "jwt", "Config": { "JWTValidationPubKeys": [PUBLIC_KEY] } });
+    put(agent, "/v1/acl/auth-method", root, &method.to_string());
+    for (caller, method) in [(agent, "ci"), (deployment.server("dc1"), "unknown")] {
+        let login = json!({ "AuthMethod": method, "BearerToken": VALUE }).to_string();
+        assert_ne!(caller.http("POST", "/v1/acl/login", "", &login).code, 200);
+        await_line(
+            &deployment,
+            "dc1",
+            &["Acl/Login", "\"denied\"", &caller.name],
+        );
+    }
+    assert_eq!(agent.put("/v1/kv/a", VALUE, VALUE).code, 403);
+    await_line(&deployment, "dc1", &["Kv/Apply", "ACL not found"]);
+    agent.put(
+        &format!("/v1/agent/token/{VALUE}"),
+        root,
+        r#"{"Token": "agent"}"#,
+    );
+    await_line(&deployment, "dc1", &["/v1/agent/token/", "\"failed\""]);
+    let log = audit_log(&deployment, "dc1");
+    assert!(!log.contains(VALUE), "{log}");
+}
+
+/// The leader replaces these deletions by thousands of others, to spare the federation's state.
+#[test]
+fn a_deletion_of_all_keys_is_logged_as_it_was_requested() {
+    let deployment = start("audit-deletion");
+    let (agent, root) = (deployment.agent("dc1"), &deployment.token("dc1"));
+    put(
+        agent,
+        "/v1/txn",
+        root,
+        r#"[{"KV": {"Verb": "delete-tree", "Key": "c"}}]"#,
+    );
+    let line = await_line(&deployment, "dc1", &["delete-tree key c"]);
+    assert_eq!(line["Objects"], json!(["delete-tree key c"]));
+    agent
+        .http("DELETE", "/v1/kv/?recurse", root, "")
+        .ok()
+        .unwrap();
+    await_line(
+        &deployment,
+        "dc1",
+        &["kv.delete-tree", "\"ok\"", &agent.name],
+    );
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_audit_log_survives_a_cut_restarts_and_a_full_disk() {
+    let deployment = start("audit-faults");
+    let (caller, server, root) = (
+        deployment.agent("dc2"),
+        deployment.server("dc3"),
+        &deployment.token("dc1"),
+    );
+    deployment.cut("dc3");
+    assert_eq!(caller.put("/v1/kv/during?dc=dc3", root, VALUE).code, 500);
+    put(server, "/v1/kv/local", root, VALUE);
+    await_line(&deployment, "dc3", &["key local", "\"ok\""]);
+    deployment.heal("dc3");
+    put(caller, "/v1/kv/after?dc=dc3", root, VALUE);
+    await_line(&deployment, "dc3", &["key after", "\"ok\"", &caller.name]);
+    // The write may still arrive after the cut.
+    wait("the log to agree with the data", TEST_TIMEOUT, || {
+        let is_stored = server.get("/v1/kv/during", root).code == 200;
+        let log = audit_log(&deployment, "dc3") + &audit_log(&deployment, "dc2");
+        assert!(!log.contains(VALUE) && !log.contains(root), "{log}");
+        (log.contains("key during") == is_stored)
+            .then_some(())
+            .ok_or(log)
+    });
+
+    server.write_config("rotation.json", &json!({ "log_rotate_max_files": 1 }));
+    for _ in 0..2 {
+        server.kill();
+        server.start();
+    }
+    assert!(
+        audit_log(&deployment, "dc3").contains("key after"),
+        "restarts deleted the history"
+    );
+
+    server.kill();
+    let directory = server.home.join("audit");
+    let _disk = SmallDisk::mount(&directory);
+    let filler = directory.join("filler");
+    fs::write(&filler, vec![0; 60 << 10]).unwrap();
+    server.start();
+    // The disk fills up in the middle of a line.
+    for number in 0..30 {
+        put(server, &format!("/v1/kv/{number}"), root, VALUE);
+    }
+    wait_for_log("the audit log is losing lines", || server.log());
+    fs::remove_file(filler).unwrap();
+    put(server, "/v1/kv/recovered", root, VALUE);
+    await_line(&deployment, "dc3", &["key recovered"]);
+    await_line(&deployment, "dc3", &["\"lost\""]);
+    for line in audit_log(&deployment, "dc3").lines() {
+        assert!(line.parse::<Value>().is_ok(), "{line}");
+    }
 }
 
 /// Exports `web` of dc3, which dc2 reaches through a relay, only to these nodes.
@@ -416,6 +547,15 @@ fn the_earlier_release_reads_what_has_authors_and_vouches_for_no_node() {
     put(earlier, "/v1/kv/earlier", root, "");
     let line = await_line(&deployment, "dc1", &["key earlier"]);
     assert_eq!(line["Author"]["Address"], earlier.address.to_string());
+    earlier.install(causeway());
+    assert!(printed(&earlier.cli_as(root, &["changes"])).contains("key earlier"));
+    let current = deployment.server("dc1");
+    current.install(earlier_release());
+    let rows = current.run(&["changes", "-limit=0"]);
+    assert!(
+        rows.contains("key earlier") && !rows.contains(" acl\n"),
+        "{rows}"
+    );
     let journal = get(earlier, "/v1/changes", root);
     assert!(
         journal["Changes"]

@@ -511,10 +511,10 @@ fn a_server_without_space_for_snapshots_keeps_running() {
 }
 
 /// A file system of 64 KiB, mounted until it is dropped.
-struct SmallDisk(std::path::PathBuf);
+pub(crate) struct SmallDisk(std::path::PathBuf);
 
 impl SmallDisk {
-    fn mount(directory: &std::path::Path) -> Self {
+    pub(crate) fn mount(directory: &std::path::Path) -> Self {
         let mounted = std::process::Command::new("mount")
             .args(["-t", "tmpfs", "-o", "size=64k", "tmpfs"])
             .arg(directory)

@@ -18,7 +18,7 @@ use causeway_proto::channel::Channel;
 use causeway_proto::meta::{Consistency, MAX_WAIT, Meta, ResponseMeta, Source};
 use causeway_proto::rejection::Reason;
 use causeway_proto::trace::Trace;
-use causeway_proto::{member, registration};
+use causeway_proto::{audit, member, registration};
 use futures::future::BoxFuture;
 use http::{HeaderMap, Method, StatusCode};
 use serde::Serialize;
@@ -100,18 +100,22 @@ impl Call<'_> {
     /// Metadata of a call that is not a read: datacenter, token and trace.
     pub(crate) fn meta(&self) -> Result<Meta, Failure> {
         let meta = params::meta(&self.params, self.headers, &self.ctx.info.datacenter)?;
-        let source = || {
+        Ok(Meta {
+            trace: Some(self.trace),
+            source: self.source(),
+            token: self.or_default(meta.token),
+            timeout: self.timeout(),
+            ..meta
+        })
+    }
+
+    /// The origin of the request. That of a read is only needed for the audit log, if it is denied.
+    fn source(&self) -> Option<Box<Source>> {
+        (self.method != Method::GET || audit::is_enabled()).then(|| {
             Box::new(Source {
                 address: self.from.map(|ip| ip.to_canonical()),
                 node: self.ctx.info.node_name.clone(),
             })
-        };
-        Ok(Meta {
-            trace: Some(self.trace),
-            source: (self.method != Method::GET).then(source),
-            token: self.or_default(meta.token),
-            timeout: self.timeout(),
-            ..meta
         })
     }
 
@@ -330,6 +334,7 @@ impl Call<'_> {
             self.discovery,
         )?;
         options.meta.trace = Some(self.trace);
+        options.meta.source = self.source();
         options.meta.timeout = self.timeout().filter(|_| options.meta.min_index == 0);
         options.meta.token = self.or_default(options.meta.token.take());
         if let Some(left) = self.left.filter(|_| options.meta.min_index > 0) {

@@ -13,7 +13,7 @@ use causeway_proto::moving::change::Change as Move;
 use causeway_proto::name::is_reserved_key;
 use causeway_proto::txn::op::Op;
 
-use crate::store::{State, Store, acl_change_of};
+use crate::store::{REQUESTED, State, Store, acl_change_of};
 
 tokio::task_local! {
     static AUTHOR: Author;
@@ -33,7 +33,10 @@ pub(super) fn current_author() -> Author {
 
 pub(super) fn begin(command: &Command, author: &Author, store: &Store) -> Pending {
     Pending::begin(|| {
-        let (operation, objects) = describe(command.command.as_ref()?, &store.state())?;
+        let state = store.state();
+        let (operation, objects) = REQUESTED
+            .try_with(|requested| describe(requested, &state))
+            .unwrap_or_else(|_| describe(command.command.as_ref()?, &state))?;
         Some(Record::new(
             Event::Write,
             &operation,

@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status};
 
 use super::moving::Consul;
 use super::{Handlers, Limits, Log, Service, call_id, reserved};
-use crate::store::{KeyedWrite, MAX_KEY_BYTES, Topic};
+use crate::store::{KeyedWrite, MAX_KEY_BYTES, REQUESTED, Topic};
 
 /// Checks the size of a key and its value.
 pub(super) fn check(limits: &Limits, key: &str, value: &[u8]) -> Result<(), Status> {
@@ -92,10 +92,13 @@ impl<L: Log> Handlers<L> {
             };
             rewritten = Box::pin(self.spare_federation(&deletion)).await?;
         }
-        let command = rewritten.map_or(Command::Kv(request), |rewritten| {
-            Command::Txn(rewritten.request)
-        });
-        let outcome = self.write(call, command).await?;
+        let outcome = match rewritten {
+            Some(rewritten) => {
+                let write = Box::pin(self.write(call, Command::Txn(rewritten.request)));
+                Box::pin(REQUESTED.scope(Command::Kv(request), write)).await?
+            }
+            None => self.write(call, Command::Kv(request)).await?,
+        };
         Ok(ApplyReply {
             done: outcome.done,
             index: outcome.index,

@@ -1,5 +1,6 @@
 //! Service `Txn`.
 
+use causeway_proto::command::command::Command;
 use causeway_proto::meta::Meta;
 use causeway_proto::name::{ReservedKey, is_reserved_key};
 use causeway_proto::rejection::Reason;
@@ -10,7 +11,7 @@ use tonic::{Request, Response, Status};
 
 use super::moving::Consul;
 use super::{Log, Service, call_id, catalog, kv, reserved};
-use crate::store::{MAX_TXN_OPS, has_writes};
+use crate::store::{MAX_TXN_OPS, REQUESTED, has_writes};
 
 impl<L: Log> Service<L> {
     fn check_txn(&self, request: &TxnRequest) -> Result<(), Status> {
@@ -63,11 +64,16 @@ impl<L: Log> Txn for Service<L> {
             }
         }
 
-        let (request, origins) = match self.spare_federation(&request).await? {
-            Some(rewritten) => (rewritten.request, rewritten.origins),
-            None => (request, Vec::new()),
+        let (mut reply, origins) = match self.spare_federation(&request).await? {
+            Some(rewritten) => {
+                let write = Box::pin(self.write_txn(call, rewritten.request));
+                (
+                    REQUESTED.scope(Command::Txn(request), write).await?,
+                    rewritten.origins,
+                )
+            }
+            None => (self.write_txn(call, request).await?, Vec::new()),
         };
-        let mut reply = self.write_txn(call, request).await?;
         for error in &mut reply.errors {
             error.op_index = origins
                 .get(error.op_index as usize)

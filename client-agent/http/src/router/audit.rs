@@ -51,7 +51,14 @@ fn of_call(call: &Call<'_>, endpoint: &Endpoint) -> Record {
         };
     }
     // Paths for the servers may end in a secret: a legacy token, or the ID of a session or a query.
-    if endpoint.right != Right::Servers && !call.rest.is_empty() {
+    // A client may also put a token's secret in the place of its kind.
+    let is_word = call
+        .rest
+        .chars()
+        .all(|c| c.is_ascii_lowercase() || c == '_');
+    let may_be_secret =
+        endpoint.right == Right::Servers || (endpoint.path == "/v1/agent/token/" && !is_word);
+    if !may_be_secret && !call.rest.is_empty() {
         record.objects.push(call.rest.clone());
     }
     record

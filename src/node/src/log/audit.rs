@@ -61,7 +61,7 @@ pub(crate) fn start(settings: &Settings) -> Result<(), ConfigError> {
         )
     };
     let rotation = super::rotation(settings)?;
-    let file = match LogFile::open(&path, rotation) {
+    let file = match LogFile::resume(&path, rotation) {
         Ok(file) => Some(file),
         // A full disk must not keep a server from restarting either.
         Err(error)

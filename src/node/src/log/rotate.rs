@@ -8,7 +8,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -130,6 +130,34 @@ impl LogFile {
         Ok(this)
     }
 
+    /// Continues the newest file if it can, so that repeated restarts do not rotate the history away.
+    pub fn resume(setting: &str, rotation: Rotation) -> io::Result<Self> {
+        Self::newest(Names::of(setting), rotation).map_or_else(|| Self::open(setting, rotation), Ok)
+    }
+
+    /// Opens the newest file, unless it ends within a line or is dated in the future.
+    fn newest(names: Names, rotation: Rotation) -> Option<Self> {
+        let path = names.list().ok()?.pop()?;
+        let nanos = names.time(path.file_name()?.to_str()?)?;
+        let created_at = UNIX_EPOCH + Duration::from_nanos(nanos.try_into().ok()?);
+        let file = OpenOptions::new()
+            .read(true)
+            .append(true)
+            .open(&path)
+            .ok()?;
+        let written = file.metadata().ok()?.len();
+        let mut last = *b"\n";
+        file.read_at(&mut last, written.saturating_sub(1)).ok()?;
+        (last == *b"\n" && created_at <= SystemTime::now()).then_some(Self {
+            names,
+            rotation,
+            file,
+            path,
+            written,
+            created_at,
+        })
+    }
+
     /// Whether the current file was deleted, so that nobody could read further lines.
     pub fn is_deleted(&self) -> bool {
         self.file.metadata().is_ok_and(|file| file.nlink() == 0)
@@ -219,6 +247,28 @@ mod tests {
             );
         }
         assert_eq!(Names::of("/x.log").time("x-y.log"), None);
+    }
+
+    #[test]
+    fn a_file_is_resumed_unless_it_is_torn_or_full() {
+        let temp = tempfile::tempdir().unwrap();
+        let setting = format!("{}/", temp.path().display());
+        let rotation = Rotation {
+            bytes: Some(4),
+            age: Duration::from_secs(3600),
+            keep: None,
+        };
+        for line in ["", "a\n", "b\n", "c", "d\n"] {
+            LogFile::resume(&setting, rotation)
+                .unwrap()
+                .write_line(line.as_bytes())
+                .unwrap();
+        }
+        let files = Names::of(&setting).list().unwrap();
+        let texts = files
+            .iter()
+            .map(|path| std::fs::read_to_string(path).unwrap());
+        assert_eq!(Vec::from_iter(texts), ["a\nb\n", "c", "d\n"]);
     }
 
     #[test]
