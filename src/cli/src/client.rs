@@ -32,7 +32,7 @@ pub enum ApiError {
     Settings(String),
     /// No response.
     #[error(
-        "cannot reach the agent at {addr}: {reason}; is it running? set -http-addr or CONSUL_HTTP_ADDR to use another, or load the env file of a generated directory"
+        "cannot reach the agent at {addr}: {reason}; is it running? set -http-addr or CONSUL_HTTP_ADDR to use another"
     )]
     Unreachable {
         /// Address of the agent.
