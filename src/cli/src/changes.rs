@@ -244,8 +244,10 @@ fn explain_missing(authors: Option<Authors>) {
 fn table<'a>(changes: impl Iterator<Item = &'a Change>, with_authors: bool) -> String {
     let rows = changes.map(|change| {
         let mut cells = row(change);
-        if with_authors {
-            cells.push(change.author.as_ref().map_or("-".to_owned(), author));
+        // In a column of its own, one long row would push all authors off the screen.
+        if with_authors && let Some(last) = cells.last_mut() {
+            last.push_str("  ");
+            last.push_str(&change.author.as_ref().map_or("-".to_owned(), author));
         }
         cells
     });
