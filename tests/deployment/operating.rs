@@ -3,7 +3,6 @@
 use std::fs;
 
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
-use serde_json::json;
 
 use crate::fixture::{Deployment, Machine, Options, code_blocks};
 

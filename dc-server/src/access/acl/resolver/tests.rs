@@ -645,7 +645,13 @@ async fn a_token_that_is_deleted_before_its_copy_arrives_soon_stops_working() {
         ttl: Duration::from_secs(3600),
         ..settings()
     };
-    let acls = Acls::new(settings, "dc2".into(), Some("dc1".into()), store, gateways);
+    let acls = Acls::new(
+        settings,
+        "dc2".into(),
+        Some("dc1".into()),
+        store,
+        gateways.clone(),
+    );
 
     let earlier = PrimaryAnswer {
         identity: Some(acls.anonymous()),
