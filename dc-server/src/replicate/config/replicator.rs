@@ -23,7 +23,7 @@ use crate::replicate::{NOT_WRITTEN, consistent_read};
 use crate::store::Store;
 
 /// Timeout of a blocking query at the primary; so often an unchanged replica is confirmed.
-const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(2);
+const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(5);
 /// Additional time for the response to such a query.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest delay between retries.
