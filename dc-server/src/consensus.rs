@@ -33,6 +33,9 @@ use std::path::PathBuf;
 
 pub use node::{Consensus, Leadership, NotLeading, Settings};
 
+/// The prefix of the targets of the Raft library's log events.
+pub const RAFT_LOG_TARGET: &str = "openraft";
+
 /// Why consensus could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {

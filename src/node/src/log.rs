@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use causeway_config::options::{ConfigError, Settings, table as t};
+use causeway_server::consensus::RAFT_LOG_TARGET;
 pub use tap::Tap;
 use tracing_subscriber::filter::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;
@@ -60,12 +61,12 @@ pub fn filter(settings: &Settings) -> Result<EnvFilter, ConfigError> {
         }
     };
 
-    // Libraries log one level less, so that a log at INFO is about Causeway. openraft logs errors
-    // even at a clean shutdown, and the server itself reports those that stop Raft.
+    // Libraries log one level less, so that a log at INFO is about Causeway. The Raft library logs
+    // errors even at a clean shutdown, and the server itself reports those that stop Raft.
     let libraries = if matches!(level, "trace" | "debug") {
-        "info"
+        "info".to_owned()
     } else {
-        "error,openraft=off"
+        format!("error,{RAFT_LOG_TARGET}=off")
     };
     let ours = [
         "causeway",
@@ -399,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn openraft_is_logged_only_for_debugging() {
+    fn the_raft_library_is_logged_only_for_debugging() {
         for (level, is_logged) in [(tracing::Level::INFO, false), (tracing::Level::DEBUG, true)] {
             let mut settings = Settings::default();
             settings.set_flag(&t::LOG_LEVEL, level.as_str()).unwrap();
@@ -412,7 +413,7 @@ mod tests {
             tracing::subscriber::with_default(
                 Registry::default().with(layer).with(tap.layer()),
                 || {
-                    tracing::error!(target: "openraft::raft::raft_inner", "raft stopped");
+                    tracing::error!(target: RAFT_LOG_TARGET, "raft stopped");
                     tracing::error!(target: "quinn", "another library");
                 },
             );

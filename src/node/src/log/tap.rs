@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 
 use bytes::Bytes;
+use causeway_server::consensus::RAFT_LOG_TARGET;
 use parking_lot::RwLock;
 use tokio::sync::mpsc;
 use tracing::field::{Field, Visit};
@@ -59,7 +60,7 @@ fn wants(follows: u8, meta: &Metadata<'_>) -> bool {
         0 => 0,
         _ if ours => follows,
         4.. => 3,
-        _ if meta.target().starts_with("openraft") => 0,
+        _ if meta.target().starts_with(RAFT_LOG_TARGET) => 0,
         _ => 1,
     };
     rank(*meta.level()) <= limit
