@@ -6,7 +6,7 @@ use prost::Message;
 use tonic::Status;
 
 /// Bytes of the prefix.
-pub(crate) const PREFIX_BYTES: usize = 5;
+const PREFIX_BYTES: usize = 5;
 
 /// Decodes the only message of a body.
 pub(crate) fn message<M: Message + Default>(body: &Bytes) -> Result<M, Status> {

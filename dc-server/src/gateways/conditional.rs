@@ -20,7 +20,6 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::Gateways;
-use crate::access::frame::PREFIX_BYTES;
 
 /// In a request: the digest of the response that the caller has.
 const KNOWN: HeaderName = HeaderName::from_static("causeway-known");
@@ -91,7 +90,7 @@ async fn read(
     }
 
     let (parts, whole) = channel.call(request).await?.into_parts();
-    let limited = Limited::new(whole, PREFIX_BYTES + MAX_MESSAGE_BYTES);
+    let limited = Limited::new(whole, MAX_MESSAGE_BYTES);
     let whole = match limited.collect().await {
         Ok(whole) => whole,
         Err(error) => {
