@@ -38,9 +38,9 @@ use crate::store::{State, Store, Topic};
 const MAX_IDENTITIES: usize = 4096;
 /// How long a token unknown to the primary is cached.
 const UNKNOWN_TOKEN_TTL: Duration = Duration::from_secs(1);
-/// How long a token is accepted while its copy is on the way. If the token is deleted before that,
-/// replication never shows the deletion.
-const UNREPLICATED_TOKEN_TTL: Duration = Duration::from_secs(2);
+/// How often the primary is asked again about a token whose copy has not arrived. If the token is
+/// deleted before that, replication never shows the deletion.
+const TOKEN_RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for a lookup at the primary.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a write that is forwarded to the primary.
@@ -98,6 +98,8 @@ struct PrimaryAnswer {
     at: Instant,
     /// Index of our own tables at that time. A copy of this token may have come or gone since.
     index: u64,
+    /// When the primary was last asked, with or without success.
+    asked_at: Instant,
 }
 
 struct Inner {
@@ -440,28 +442,33 @@ impl Acls {
             )
         };
         let mut before = None;
-        if let Some(answer) = inner.primary_answers.lock().get(&key) {
-            let holds = match answer.identity {
-                Some(_) if copies => inner.settings.ttl.min(UNREPLICATED_TOKEN_TTL),
-                Some(_) => inner.settings.ttl,
-                None => UNKNOWN_TOKEN_TTL,
+        let mut unexpired = None;
+        if let Some(answer) = inner.primary_answers.lock().get_mut(&key) {
+            let holds = if answer.identity.is_some() {
+                inner.settings.ttl
+            } else {
+                UNKNOWN_TOKEN_TTL
             };
             let same = answer.index == index;
             if answer.at.elapsed() < holds && (same || answer.identity.is_none()) {
-                return answer
-                    .identity
-                    .clone()
-                    .filter(|identity| !is_expired(identity))
-                    .ok_or_else(not_found);
+                let identity = answer.identity.clone().filter(|of| !is_expired(of));
+                let identity = identity.ok_or_else(not_found)?;
+                if !copies || answer.asked_at.elapsed() < TOKEN_RECHECK_INTERVAL {
+                    return Ok(identity);
+                }
+                // Only this request waits for the primary, and a failure does not shorten the TTL.
+                answer.asked_at = Instant::now();
+                unexpired = Some(identity);
             }
             // The token's copy has come and gone since: it was deleted, so the cached identity must
             // not be used.
             before = answer.identity.clone().filter(|_| same || !copies);
         }
 
+        let fall_back =
+            |reason: &Status| unexpired.map_or_else(|| self.without_primary(before, reason), Ok);
         let Ok(_one) = inner.lookup_slots.try_acquire() else {
-            return self.without_primary(
-                before,
+            return fall_back(
                 &Reason::Overloaded.status("too many token lookups in the primary datacenter"),
             );
         };
@@ -503,7 +510,7 @@ impl Acls {
                 self.cache(key, index, None);
                 Err(not_found())
             }
-            Err(status) => self.without_primary(before, &status),
+            Err(status) => fall_back(&status),
         }
     }
 
@@ -544,6 +551,7 @@ impl Acls {
             PrimaryAnswer {
                 identity,
                 at: Instant::now(),
+                asked_at: Instant::now(),
                 index,
             },
         );
@@ -650,7 +658,8 @@ impl Acls {
                 ));
             }
             if self.local_identity(credential).is_none() {
-                wait = wait.min(self.0.settings.ttl.max(UNKNOWN_TOKEN_TTL));
+                let ttl = self.0.settings.ttl.min(TOKEN_RECHECK_INTERVAL);
+                wait = wait.min(ttl.max(UNKNOWN_TOKEN_TTL));
             }
             let _ = tokio::time::timeout(wait, changes.changed()).await;
         }

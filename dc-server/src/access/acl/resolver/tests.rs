@@ -626,9 +626,10 @@ async fn a_replication_that_is_refused_is_a_failed_job() {
     }
 }
 
-#[tokio::test]
-async fn a_token_that_is_deleted_before_its_copy_arrives_soon_stops_working() {
-    let gateways = gateways(Channel::closed(not_found()));
+/// A secondary that has no copy of a token which the primary confirmed `age` ago. The primary now
+/// responds with `refusal`.
+async fn with_unreplicated_token(age: Duration, refusal: Status) -> Acls {
+    let gateways = gateways(Channel::closed(refusal));
     let (store, _, propose) = copying(&gateways);
     let change = Change {
         set: vec![super::super::write::global_management()],
@@ -643,6 +644,7 @@ async fn a_token_that_is_deleted_before_its_copy_arrives_soon_stops_working() {
     let index = store.state().acl_index(Kind::Unspecified);
     let settings = Settings {
         ttl: Duration::from_secs(3600),
+        down: DownPolicy::Deny,
         ..settings()
     };
     let acls = Acls::new(
@@ -653,12 +655,34 @@ async fn a_token_that_is_deleted_before_its_copy_arrives_soon_stops_working() {
         gateways.clone(),
     );
 
+    let at = Instant::now().checked_sub(age).unwrap();
     let earlier = PrimaryAnswer {
         identity: Some(acls.anonymous()),
-        at: Instant::now().checked_sub(UNREPLICATED_TOKEN_TTL).unwrap(),
+        at,
+        asked_at: at,
         index,
     };
     let key = DerivedToken::new(SECRET, "dc2");
     acls.0.primary_answers.lock().insert(key, earlier);
-    assert!(acls.resolve(Credential::Secret(SECRET)).await.is_err());
+    acls
+}
+
+#[tokio::test]
+async fn a_token_that_is_deleted_before_its_copy_arrives_soon_stops_working() {
+    let acls = with_unreplicated_token(Duration::ZERO, not_found()).await;
+    let (credential, identity) = (Credential::Secret(SECRET), acls.anonymous());
+    tokio::time::timeout(
+        crate::TEST_TIMEOUT,
+        acls.until_changed(credential, &identity),
+    )
+    .await
+    .expect("a blocking query must notice the deletion");
+    assert!(acls.resolve(credential).await.is_err());
+}
+
+#[tokio::test]
+async fn an_unreplicated_token_keeps_its_ttl_while_the_primary_is_unreachable() {
+    let cut = Reason::Unreachable.status("cut");
+    let acls = with_unreplicated_token(TOKEN_RECHECK_INTERVAL, cut).await;
+    assert!(acls.resolve(Credential::Secret(SECRET)).await.is_ok());
 }
