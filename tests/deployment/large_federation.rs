@@ -99,15 +99,21 @@ fn spokes_fail_over_to_each_other_and_unused_ones_stay_idle() {
         (in_use > 0).then_some(()).ok_or("all are idle".to_owned())
     });
 
-    // The doctor asks only some datacenters for the CA key.
-    let examiner = deployment.server("dc10");
-    wait("the doctor to find the CA key", TEST_TIMEOUT, || {
-        let report = printed(&examiner.cli(&["federation", "doctor", "dc1"]));
-        report
-            .contains("a gateway of dc1 has the CA key")
-            .then_some(())
-            .ok_or(report)
-    });
+    // Only a holder of the CA key asks all datacenters whether they have it.
+    for (examiner, expected) in [
+        ("dc10", "run the doctor there"),
+        ("dc1", "only dc1 has the CA key"),
+    ] {
+        wait(expected, TEST_TIMEOUT, || {
+            let report =
+                printed(
+                    &deployment
+                        .server(examiner)
+                        .cli(&["federation", "doctor", "dc1"]),
+                );
+            report.contains(expected).then_some(()).ok_or(report)
+        });
+    }
 
     // After a promotion, the primary and the other datacenters keep checking on each other.
     wait("a promotion", TEST_TIMEOUT, || {

@@ -12,7 +12,7 @@ use crate::call::backend::Finding;
 
 /// Number of datacenters that are asked at the same time.
 const MAX_CONCURRENT_PROBES: usize = 16;
-/// With more datacenters, most have no link, and the search ends at the first holder.
+/// With more datacenters, most have no link, and the search ends at the first other holder.
 const MAX_FULL_MESH: usize = 20;
 /// The nearest datacenters of such a federation are probably its hubs, and are asked first.
 const LIKELY_HUBS: usize = 2;
@@ -44,7 +44,7 @@ pub(super) async fn finding(call: &Call<'_>, known: &[GatewayStatus]) -> (Findin
         (2, 0)
     } else {
         others.sort_by_key(|status| (status.rtt_us == 0, status.rtt_us));
-        (1, LIKELY_HUBS)
+        (holders(&answers).len() + 1, LIKELY_HUBS)
     };
     let mut others = others.into_iter().filter_map(|status| {
         let name = status.record.as_ref()?.datacenter.clone();
@@ -74,7 +74,13 @@ pub(super) async fn finding(call: &Call<'_>, known: &[GatewayStatus]) -> (Findin
     let only = <[String; 1]>::try_from(holders(&answers))
         .ok()
         .filter(|_| is_complete);
-    (judge(own, &answers), only.map(|[name]| name))
+    let mut finding = judge(own, &answers);
+    if answers.len() <= count && holders(&answers).len() == 1 {
+        finding
+            .found
+            .push_str("; run the doctor there to check for a second holder");
+    }
+    (finding, only.map(|[name]| name))
 }
 
 /// Requests the renewal of no certificate. Gateways of every release refuse that request for its
@@ -83,6 +89,7 @@ async fn probe(call: &Call<'_>, datacenter: Option<String>) -> CaKey {
     let meta = Meta {
         datacenter,
         trace: Some(call.trace),
+        is_background: true,
         ..Meta::default()
     };
     let mut client = DirectoryClient::new(call.channel());
