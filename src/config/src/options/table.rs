@@ -92,7 +92,7 @@ options! {
     RECONNECT_TIMEOUT = "reconnect_timeout", Duration, "72h", None, Used, "Time after which a failed member is removed.";
     RECONNECT_TIMEOUT_WAN = "reconnect_timeout_wan", Duration, "72h", None, Unsupported, "Consul's WAN gossip.";
     LEAVE_ON_TERMINATE = "leave_on_terminate", Flag, "", None, Used, "Leave the datacenter on SIGTERM. Default: true for agents, false for servers and for the only gateway of a datacenter.";
-    SKIP_LEAVE_ON_INTERRUPT = "skip_leave_on_interrupt", Flag, "", None, Used, "Stop without leaving on SIGINT. Default: false for agents, true for servers and for the only gateway of a datacenter.";
+    SKIP_LEAVE_ON_INTERRUPT = "skip_leave_on_interrupt", Flag, "", None, Used, "Stop without leaving on SIGINT. If it is explicitly true, other nodes wait 15 s for this node to return. Default: false for agents, true for servers and for the only gateway of a datacenter.";
     PRIMARY_GATEWAYS = "primary_gateways", List, "", Some("primary-gateway"), Unsupported, "Consul's mesh gateways; use `gateway.peers`.";
     PRIMARY_GATEWAYS_INTERVAL = "primary_gateways_interval", Duration, "30s", None, Unsupported, "Consul's mesh gateways.";
     SERF_LAN_ALLOWED_CIDRS = "serf_lan_allowed_cidrs", List, "", Some("serf-lan-allowed-cidrs"), Used, "Networks that may gossip with this node; empty: all.";
