@@ -4,7 +4,7 @@
 //! `CONSUL_BIN=/path/to/consul cargo bench --bench idle [-- SHAPE:DATACENTERS ...]`, as root. The
 //! shapes are `hub`, where all but the first datacenter only dial out, `reachable`, `consul`, and
 //! `replicating`, whose hub has three gateways and is the primary for ACLs and 100 config entries.
-//! `SETTLE=30` sets the seconds before the measurement.
+//! `SETTLE=60` sets the seconds before the measurement.
 #![allow(clippy::disallowed_methods, reason = "a benchmark touches the world")]
 #![allow(unreachable_pub, reason = "a benchmark is a crate of its own")]
 

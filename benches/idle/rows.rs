@@ -183,7 +183,7 @@ pub fn measure(shape: &str, count: usize) {
     } else {
         0
     };
-    let settle = std::env::var("SETTLE").map_or(30 + visits, |s| s.parse().unwrap());
+    let settle = std::env::var("SETTLE").map_or(60 + visits, |s| s.parse().unwrap());
     pace_until(Instant::now() + Duration::from_secs(settle));
     // If a later step times out, the figures so far are not lost.
     print!("| {shape} | {count} | {known:.1} | {} | ", at_rest(nodes));

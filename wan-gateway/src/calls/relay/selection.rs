@@ -278,19 +278,28 @@ impl Relays {
         links: &[Relay],
         silent: &BTreeSet<String>,
     ) -> Vec<RelayAction> {
-        // Track the datacenters that have a relayed link, or may need one.
+        self.track(now, table);
+        self.next_actions_for_tracked(now, table, links, silent)
+    }
+
+    /// As [`Relays::next_actions`], for the table that was last passed to [`Relays::track`]. It
+    /// does not search the table for idle datacenters.
+    pub fn next_actions_for_tracked(
+        &mut self,
+        now: Instant,
+        table: &Table,
+        links: &[Relay],
+        silent: &BTreeSet<String>,
+    ) -> Vec<RelayAction> {
+        // Also follow the neighbours that have a relayed link, or may need one.
         let linked = |dc: &str| links.iter().any(|l| l.datacenter == dc);
         self.targets
-            .retain(|dc, _| table.contains_key(dc) || linked(dc));
-        for dc in table.keys() {
-            if linked(dc) || silent.contains(dc) {
-                self.targets
-                    .entry(dc.clone())
-                    .or_insert_with(|| RelayTarget::new(now));
+            .retain(|dc, entry| entry.relayed || table.contains_key(dc) || linked(dc));
+        for dc in links.iter().map(|l| &l.datacenter).chain(silent) {
+            if table.contains_key(dc) && !self.targets.contains_key(dc) {
+                self.targets.insert(dc.clone(), RelayTarget::new(now));
             }
         }
-
-        self.track(now, table);
 
         let is_eager = self.size.is_small()
             && table.values().filter(|routes| is_far(routes)).count() <= MAX_EAGER_TARGETS;

@@ -29,25 +29,36 @@ pub(super) struct RelayedLinks {
     context: Arc<Context>,
     /// The state machine that chooses the relays.
     pub(super) selection: Relays,
+    /// The paths that the selection has last seen.
+    tracked: Option<Arc<Paths>>,
 }
 
 impl RelayedLinks {
     pub(super) fn new(context: Arc<Context>) -> Self {
         Self {
             selection: Relays::new(&context.config.datacenter, rand::make_rng()),
+            tracked: None,
             context,
         }
     }
 
     /// In a large federation, tells the selection which datacenters need a relay, and which of them
     /// are in use.
-    pub(super) fn track(&mut self, now: Instant, paths: &Paths, links: &Links) {
+    pub(super) fn track(&mut self, now: Instant, paths: &Arc<Paths>, links: &Links) {
         self.selection.set_size(links.size());
         if !links.size().is_small() {
-            self.selection.track(now, &paths.table);
+            self.track_paths(now, paths);
             for (datacenter, at) in links.used() {
                 self.selection.request(at, datacenter);
             }
+        }
+    }
+
+    /// Passes only new paths to the selection, because their cost grows with the federation.
+    fn track_paths(&mut self, now: Instant, paths: &Arc<Paths>) {
+        let before = self.tracked.replace(Arc::clone(paths));
+        if before.is_none_or(|before| !Arc::ptr_eq(&before, paths)) {
+            self.selection.track(now, &paths.table);
         }
     }
 
@@ -72,9 +83,10 @@ impl RelayedLinks {
             self.selection.request(now, datacenter);
         }
 
+        self.track_paths(now, &paths);
         for action in self
             .selection
-            .next_actions(now, &paths.table, &relayed, &silent)
+            .next_actions_for_tracked(now, &paths.table, &relayed, &silent)
         {
             match action {
                 RelayAction::Dial {
