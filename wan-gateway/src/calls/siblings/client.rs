@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use causeway_proto::channel::{Request, Response};
 use causeway_proto::meta::{IDEMPOTENCY_KEY, IdempotencyKey, Meta};
-use causeway_proto::method::Kind;
+use causeway_proto::method::{Kind, RENEW};
 use causeway_proto::rejection::{Reason, UNREACHABLE};
 use http::request::Parts;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
@@ -123,10 +123,13 @@ async fn attempt(sibling: &Sibling, call: &BufferedCall, is_write: bool) -> Opti
 
     let reason =
         Status::from_header_map(response.headers()).map(|status| Reason::from_status(&status));
-    if matches!(
-        reason,
-        Some(Reason::NoPath | Reason::Unreachable | Reason::Draining)
-    ) {
+    let is_unsent = match reason {
+        // A datacenter without the CA key responds to a renewal with this reason.
+        Some(Reason::NoPath) => call.head.uri.path() != RENEW,
+        Some(Reason::Unreachable | Reason::Draining) => true,
+        _ => false,
+    };
+    if is_unsent {
         return None;
     }
     Some(response.map(|body| Body::new(body.map_err(move |status| broken(status.message())))))
