@@ -726,7 +726,7 @@ fn only_datacenters_in_use_count_towards_the_limit() {
 
 #[test]
 fn a_slow_link_of_the_other_end_is_replaced_only_if_its_path_got_shorter() {
-    let now = Instant::now();
+    let now = start();
     let accepted = [relay(1, "b", false, 500)];
     let short = table(&[("b", 20, 2)]);
     assert_eq!(
