@@ -7,7 +7,7 @@ use super::timeouts::{
     GREETING_TIMEOUT, IDLE_PROBE_INTERVAL, IDLE_PROBE_MARGIN, LOST_TIMEOUT, MAX_PATIENCE,
     MAX_PROBE_PAUSE, MISSES_TO_SUSPECT, PROBE_INTERVAL, PROBE_TIMEOUT, PROCESS_PAUSE_THRESHOLD,
     RELAY_PROBE_INTERVAL, STANDBY_PROBE_INTERVAL, SUSPECT_TIMEOUT, TCP_CLOSED_PROBE_DELAY,
-    TCP_CLOSED_PROBE_TIMEOUT,
+    TCP_CLOSED_PROBE_TIMEOUT, USUAL_PATIENCE,
 };
 use super::{ConnId, Effect, Links, State};
 use crate::transport::CloseCode;
@@ -187,8 +187,10 @@ impl Links {
                 conn.probe_sent_at = Some(now);
                 conn.patience = if conn.is_idle {
                     patience
-                } else {
+                } else if self.demand.size.is_small() {
                     Duration::ZERO
+                } else {
+                    patience.saturating_sub(USUAL_PATIENCE)
                 };
                 self.effects.push(Effect::Probe(id));
             }
@@ -207,9 +209,11 @@ impl Links {
             // Change the state if enough probes were missed.
             if conn.state == State::Greeting
                 && conn.dialled.is_some()
+                && !conn.relayed()
                 && conn.misses >= MISSES_TO_SUSPECT
             {
-                // The handshake got through, but nothing after it: UDP is partly blocked.
+                // The handshake got through, but nothing after it: UDP is partly blocked. On a
+                // relayed link the cause is a busy relay, which a new handshake would slow further.
                 self.drop_conn(id, CloseCode::Silent);
             } else if conn.state == State::Up
                 && (conn.misses >= MISSES_TO_SUSPECT
@@ -226,7 +230,7 @@ impl Links {
         }
     }
 
-    /// Extra time for the answers on idle links, given that timers fired `late` just now. A machine
+    /// Extra time for the answers to probes, given that timers fired `late` just now. A machine
     /// that is too busy for its timers reads answers late too. If it suspected its links, the dials
     /// and the gossip that follow would make it busier still.
     fn patience(&mut self, now: Instant, late: Duration) -> Duration {

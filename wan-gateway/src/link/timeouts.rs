@@ -58,8 +58,11 @@ pub const IDLE_PROBE_INTERVAL: Duration = Duration::from_millis(900);
 pub(super) const IDLE_PROBE_MARGIN: Duration = Duration::from_millis(100);
 /// Longest time for which that end sends no probe, and so does not measure the round trip.
 pub(super) const MAX_PROBE_PAUSE: Duration = Duration::from_secs(10);
-/// Most that the probe timeout of an idle link grows while the timers of this process fire late.
+/// Most that the probe timeout grows while the timers of this process fire late.
 pub(super) const MAX_PATIENCE: Duration = Duration::from_secs(2);
+/// The growth that the control loop's own work causes on a large hub without any overload. It does
+/// not apply to links in use, whose failure must be noticed quickly.
+pub(super) const USUAL_PATIENCE: Duration = Duration::from_millis(400);
 /// Shortest life of a link that is not needed. Up to three times as much is added at random, so
 /// that gateways do not close links at the same time, each trusting in the link of the other.
 pub(super) const MIN_LINK_LIFETIME: Duration = Duration::from_secs(5);

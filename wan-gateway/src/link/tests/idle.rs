@@ -140,3 +140,46 @@ fn a_configured_peer_that_never_answers_is_dialled_rarely_while_another_link_wor
     assert_eq!(dials_in_ten_minutes(false), 600);
     assert!((10..40).contains(&dials_in_ten_minutes(true)));
 }
+
+/// Adds a relayed link to the datacenter `c`, which awaits its greeting.
+fn relayed(links: &mut Links, now: Instant, conn: ConnId) {
+    let connected = Event::Connected {
+        conn,
+        dialled: Some(("relay/c".into(), 1)),
+        datacenter: "c".into(),
+        kind: TransportKind::Relay,
+    };
+    links.handle(now, connected);
+}
+
+#[test]
+fn a_slow_relay_has_until_the_timeout_to_deliver_the_greeting() {
+    let (mut links, t0) = large();
+    relayed(&mut links, t0, 1);
+    let mut closed_after = None;
+    run(&mut links, t0, t0 + ms(10_000), |_, now, effect| {
+        if let Effect::Close(1, _) = effect {
+            closed_after = Some(now - t0);
+        }
+    });
+    assert_eq!(closed_after, Some(GREETING_TIMEOUT));
+}
+
+#[test]
+fn only_an_overloaded_gateway_waits_longer_for_a_link_in_use() {
+    let time_to_suspect = |late: Duration| {
+        let (mut links, t0) = large();
+        links.note_use(t0, "b");
+        up(&mut links, t0, 1, "g", None);
+        let probed_at = t0 + PROBE_INTERVAL + late;
+        let mut time = None;
+        run(&mut links, probed_at, t0 + ms(10_000), |_, now, effect| {
+            if let Effect::State(1, State::Suspected) = effect {
+                time = Some(now - probed_at);
+            }
+        });
+        time.unwrap()
+    };
+    assert_eq!(time_to_suspect(ms(100)), PROBE_TIMEOUT * 2);
+    assert!((ms(2000)..ms(3000)).contains(&time_to_suspect(ms(300))));
+}
