@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::timeouts::REDIAL_TIMEOUT;
-use super::{ConnId, Links, State};
+use super::{Conn, ConnId, Links, State};
 
 impl Links {
     /// Keys of the gateways known from gossip that were ever linked.
@@ -59,9 +59,15 @@ impl Links {
 
     /// Whether gossip that arrived over one connection need not be sent over the other. Beyond a
     /// full mesh, all spokes would otherwise repeat each record to their hub's other gateways.
+    /// A relayed peer gets each record over the direct links that carry the relayed one.
     pub fn share_gossip(&self, one: ConnId, other: ConnId) -> bool {
         let datacenter = |id| self.conns.get(&id).map(|c| &c.datacenter);
-        one == other || !self.demand.size.is_full_mesh() && datacenter(one) == datacenter(other)
+        let is_redundant = || {
+            let is_relayed = |id| self.conns.get(&id).map(Conn::relayed);
+            datacenter(one) == datacenter(other)
+                || is_relayed(one) == Some(false) && is_relayed(other) == Some(true)
+        };
+        one == other || !self.demand.size.is_full_mesh() && is_redundant()
     }
 
     /// Whether this end dialled the connection.

@@ -183,3 +183,12 @@ fn only_an_overloaded_gateway_waits_longer_for_a_link_in_use() {
     assert_eq!(time_to_suspect(ms(100)), PROBE_TIMEOUT * 2);
     assert!((ms(2000)..ms(3000)).contains(&time_to_suspect(ms(300))));
 }
+
+#[test]
+fn a_spoke_does_not_repeat_the_gossip_of_its_hub_over_relayed_links() {
+    let (mut links, t0) = large();
+    up(&mut links, t0, 1, "g", None);
+    relayed(&mut links, t0, 2);
+    assert!(links.share_gossip(1, 2));
+    assert!(!links.share_gossip(2, 1));
+}
