@@ -709,7 +709,11 @@ impl ControlLoop {
             .connections
             .record_round_trip(now, id, acknowledged_since);
         // Another path may be better now.
-        if has_jumped && self.paths.discard_for_round_trip(now) {
+        if has_jumped
+            && self
+                .paths
+                .follow_round_trip(now, self.connections.links.size())
+        {
             self.refresh_own_record();
         }
     }
@@ -817,7 +821,7 @@ impl ControlLoop {
             .run_effects(digest, &mut self.telemetry.transports);
 
         if outcome.links_changed {
-            self.paths.discard();
+            self.paths.follow_links(&self.connections);
             self.publish_routes(now);
             self.status.invalidate();
             if self.status.may_publish_early(now) {

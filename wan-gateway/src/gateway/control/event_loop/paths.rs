@@ -15,7 +15,7 @@ use crate::calls::relay::introductions::Introductions;
 use crate::directory::path::DirectLink;
 use crate::directory::{Directory, path};
 use crate::gateway::control::gossip;
-use crate::link::{ConnId, Reachable};
+use crate::link::{ConnId, FederationSize, Reachable};
 
 /// How long paths are used while nothing changes. It is short enough for them to follow round
 /// trips.
@@ -27,6 +27,8 @@ const MAX_PATHS_LIFETIME: Duration = Duration::from_secs(10);
 /// Shortest interval between recomputations for changed round trips, all of which seem to change at
 /// once on a busy machine.
 const MIN_REWEIGH_INTERVAL: Duration = Duration::from_millis(200);
+/// That interval for each datacenter of a large federation.
+const REWEIGH_INTERVAL_PER_DATACENTER: Duration = Duration::from_millis(15);
 
 /// Established direct links, the graph of links between other datacenters, and the paths computed
 /// from both.
@@ -42,6 +44,8 @@ struct CachedPaths {
     paths: Arc<Paths>,
     /// When they expire, unless [`Records::topology_version`] changes.
     until: Instant,
+    /// When they expire in a large federation if a round trip changes.
+    reweigh_at: Instant,
     topology_version: u64,
 }
 
@@ -83,20 +87,30 @@ impl PathCache {
         self.introductions.due()
     }
 
-    /// Discards the paths, after a link came or went.
-    pub(super) fn discard(&mut self) {
-        self.cached = None;
+    /// Discards the paths if a direct link came or went. Relayed links are not part of any path.
+    pub(super) fn follow_links(&mut self, connections: &Connections) {
+        let current = connections.direct_links();
+        self.cached.take_if(|cached| {
+            let before = cached.paths.direct.iter().map(|(id, ..)| id);
+            before.ne(current.iter().map(|(id, ..)| id))
+        });
     }
 
-    /// Discards the paths after a round trip changed, unless that happened a moment ago. Returns
-    /// whether it did.
-    pub(super) fn discard_for_round_trip(&mut self, now: Instant) -> bool {
-        let is_due = now >= self.reweighed_at + MIN_REWEIGH_INTERVAL;
-        if is_due {
-            self.reweighed_at = now;
-            self.discard();
+    /// Lets the paths expire after a round trip changed. Returns whether they have expired now.
+    pub(super) fn follow_round_trip(&mut self, now: Instant, size: FederationSize) -> bool {
+        if size.is_small() {
+            let is_due = now >= self.reweighed_at + MIN_REWEIGH_INTERVAL;
+            if is_due {
+                self.reweighed_at = now;
+                self.cached = None;
+            }
+            return is_due;
         }
-        is_due
+
+        if let Some(cached) = &mut self.cached {
+            cached.until = cached.until.min(cached.reweigh_at);
+        }
+        false
     }
 
     /// Whether [`PathCache::get`] would recompute the paths.
@@ -176,7 +190,20 @@ impl PathCache {
             until = until.min(self.rebuild_at);
         }
         self.recompute_at = next_due(started, Duration::ZERO, MAX_ROUTES_INTERVAL);
+        // Round trips decide nothing if each datacenter has only one next hop.
+        let has_choice = |routes: &Vec<path::Route>| {
+            routes
+                .iter()
+                .zip(routes.iter().skip(1))
+                .any(|(one, next)| one.via != next.via)
+        };
+        let reweigh_at = if paths.table.values().any(has_choice) {
+            now + size.times(REWEIGH_INTERVAL_PER_DATACENTER, MAX_ROUTES_INTERVAL)
+        } else {
+            until
+        };
         self.cached = Some(CachedPaths {
+            reweigh_at: reweigh_at.max(self.recompute_at),
             paths: Arc::clone(&paths),
             until: until.max(self.recompute_at),
             topology_version: records.topology_version(),
