@@ -136,6 +136,11 @@ impl SiblingReports {
         );
     }
 
+    /// Whether no sibling has reported.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Notes that a sibling does not answer. The first reason is kept.
     pub fn failed(&mut self, gateway: &str, reason: &str) {
         if let Some(report) = self.0.get_mut(gateway) {

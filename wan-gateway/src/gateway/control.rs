@@ -9,4 +9,5 @@ pub mod link_announcer;
 pub(crate) mod log_limiter;
 pub mod peer_sync;
 pub(crate) mod sibling_report;
+mod status_pace;
 pub mod update_queue;

@@ -349,7 +349,7 @@ impl ControlLoop {
         } else {
             self.status
                 .is_outdated(&self.names)
-                .then(|| self.status.next_at())
+                .then(|| self.status.pace.next_at())
         };
 
         let deadlines = [
@@ -426,7 +426,7 @@ impl ControlLoop {
                 self.refresh_own_record();
             }
             Command::Report { known_digest, done } => {
-                let statuses = self.status.without_siblings().to_vec();
+                let statuses = self.status.without_siblings();
                 let _ = done.send(self.siblings.own_report(
                     known_digest,
                     statuses,
@@ -789,7 +789,7 @@ impl ControlLoop {
         // be called.
         if self.status.is_outdated(&self.names)
             && !self.routes.is_outdated(&self.records)
-            && now >= self.status.next_at()
+            && now >= self.status.pace.next_at()
         {
             self.publish_status(now);
         }
@@ -822,11 +822,10 @@ impl ControlLoop {
 
         if outcome.links_changed {
             self.paths.follow_links(&self.connections);
+            self.status
+                .pace
+                .expedite(now, self.connections.links.size());
             self.publish_routes(now);
-            self.status.invalidate();
-            if self.status.may_publish_early(now) {
-                self.publish_status(now);
-            }
             self.refresh_own_record();
         }
 
@@ -910,7 +909,7 @@ impl ControlLoop {
         self.routes.publish(now, started, sources);
 
         self.status.invalidate();
-        if now >= self.status.next_at() {
+        if now >= self.status.pace.next_at() {
             self.publish_status(now);
         }
     }

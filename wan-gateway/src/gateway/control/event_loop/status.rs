@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use causeway_proto::federation::v1::{Candidate, GatewayStatus, LinkStatus, Server};
 
 use super::connections::{ActiveLink, Connections};
-use super::context::{Context, next_due};
+use super::context::Context;
 use super::names::NameGuard;
 use super::releases::ReleaseTracker;
 use crate::calls::relay::explain::{self, KnownPaths, LinkSummary};
@@ -18,14 +18,10 @@ use crate::calls::relay::outages::{Outages, Reached};
 use crate::calls::relay::selection::{Relays, cheaper};
 use crate::diagnostics::link_status::{LinkSnapshot, TransportHistory};
 use crate::directory::{Directory, LinkView, NameStatus, SiblingReports, Status, path};
+use crate::gateway::control::status_pace::StatusPace;
 use crate::link::{ConnId, FederationSize};
 use crate::transport::TransportKind;
 use crate::transport::fault::DialError;
-
-/// Shortest interval between publications.
-const MIN_STATUS_INTERVAL: Duration = Duration::from_millis(100);
-/// Longest interval between publications, however long they take.
-const MAX_STATUS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What the status is built from.
 pub(super) struct StatusSources<'a> {
@@ -46,12 +42,13 @@ pub(super) struct StatusPublisher {
     /// The [`NameGuard::conflicts_version`] that the status reflects, or `None` if something else
     /// has made it outdated.
     version: Option<u64>,
-    next_at: Instant,
+    pub(super) pace: StatusPace,
     /// Since when each datacenter has its state.
     status: Status,
     /// How each datacenter was last reached.
     outages: Outages,
-    without_siblings: Vec<GatewayStatus>,
+    /// The status before the reports of siblings were added, if there were any.
+    without_siblings: Option<Vec<GatewayStatus>>,
     /// The datacenters that are shown as linked without a link, each with the relay to it.
     on_demand: BTreeMap<String, String>,
     was_published: bool,
@@ -62,10 +59,10 @@ impl StatusPublisher {
         Self {
             context,
             version: None,
-            next_at: now,
+            pace: StatusPace::new(now),
             status: Status::default(),
             outages: Outages::default(),
-            without_siblings: Vec::new(),
+            without_siblings: None,
             on_demand: BTreeMap::new(),
             was_published: false,
         }
@@ -80,17 +77,6 @@ impl StatusPublisher {
         self.version != Some(names.conflicts_version())
     }
 
-    /// When the status may be rebuilt.
-    pub(super) fn next_at(&self) -> Instant {
-        self.next_at
-    }
-
-    /// Whether a link that came or went may be published at once. It may, unless the last
-    /// publication took longer than a busy machine explains.
-    pub(super) fn may_publish_early(&self, now: Instant) -> bool {
-        self.next_at <= now + MIN_STATUS_INTERVAL * 10
-    }
-
     /// Whether the status was published since the last call of this function.
     pub(super) fn take_published(&mut self) -> bool {
         std::mem::take(&mut self.was_published)
@@ -102,8 +88,9 @@ impl StatusPublisher {
     }
 
     /// The published status without what siblings report.
-    pub(super) fn without_siblings(&self) -> &[GatewayStatus] {
-        &self.without_siblings
+    pub(super) fn without_siblings(&self) -> Vec<GatewayStatus> {
+        let published = || self.context.statuses.borrow().to_vec();
+        self.without_siblings.clone().unwrap_or_else(published)
     }
 
     /// Builds and publishes the status. The time since `started` counts as the cost of that.
@@ -146,7 +133,7 @@ impl StatusPublisher {
                 record.neighbours.clear();
             }
         }
-        self.without_siblings.clone_from(&statuses);
+        self.without_siblings = (!sources.sibling_reports.is_empty()).then(|| statuses.clone());
         sources.sibling_reports.complete_status(&mut statuses);
         statuses.retain(is_member);
 
@@ -160,7 +147,8 @@ impl StatusPublisher {
             record.servers = sources.own_servers.to_vec();
         }
         self.context.statuses.send_replace(Arc::new(statuses));
-        self.next_at = next_due(started, MIN_STATUS_INTERVAL, MAX_STATUS_INTERVAL);
+        self.pace
+            .record(started, started.elapsed(), sources.connections.links.size());
     }
 
     /// Describes the links, the candidate paths and the last error of each known datacenter.
