@@ -20,6 +20,12 @@ impl Directory {
         let mut found = Vec::new();
         for records in all.chunk_by(|one, next| one.combined.datacenter == next.combined.datacenter)
         {
+            // Most datacenters of a large federation only dial out.
+            let mut listed = records.iter().flat_map(|entry| &entry.combined.gateways);
+            if listed.all(|gateway| gateway.addresses.is_empty()) {
+                continue;
+            }
+
             // A gateway's own record comes last and takes precedence.
             let named = |own: bool| {
                 let all = records.iter().flat_map(|entry| {
@@ -166,10 +172,19 @@ impl Directory {
 
     /// All other datacenters that were not removed, and are proven.
     pub fn counted(&self, removed: &BTreeSet<String>) -> BTreeMap<&str, NameStatus> {
-        self.proven()
-            .into_iter()
-            .filter(|dc| !removed.contains(*dc))
-            .map(|dc| (dc, self.known(dc)))
+        let all: Vec<&Entry> = self.records.values().collect();
+        all.chunk_by(|one, next| one.combined.datacenter == next.combined.datacenter)
+            .filter_map(|records| {
+                let confirmed = records.iter().find(|entry| entry.is_confirmed())?;
+                let has_left = records.iter().all(|entry| entry.combined.left);
+                let status = if has_left {
+                    NameStatus::Left
+                } else {
+                    NameStatus::Yes
+                };
+                Some((confirmed.combined.datacenter.as_str(), status))
+            })
+            .filter(|(dc, _)| *dc != self.own.datacenter && !removed.contains(*dc))
             .collect()
     }
 
@@ -397,7 +412,7 @@ impl Directory {
         // Gateways known by hearsay add to confirmed ones, but replace none of their data.
         all.sort_by_key(|(speaks, s)| (!s.left, *speaks, s.incarnation, s.version));
         let all: Vec<&GatewayRecord> = all.into_iter().map(|(_, record)| record).collect();
-        let newest = (*all.last()?).clone();
+        let newest = *all.last()?;
 
         // Gateways of older releases have no identity.
         let identity = all
@@ -406,7 +421,7 @@ impl Directory {
             .map(|s| &s.identity)
             .find(|identity| !identity.is_empty());
         let all = self.identified(all);
-        let newest = all.last().map_or(newest, |newest| (*newest).clone());
+        let newest = all.last().copied().unwrap_or(newest).clone();
         let mut neighbours = BTreeSet::new();
         let mut gateways = BTreeMap::new();
         for record in all.iter().filter(|s| !s.left || newest.left) {

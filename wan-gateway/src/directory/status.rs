@@ -49,28 +49,31 @@ impl Status {
         directory: &Directory,
         links: &BTreeMap<String, LinkView>,
     ) -> Vec<GatewayStatus> {
-        self.dated(now, Self::list(directory, links))
+        self.dated(now, Self::list(directory, links.clone()))
     }
 
     /// The first half of [`Status::show`]: the status of all datacenters without times, in no
     /// order.
-    pub fn list(directory: &Directory, links: &BTreeMap<String, LinkView>) -> Vec<GatewayStatus> {
+    pub fn list(
+        directory: &Directory,
+        mut links: BTreeMap<String, LinkView>,
+    ) -> Vec<GatewayStatus> {
         let own = directory.own().datacenter.clone();
         let mut all = directory.counted(&BTreeSet::new());
         all.insert(&own, NameStatus::Yes);
 
         // A refused datacenter may have no record.
-        for (dc, _) in links.iter().filter(|(dc, link)| {
-            !link.name_taken.is_empty() || link.up && directory.known(dc) != NameStatus::No
-        }) {
-            all.entry(dc).or_insert(NameStatus::Yes);
-        }
+        let uncounted = links.iter().filter(|(dc, link)| {
+            !all.contains_key(dc.as_str())
+                && (!link.name_taken.is_empty() || link.up && directory.known(dc) != NameStatus::No)
+        });
+        let uncounted: Vec<String> = uncounted.map(|(dc, _)| dc.clone()).collect();
+        all.extend(uncounted.iter().map(|dc| (dc.as_str(), NameStatus::Yes)));
 
         let names = OnceCell::new();
-        let none = LinkView::default();
         let mut out: Vec<GatewayStatus> = Vec::with_capacity(all.len());
         for (dc, known) in all {
-            let link = links.get(dc).unwrap_or(&none);
+            let link = links.get_mut(dc).map(std::mem::take).unwrap_or_default();
             let local = dc == own;
             let state = match known {
                 _ if local || link.up => GatewayState::Linked,
@@ -93,12 +96,12 @@ impl Status {
                     u64::try_from(link.rtt.as_micros()).unwrap_or(u64::MAX)
                 },
                 clock_skew_ms: link.skew_ms,
-                path: link.path.clone(),
-                last_error: link.last_error.clone(),
-                candidates: link.candidates.clone(),
-                links: link.links.clone(),
-                warnings: link.warnings.clone(),
-                name_taken: link.name_taken.clone(),
+                path: link.path,
+                last_error: link.last_error,
+                candidates: link.candidates,
+                links: link.links,
+                warnings: link.warnings,
+                name_taken: link.name_taken,
                 since_ms: 0,
             });
         }
@@ -126,7 +129,7 @@ impl Status {
             self.since.insert(name, (status.state(), since));
         }
 
-        statuses.sort_by_key(|s| {
+        statuses.sort_by_cached_key(|s| {
             (
                 !s.local,
                 s.state,

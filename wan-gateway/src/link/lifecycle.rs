@@ -284,6 +284,9 @@ impl Links {
 
     /// Drains links that have been replaced.
     pub(super) fn drain_replaced(&mut self, now: Instant) {
+        if !self.conns.values().any(|c| c.renew) {
+            return;
+        }
         let up = |c: &&Conn| c.state == State::Up;
         let fresh: BTreeSet<(String, String, bool)> = self
             .conns

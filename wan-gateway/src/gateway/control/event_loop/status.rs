@@ -124,7 +124,7 @@ impl StatusPublisher {
                 .as_ref()
                 .is_none_or(|record| !removed.contains(&record.datacenter))
         };
-        let mut statuses = Status::list(directory, &views);
+        let mut statuses = Status::list(directory, views);
         statuses.retain(is_member);
         if neighbours.is_empty() && !sources.connections.links.size().is_small() {
             // Our record still lists the links that were lost last.
