@@ -218,7 +218,7 @@ fn underscored(name: &str) -> String {
 fn dotted(name: &str) -> &str {
     NAMES
         .iter()
-        .find(|known| underscored(known) == name)
+        .find(|known| known.len() == name.len() && underscored(known) == name)
         .unwrap_or(&name)
 }
 
