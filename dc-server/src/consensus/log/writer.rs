@@ -40,6 +40,8 @@ const COMMIT_SYNC_DELAY: Duration = Duration::from_millis(200);
 const IDLE_WAKE_INTERVAL: Duration = Duration::from_secs(3600);
 /// Bytes of entries read for one replication message.
 const MAX_READ_BYTES: usize = 1 << 20;
+/// The preallocated file that becomes the next segment.
+const SPARE_FILE: &str = "spare.tmp";
 
 /// Settings of a log.
 #[derive(Debug, Clone)]
@@ -634,7 +636,22 @@ impl Writer {
                 .map_err(io::Error::other)?;
         }
 
-        self.flush(&mut buffer, false, &mut locations, shared)
+        self.flush(&mut buffer, false, &mut locations, shared)?;
+        self.prepare_spare();
+        Ok(())
+    }
+
+    /// Prepares the next segment's file once an eighth of this one is full, so that no write waits
+    /// for it. A small datacenter may not need it for months.
+    fn prepare_spare(&mut self) {
+        if self.spare.is_none() && self.tail.as_ref().is_some_and(|t| t.at >= t.size / 8) {
+            let path = self.dir.join(SPARE_FILE);
+            let size = self.segment_bytes;
+            self.spare = std::thread::Builder::new()
+                .name("raft-log-spare".into())
+                .spawn(move || preallocate(&path, size))
+                .ok();
+        }
     }
 
     /// Writes and syncs the buffer, then tells the index where its entries are. `seal`: the segment
@@ -684,7 +701,7 @@ impl Writer {
 
     /// Creates the next segment, as part of the write with this batch number.
     fn create_segment(&mut self, batch: u32) -> io::Result<(Segment, Tail)> {
-        let spare = self.dir.join("spare.tmp");
+        let spare = self.dir.join(SPARE_FILE);
         let ready = self
             .spare
             .take()
@@ -717,12 +734,6 @@ impl Writer {
             size: self.segment_bytes,
         };
 
-        // Prepared while this segment fills, so that no write waits for it.
-        let size = self.segment_bytes;
-        self.spare = std::thread::Builder::new()
-            .name("raft-log-spare".into())
-            .spawn(move || preallocate(&spare, size))
-            .ok();
         Ok((
             Segment {
                 sequence,
@@ -837,6 +848,29 @@ mod tests {
         LogId {
             leader_id: LeaderId::new(1, 1),
             index,
+        }
+    }
+
+    #[tokio::test]
+    async fn the_next_segment_is_prepared_when_the_current_one_starts_to_fill() {
+        let dir = TempDir::new().unwrap();
+        for (index, bytes, is_prepared) in [(0, 100, false), (1, 20_000, true)] {
+            let options = Options {
+                segment_bytes: 64 << 10,
+                memory_bytes: 0,
+            };
+            let mut log = Log::open(dir.path(), options).unwrap();
+            let entry = Entry {
+                log_id: id(index),
+                payload: EntryPayload::Normal(Command(vec![7_u8; bytes].into())),
+            };
+            let (sender, done) = <Types as TypeConfigExt>::oneshot();
+            log.append([entry], IOFlushed::<Types>::signal(sender))
+                .await
+                .unwrap();
+            done.await.unwrap().unwrap();
+            log.close().await;
+            assert_eq!(dir.path().join(SPARE_FILE).exists(), is_prepared);
         }
     }
 
