@@ -360,7 +360,12 @@ impl<L: Log> Queries for Service<L> {
             let queries = &mut response.get_mut().queries;
             // Listing all datacenters for each of them would cost a hub quadratic time.
             let known = if queries.iter().any(lends_to_all) {
-                self.log.others().await.unwrap_or_default()
+                self.log.others().await.ok_or_else(|| {
+                    Reason::Unreachable.status(format!(
+                        "cannot replicate queries with NearestN, because no gateway of {} lists the datacenters; check its gateways",
+                        self.datacenter
+                    ))
+                })?
             } else {
                 Vec::new()
             };

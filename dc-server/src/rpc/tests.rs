@@ -54,6 +54,7 @@ struct AtOnce {
     renewed: Mutex<Vec<String>>,
     /// Ends the next session to be renewed.
     ends: AtomicBool,
+    gateways_answer: AtomicBool,
     /// Time since the last contact with a leader, milliseconds.
     contact_ms: AtomicU64,
     /// Datacenters in which a prepared query was executed, with the presented tokens.
@@ -69,6 +70,7 @@ impl AtOnce {
             delayed: Mutex::default(),
             renewed: Mutex::default(),
             ends: AtomicBool::new(false),
+            gateways_answer: AtomicBool::new(true),
             contact_ms: AtomicU64::new(3),
             shown: Mutex::default(),
         })
@@ -131,7 +133,9 @@ impl Log for AtOnce {
     }
 
     async fn others(&self) -> Option<Vec<String>> {
-        Some(["dc2", "dc3", "dc4"].map(str::to_owned).to_vec())
+        self.gateways_answer
+            .load(Ordering::SeqCst)
+            .then(|| ["dc2", "dc3", "dc4"].map(str::to_owned).to_vec())
     }
 
     /// `dc2` has no instances, `dc3` is unreachable, `dc4` has one instance of any service.

@@ -7,6 +7,7 @@ use causeway_proto::query::{
 };
 
 use super::*;
+use crate::access::neighbour::Neighbour;
 
 fn query(name: &str, datacenters: &[&str], nearest_n: i64) -> PreparedQuery {
     let datacenters = StringList {
@@ -237,5 +238,36 @@ async fn writes_are_checked() {
             .into_inner()
             .queries
             .is_empty()
+    );
+}
+
+#[tokio::test]
+async fn a_replica_gets_no_query_without_its_failover_tokens() {
+    let bench = bench();
+    let nearest = PreparedQuery {
+        token: "secret".into(),
+        ..query("nearest", &[], 2)
+    };
+    apply(&bench, Verb::Create, nearest).await.unwrap();
+    let replicate = async || {
+        let mut request = Request::new(ListRequest { copies: true });
+        request.extensions_mut().insert(Neighbour {
+            datacenter: "dc2".into(),
+            secrets: false,
+        });
+        QueriesClient::new(bench.channel.clone())
+            .list(request)
+            .await
+    };
+    assert!(
+        !replicate().await.unwrap().get_ref().queries[0]
+            .lent
+            .is_empty()
+    );
+
+    bench.log.gateways_answer.store(false, Ordering::SeqCst);
+    assert_eq!(
+        Reason::from_status(&replicate().await.unwrap_err()),
+        Reason::Unreachable
     );
 }
