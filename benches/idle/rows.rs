@@ -1,8 +1,13 @@
 //! Starts one federation, and measures it at rest, at its first calls and after a restart of its
 //! hub.
 
+use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use causeway_certs::material::{Files, Material};
+use causeway_certs::tls_command::{CertOptions, Kind, create_cert};
+use causeway_gateway_testkit::crowd::Crowd;
 use causeway_testkit::harness::{Dir, Federation, Node, NodeKind, consul, pace_until, wait};
 use causeway_testkit::table::median;
 use causeway_testkit::usage;
@@ -17,6 +22,8 @@ const WINDOW: Duration = Duration::from_secs(15);
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Pairs of datacenters that call each other.
 const PAIRS: usize = 20;
+/// The real datacenters of the shape `crowd`: the hub, and as many as its doctor checks.
+const REAL_IN_CROWD: usize = 33;
 
 /// The management token of the shape `replicating`.
 const TOKEN: &str = "4f6d1c52-8a0e-4b37-9d21-6c5e7a90b3f8";
@@ -42,6 +49,35 @@ fn replicating(mut federation: Federation) -> Federation {
     let mut federation = causeway(federation, false);
     federation.nodes.extend(siblings);
     federation
+}
+
+/// The name and the certificate of a minimal spoke.
+fn minimal_spoke(certs: &Path, number: usize) -> (String, Arc<Material>) {
+    let name = format!("spoke{number}");
+    let options = CertOptions {
+        datacenter: name.clone(),
+        ..CertOptions::new(Kind::Gateway)
+    };
+    create_cert(certs, &options).unwrap();
+    let file = |end: &str| Some(certs.join(format!("{name}-gateway-consul-0{end}.pem")));
+    let files = Files {
+        ca: vec![certs.join("consul-agent-ca.pem")],
+        cert: file(""),
+        key: file("-key"),
+    };
+    (name, Material::load(files, "consul").unwrap())
+}
+
+/// Waits until a node shows this many datacenters as linked, its own included.
+fn wait_for_links(node: &Node, count: usize) {
+    wait("all datacenters are linked", TIMEOUT, || {
+        let (_, list) = node.cli_line("federation list");
+        let linked = list
+            .lines()
+            .filter(|line| line.contains(" linked "))
+            .count();
+        (linked >= count).then_some(()).ok_or(format!("{linked}"))
+    });
 }
 
 /// The time and the output size of the tools that cover all datacenters.
@@ -112,7 +148,7 @@ fn pairs(nodes: &[Node], distance: usize) -> impl Iterator<Item = (&Node, &Node)
 }
 
 /// The processor time, memory and traffic of the idle federation, as cells of the table.
-fn at_rest(nodes: &[Node]) -> String {
+fn at_rest(nodes: &[Node], count: usize) -> String {
     let pids: Vec<u32> = nodes.iter().map(Node::pid).collect();
     let (hub, spokes) = pids.split_at(1);
     let before = loopback();
@@ -126,7 +162,7 @@ fn at_rest(nodes: &[Node]) -> String {
         let all = pids.iter().map(|pid| usage::status_kb(*pid, "RssAnon"));
         all.sum::<f64>() / 1024.0 / pids.len() as f64
     };
-    let each = |i: usize| (after[i] - before[i]) / WINDOW.as_secs_f64() / nodes.len() as f64;
+    let each = |i: usize| (after[i] - before[i]) / WINDOW.as_secs_f64() / count as f64;
     format!(
         "{:.2} ({:.1}) | {:.1} ({:.0}) | {:.1} | {:.2}",
         percent(spoke_seconds) / spokes.len() as f64,
@@ -140,18 +176,25 @@ fn at_rest(nodes: &[Node]) -> String {
 
 /// Prints the row of one federation.
 pub fn measure(shape: &str, count: usize) {
-    let prepare = || Federation::prepare("idle", count, 1);
+    let real = if shape == "crowd" {
+        count.min(REAL_IN_CROWD)
+    } else {
+        count
+    };
+    let prepare = || Federation::prepare("idle", real, 1);
     let mut federation = match shape {
-        "hub" => causeway(prepare(), false),
+        "hub" | "crowd" => causeway(prepare(), false),
         "reachable" => causeway(prepare(), true),
         "replicating" => replicating(prepare()),
         "consul" => consul_servers(count),
-        _ => panic!("unknown shape {shape}: use hub, reachable, replicating or consul"),
+        _ => panic!("unknown shape {shape}: use hub, crowd, reachable, replicating or consul"),
     };
     let start = |node: &mut Node| match shape {
         "consul" => node.start_consul(&consul(), "err"),
         _ => node.start_quietly(),
     };
+    let certs = federation.dir.0.join("certs");
+    let minimal = (real..count).map(|n| minimal_spoke(&certs, n)).collect();
 
     let began = Instant::now();
     std::thread::scope(|scope| {
@@ -159,7 +202,8 @@ pub fn measure(shape: &str, count: usize) {
             scope.spawn(move || start(node));
         }
     });
-    let nodes = &mut federation.nodes[..count];
+    let nodes = &mut federation.nodes[..real];
+    let crowd = Crowd::start(minimal, "dc1", ([127, 0, 0, 1], nodes[0].wan).into());
     for node in nodes.iter() {
         wait("all datacenters are known", TIMEOUT, || {
             let known = node.get("/v1/catalog/datacenters").json()?;
@@ -186,7 +230,10 @@ pub fn measure(shape: &str, count: usize) {
     let settle = std::env::var("SETTLE").map_or(60 + visits, |s| s.parse().unwrap());
     pace_until(Instant::now() + Duration::from_secs(settle));
     // If a later step times out, the figures so far are not lost.
-    print!("| {shape} | {count} | {known:.1} | {} | ", at_rest(nodes));
+    print!(
+        "| {shape} | {count} | {known:.1} | {} | ",
+        at_rest(nodes, count)
+    );
     std::io::Write::flush(&mut std::io::stdout()).unwrap();
 
     let milliseconds = |(caller, callee)| {
@@ -200,9 +247,12 @@ pub fn measure(shape: &str, count: usize) {
     nodes[0].kill();
     let began = Instant::now();
     start(&mut nodes[0]);
-    for (caller, callee) in pairs(nodes, count / 2) {
+    for (caller, callee) in pairs(nodes, real / 2) {
         wait("the hub answers", TIMEOUT, || read(caller, &nodes[0]));
         wait("a spoke answers", TIMEOUT, || read(caller, callee));
+    }
+    if shape != "consul" {
+        wait_for_links(&nodes[0], count);
     }
     print!(
         "{first:.1}; {later:.1} | {:.1} | ",
@@ -212,5 +262,11 @@ pub fn measure(shape: &str, count: usize) {
     match shape {
         "consul" => println!("|"),
         _ => println!("{} |", tools(&nodes[0])),
+    }
+    if real < count {
+        let extra = crowd.connections().saturating_sub(2 * (count - real));
+        eprintln!(
+            "{shape}:{count}: the minimal spokes lost {extra} links while the hub was running"
+        );
     }
 }

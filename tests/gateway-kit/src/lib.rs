@@ -1,7 +1,7 @@
 //! Shared code of tests and benchmarks that run gateways in one process.
 //!
 //! * [`support`] starts real gateways in front of fake servers, and [`wan`] is the network between
-//!   them. [`hub`] starts a large federation of them.
+//!   them. [`hub`] starts a large federation of them, and [`crowd`] adds minimal spokes to a hub.
 //! * [`load`] and [`scenes`] send calls during network faults; [`usage`] measures the processor.
 //! * [`peer`], [`rogue`] and [`greedy`] play gateways that do not follow the rules.
 //! * [`station`] and [`world`] simulate gateways in virtual time, with their real state machines.
@@ -12,6 +12,7 @@
     reason = "test code, which is documented where the name does not suffice"
 )]
 
+pub mod crowd;
 pub mod greedy;
 pub mod hub;
 pub mod load;

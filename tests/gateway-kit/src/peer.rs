@@ -369,7 +369,7 @@ impl Ears {
 
 /// Sends any bytes on a unidirectional stream, and waits until the other end has received or
 /// refused them or closed the connection.
-async fn send_uni(conn: &quinn::Connection, tag: u8, body: &[u8]) {
+pub(crate) async fn send_uni(conn: &quinn::Connection, tag: u8, body: &[u8]) {
     let Ok(mut stream) = conn.open_uni().await else {
         return;
     };
