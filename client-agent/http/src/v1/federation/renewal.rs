@@ -1,5 +1,7 @@
 //! The finding of `doctor` on whether any gateway of the federation can renew certificates.
 
+use std::time::Duration;
+
 use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{GatewayState, GatewayStatus, RenewRequest};
 use causeway_proto::meta::Meta;
@@ -16,6 +18,8 @@ const MAX_CONCURRENT_PROBES: usize = 16;
 const MAX_FULL_MESH: usize = 20;
 /// The nearest datacenters of such a federation are probably its hubs, and are asked first.
 const LIKELY_HUBS: usize = 2;
+/// Time for asking all other datacenters.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What the gateways of a datacenter revealed about the CA key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,8 +32,16 @@ enum CaKey {
 /// Asks this datacenter, and then the others, until two have the CA key. Also returns the
 /// datacenter that is known to be its only holder.
 pub(super) async fn finding(call: &Call<'_>, known: &[GatewayStatus]) -> (Finding, Option<String>) {
-    let own = &call.ctx.info.datacenter;
-    let mut answers = vec![(own.clone(), probe(call, None).await)];
+    search(&call.ctx.info.datacenter, known, &|name| probe(call, name)).await
+}
+
+/// `probe` asks the named datacenter, or this one.
+async fn search<F: Future<Output = CaKey>>(
+    own: &str,
+    known: &[GatewayStatus],
+    probe: &impl Fn(Option<String>) -> F,
+) -> (Finding, Option<String>) {
+    let mut answers = vec![(own.to_owned(), probe(None).await)];
     let holders = |answers: &[(String, CaKey)]| {
         let holders = answers.iter().filter(|(_, key)| *key == CaKey::Present);
         holders.map(|(name, _)| name.clone()).collect::<Vec<_>>()
@@ -52,7 +64,7 @@ pub(super) async fn finding(call: &Call<'_>, known: &[GatewayStatus]) -> (Findin
     });
     let ask = |(name, is_linked): (String, bool)| async move {
         let key = if is_linked {
-            probe(call, Some(name.clone())).await
+            probe(Some(name.clone())).await
         } else {
             CaKey::Unknown
         };
@@ -63,11 +75,14 @@ pub(super) async fn finding(call: &Call<'_>, known: &[GatewayStatus]) -> (Findin
     let mut probes = futures::stream::iter(first)
         .buffered(1)
         .chain(futures::stream::iter(rest).buffered(MAX_CONCURRENT_PROBES));
-    while holders(&answers).len() < enough
-        && let Some(answer) = probes.next().await
-    {
-        answers.push(answer);
-    }
+    let collect = async {
+        while holders(&answers).len() < enough
+            && let Some(answer) = probes.next().await
+        {
+            answers.push(answer);
+        }
+    };
+    let has_timed_out = tokio::time::timeout(SEARCH_TIMEOUT, collect).await.is_err();
 
     let is_complete =
         answers.len() > count && answers.iter().all(|(_, key)| *key != CaKey::Unknown);
@@ -75,7 +90,20 @@ pub(super) async fn finding(call: &Call<'_>, known: &[GatewayStatus]) -> (Findin
         .ok()
         .filter(|_| is_complete);
     let mut finding = judge(own, &answers);
-    if answers.len() <= count && holders(&answers).len() == 1 {
+    if has_timed_out {
+        if holders(&answers).is_empty() {
+            "no gateway with the CA key was found".clone_into(&mut finding.found);
+            "run the doctor in the datacenter that should have the CA key"
+                .clone_into(&mut finding.advice);
+        }
+        let checked = answers.iter().filter(|(_, key)| *key != CaKey::Unknown);
+        finding.found.push_str(&format!(
+            "; only {} of {} datacenters answered within {} s",
+            checked.count(),
+            count + 1,
+            SEARCH_TIMEOUT.as_secs()
+        ));
+    } else if answers.len() <= count && holders(&answers).len() == 1 {
         finding
             .found
             .push_str("; run the doctor there to check for a second holder");
@@ -149,5 +177,39 @@ fn judge(own: &str, answers: &[(String, CaKey)]) -> Finding {
         subject,
         found,
         advice: advice.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use causeway_proto::federation::GatewayRecord;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_search_among_many_slow_datacenters_ends_and_says_that_it_is_incomplete() {
+        let linked = |n| GatewayStatus {
+            record: Some(GatewayRecord {
+                datacenter: format!("dc{n}"),
+                ..GatewayRecord::default()
+            }),
+            state: GatewayState::Linked.into(),
+            ..GatewayStatus::default()
+        };
+        let known: Vec<GatewayStatus> = (1..1000).map(linked).collect();
+        for (own, verdict) in [(CaKey::Present, "PASS"), (CaKey::Absent, "WARN")] {
+            let probe = |name: Option<String>| async move {
+                tokio::time::sleep(Duration::from_secs(2)).await;
+                name.map_or(own, |_| CaKey::Absent)
+            };
+            let (finding, only_holder) = search("dc0", &known, &probe).await;
+            assert_eq!((finding.verdict, only_holder), (verdict, None));
+            let found = finding.found;
+            assert!(
+                found.ends_with("of 1000 datacenters answered within 15 s"),
+                "{found}"
+            );
+            assert!(!found.contains("no gateway has"), "{found}");
+        }
     }
 }

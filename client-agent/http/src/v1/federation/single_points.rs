@@ -97,10 +97,14 @@ fn is_hub(links: &Links<'_>, hub: &str) -> bool {
     let neighbours = |name: &str| links.get(name).into_iter().flatten().copied();
     let mut reached = BTreeSet::from([hub]);
     let mut pending: Vec<&str> = neighbours(hub).take(1).collect();
-    while let Some(name) = pending.pop() {
+    let mut missing: BTreeSet<&str> = neighbours(hub).filter(|name| *name != hub).collect();
+    while !missing.is_empty()
+        && let Some(name) = pending.pop()
+    {
         if reached.insert(name) {
+            missing.remove(name);
             pending.extend(neighbours(name));
         }
     }
-    neighbours(hub).any(|name| !reached.contains(name))
+    !missing.is_empty()
 }
