@@ -236,9 +236,10 @@ impl Directory {
     }
 
     pub(super) fn gossiped_entries(&self) -> impl Iterator<Item = &Entry> {
-        let mut forwarded = self.proven();
-        forwarded.insert(&self.own.datacenter);
-        forwarded.into_iter().flat_map(|dc| self.records_of(dc))
+        // Nearly all entries are confirmed, so their datacenter need not be looked up.
+        self.records
+            .values()
+            .filter(|entry| entry.is_confirmed() || self.is_proven(&entry.combined.datacenter))
     }
 
     pub(super) fn names_by_hash(&self) -> NamesByHash<'_> {

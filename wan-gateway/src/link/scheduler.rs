@@ -54,11 +54,19 @@ impl Links {
         due.any(|due| due <= now)
     }
 
+    /// The datacenters of the targets. Connections of spokes that only dial out affect no dial.
+    fn dialable_datacenters(&self) -> BTreeSet<&str> {
+        let identities = self.dialings.values().filter_map(Dialing::identity);
+        identities.map(|(datacenter, _)| datacenter).collect()
+    }
+
     /// Starts the dials that are due, within the limits.
     pub(super) fn schedule_dials(&mut self, now: Instant) {
         // A hub has as many connections as targets, so they are looked up and not searched.
         let mut dialled = BTreeMap::<&str, Vec<&Conn>>::new();
         let mut established = BTreeSet::new();
+        let mut has_link = false;
+        let dialable = self.dialable_datacenters();
         for conn in self.conns.values().filter(|c| !c.relayed()) {
             if let Some(key) = &conn.dialled
                 && matches!(conn.state, State::Up | State::Greeting)
@@ -69,7 +77,10 @@ impl Links {
                 && conn.state == State::Up
                 && !conn.renew
             {
-                established.insert((conn.datacenter.as_str(), gateway.as_str()));
+                has_link = true;
+                if dialable.contains(conn.datacenter.as_str()) {
+                    established.insert((conn.datacenter.as_str(), gateway.as_str()));
+                }
             }
         }
 
@@ -81,7 +92,7 @@ impl Links {
         };
 
         // A generated configuration may name many peers that a firewall hides.
-        let needs_every_peer = self.demand.size.is_small() || established.is_empty();
+        let needs_every_peer = self.demand.size.is_small() || !has_link;
         let spares = self.spares();
         let mut ready = Vec::new();
         for (key, dialing) in &mut self.dialings {
@@ -176,9 +187,11 @@ impl Links {
     /// Dials a TCP standby beside QUIC unless the datacenter is idle, and QUIC to return to beside
     /// TCP.
     fn dial_standbys(&mut self, now: Instant) {
+        let dialable = self.dialable_datacenters();
         let up: BTreeSet<(&str, &str, bool)> = self
             .conns
             .values()
+            .filter(|c| dialable.contains(c.datacenter.as_str()))
             .filter(|c| !c.relayed() && c.state == State::Up && !c.renew)
             .filter_map(|c| {
                 Some((

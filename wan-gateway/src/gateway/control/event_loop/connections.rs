@@ -284,8 +284,9 @@ impl Connections {
             .active
             .values()
             .filter_map(|active| active.gossip.peer_clock);
+        let now = Instant::now();
         let advanced = |(ms, at): (u64, Instant)| {
-            ms.saturating_add(u64::try_from(at.elapsed().as_millis()).unwrap_or(0))
+            ms.saturating_add(u64::try_from(now.duration_since(at).as_millis()).unwrap_or(0))
         };
         let latest_peer_clock = peer_clocks.map(advanced).max();
 

@@ -84,6 +84,8 @@ pub(super) struct NameGuard {
     sibling_claims: Vec<GatewayRecord>,
     /// When claims of names are reviewed again.
     review_at: Instant,
+    /// Whether peers have claimed identities that the next review has to announce.
+    has_new_identities: bool,
 }
 
 /// The datacenters that are linked, so that their gossip is up to date.
@@ -148,6 +150,7 @@ impl NameGuard {
             own_claims,
             sibling_claims: Vec::new(),
             review_at: now,
+            has_new_identities: false,
         }
     }
 
@@ -247,9 +250,7 @@ impl NameGuard {
             }
         }
 
-        if previous != identity {
-            self.announce(now, connections, records);
-        }
+        self.has_new_identities |= previous != identity;
         true
     }
 
@@ -602,7 +603,7 @@ impl NameGuard {
     ) {
         let before = self.conflicts.len();
         self.conflicts.retain(|_, conflict| now < conflict.until);
-        if self.conflicts.len() != before {
+        if std::mem::take(&mut self.has_new_identities) || self.conflicts.len() != before {
             self.announce(now, connections, records);
         }
 
