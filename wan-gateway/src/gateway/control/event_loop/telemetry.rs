@@ -9,6 +9,9 @@ use crate::directory::{Directory, NameStatus};
 use crate::link::{ConnId, State};
 use crate::transport::TransportKind;
 
+/// The measurements of an idle link are part of one in so many reports.
+const IDLE_REPORT_PERIOD: u64 = 10;
+
 /// What is remembered about links for metrics and for operators.
 #[derive(Default)]
 pub(super) struct Telemetry {
@@ -20,6 +23,8 @@ pub(super) struct Telemetry {
     last_up: BTreeSet<(String, String, TransportKind)>,
     /// Datacenters that are reported as linked or as unreachable.
     reported: BTreeSet<String>,
+    /// Number of reports about links so far.
+    reports: u64,
 }
 
 fn set_linked(datacenter: &str, value: f64) {
@@ -61,6 +66,7 @@ impl Telemetry {
         up: &[(ConnId, String, String)],
         connections: &Connections,
     ) {
+        self.reports += 1;
         let mut now_up = BTreeSet::new();
         for (id, datacenter, gateway) in up {
             let Some(active) = connections.active.get(id) else {
@@ -68,15 +74,19 @@ impl Telemetry {
             };
             let gateway = self.measured.name(datacenter, gateway);
             let kind = active.link.conn.kind();
-            collector::gauges(datacenter, gateway, kind, &active.metrics);
-            now_up.insert((datacenter.clone(), gateway.to_owned(), kind));
+            let key = (datacenter.clone(), gateway.to_owned(), kind);
+            if !connections.links.is_idle_and_well(*id)
+                || (self.reports + id).is_multiple_of(IDLE_REPORT_PERIOD)
+                || !self.last_up.contains(&key)
+            {
+                collector::gauges(datacenter, gateway, kind, &active.metrics);
+                collector::up(datacenter, gateway, kind, true);
+            }
+            now_up.insert(key);
         }
 
         for (datacenter, gateway, kind) in self.last_up.difference(&now_up) {
             collector::up(datacenter, gateway, *kind, false);
-        }
-        for (datacenter, gateway, kind) in &now_up {
-            collector::up(datacenter, gateway, *kind, true);
         }
         self.last_up = now_up;
     }

@@ -10,17 +10,21 @@ use causeway_certs::signed_statement::verify_gateway;
 use super::connections::Connections;
 use super::context::{Context, certificate_time};
 use super::records::Records;
-use crate::link::{Event, State};
+use crate::link::{ConnId, Event, State};
 use crate::transport::CloseCode;
 
 /// Interval at which certificates of peers are checked again for expiry.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
+/// Links that are checked for expiry at a time. Each check verifies signatures, and delays the loop.
+const MAX_LINKS_PER_CHECK: usize = 128;
 
 /// The checks that links must keep passing after their handshake.
 pub(super) struct Trust {
     context: Arc<Context>,
     /// When certificates of peers are checked again.
     check_at: Instant,
+    /// The links whose turn in the current round of checks has not come yet.
+    unchecked: Vec<ConnId>,
     /// The certificate that our links were established with.
     own_certificate: Vec<u8>,
 }
@@ -31,6 +35,7 @@ impl Trust {
         Self {
             context,
             check_at: now + CERTIFICATE_CHECK_INTERVAL,
+            unchecked: Vec::new(),
             own_certificate,
         }
     }
@@ -42,7 +47,13 @@ impl Trust {
             self.close_removed_links(connections);
         }
         if now >= self.check_at {
-            self.close_untrusted_links(connections);
+            self.check_at = now + CERTIFICATE_CHECK_INTERVAL;
+            if self.unchecked.is_empty() {
+                self.unchecked.extend(connections.active.keys());
+            }
+            let later = self.unchecked.len().saturating_sub(MAX_LINKS_PER_CHECK);
+            let due = self.unchecked.split_off(later);
+            self.close_untrusted_links(connections, due.iter());
         }
     }
 
@@ -79,7 +90,7 @@ impl Trust {
         connections: &mut Connections,
         records: &mut Records,
     ) {
-        self.close_untrusted_links(connections);
+        self.close_untrusted_links(connections, connections.active.keys());
 
         let now = Instant::now();
         let untrusted = records.signer.review(certificate_time());
@@ -116,10 +127,13 @@ impl Trust {
 
     /// Closes links whose peer would no longer be accepted. TLS checks certificates during the
     /// handshake only.
-    fn close_untrusted_links(&mut self, connections: &Connections) {
-        self.check_at = Instant::now() + CERTIFICATE_CHECK_INTERVAL;
+    fn close_untrusted_links<'a>(
+        &self,
+        connections: &Connections,
+        ids: impl Iterator<Item = &'a ConnId>,
+    ) {
         let now = certificate_time();
-        for (id, active) in &connections.active {
+        for (id, active) in ids.filter_map(|id| connections.active.get_key_value(id)) {
             let chain = active.link.conn.chain();
             let datacenter = &active.link.datacenter;
             let Err(reason) = verify_gateway(self.context.tls.material(), &chain, datacenter, now)
