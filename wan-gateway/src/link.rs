@@ -31,7 +31,8 @@
 //!
 //! - **Greeting.** The certificate has proved the peer's datacenter. The peer's first gossip frame,
 //!   its *greeting*, names its gateway and makes the connection Up. It is closed after
-//!   [`GREETING_TIMEOUT`] (5 s), or after two missed probes if this end dialled it directly.
+//!   [`GREETING_TIMEOUT`] (5 s), or after two missed probes if this end dialled. A relayed link
+//!   in a large federation may miss five.
 //! - **Up.** This is the only state in which new calls use the connection. It becomes Suspected
 //!   after two missed probes in a row.
 //! - **Suspected.** New calls avoid the connection, calls in flight go on waiting, and the gateway
@@ -88,8 +89,8 @@
 //!   timeout, is Suspected after one missed probe, and can be Lost sooner. That does not apply
 //!   behind a shared address, where a load balancer may have closed TCP.
 //! - **This process is paused.** If timers fire a second late or more, the delay is not counted as
-//!   silence of the peers. In a large federation, a shorter delay lengthens the probe timeout: any
-//!   delay for idle links, and one above 100 ms for links in use.
+//!   silence of the peers. In a large federation, a shorter delay lengthens the probe timeout: for
+//!   some seconds on idle links, and for the late probe alone on links in use.
 //! - **Two connections lead to one gateway.** A new one replaces an older one of the same transport
 //!   class that was dialled from the same end, and any of that class that is silent. The old one
 //!   drains if it still works, and is closed otherwise. If both ends dialled at once, both

@@ -174,7 +174,8 @@ impl Links {
             let is_idle = self.demand.is_idle(now, &conn.datacenter);
             if std::mem::replace(&mut conn.is_idle, is_idle) && !is_idle {
                 conn.next_probe = conn.next_probe.min(now);
-                conn.patience = Duration::ZERO;
+                // An outstanding probe may have a long timeout, so a new one replaces it.
+                conn.probe_sent_at = None;
             }
         }
     }

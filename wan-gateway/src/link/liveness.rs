@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use super::demand::Distance;
 use super::timeouts::{
     GREETING_TIMEOUT, IDLE_PROBE_INTERVAL, IDLE_PROBE_MARGIN, LOST_TIMEOUT, MAX_PATIENCE,
-    MAX_PROBE_PAUSE, MISSES_TO_SUSPECT, PROBE_INTERVAL, PROBE_TIMEOUT, PROCESS_PAUSE_THRESHOLD,
-    RELAY_PROBE_INTERVAL, STANDBY_PROBE_INTERVAL, SUSPECT_TIMEOUT, TCP_CLOSED_PROBE_DELAY,
-    TCP_CLOSED_PROBE_TIMEOUT, USUAL_PATIENCE,
+    MAX_PROBE_PAUSE, MISSES_FOR_RELAYED_GREETING, MISSES_TO_SUSPECT, PROBE_INTERVAL, PROBE_TIMEOUT,
+    PROCESS_PAUSE_THRESHOLD, RELAY_PROBE_INTERVAL, STANDBY_PROBE_INTERVAL, SUSPECT_TIMEOUT,
+    TCP_CLOSED_PROBE_DELAY, TCP_CLOSED_PROBE_TIMEOUT, USUAL_TIMER_DELAY,
 };
 use super::{ConnId, Effect, Links, State};
 use crate::transport::CloseCode;
@@ -187,10 +187,11 @@ impl Links {
                 conn.probe_sent_at = Some(now);
                 conn.patience = if conn.is_idle {
                     patience
-                } else if self.demand.size.is_small() {
+                } else if self.demand.size.is_small() || late >= PROCESS_PAUSE_THRESHOLD {
                     Duration::ZERO
                 } else {
-                    patience.saturating_sub(USUAL_PATIENCE)
+                    // An overload that has ended must not delay the detection of a cut.
+                    (late.saturating_sub(USUAL_TIMER_DELAY) * 4).min(MAX_PATIENCE)
                 };
                 self.effects.push(Effect::Probe(id));
             }
@@ -207,13 +208,17 @@ impl Links {
                 });
 
             // Change the state if enough probes were missed.
+            let greeting_misses = if conn.relayed() && !self.demand.size.is_small() {
+                MISSES_FOR_RELAYED_GREETING
+            } else {
+                MISSES_TO_SUSPECT
+            };
             if conn.state == State::Greeting
                 && conn.dialled.is_some()
-                && !conn.relayed()
-                && conn.misses >= MISSES_TO_SUSPECT
+                && conn.misses >= greeting_misses
             {
-                // The handshake got through, but nothing after it: UDP is partly blocked. On a
-                // relayed link the cause is a busy relay, which a new handshake would slow further.
+                // The handshake got through, but nothing after it: UDP is partly blocked, or the
+                // relay has lost its link.
                 self.drop_conn(id, CloseCode::Silent);
             } else if conn.state == State::Up
                 && (conn.misses >= MISSES_TO_SUSPECT
@@ -230,7 +235,7 @@ impl Links {
         }
     }
 
-    /// Extra time for the answers to probes, given that timers fired `late` just now. A machine
+    /// Extra time for the answers on idle links, given that timers fired `late` just now. A machine
     /// that is too busy for its timers reads answers late too. If it suspected its links, the dials
     /// and the gossip that follow would make it busier still.
     fn patience(&mut self, now: Instant, late: Duration) -> Duration {

@@ -60,9 +60,12 @@ pub(super) const IDLE_PROBE_MARGIN: Duration = Duration::from_millis(100);
 pub(super) const MAX_PROBE_PAUSE: Duration = Duration::from_secs(10);
 /// Most that the probe timeout grows while the timers of this process fire late.
 pub(super) const MAX_PATIENCE: Duration = Duration::from_secs(2);
-/// The growth that the control loop's own work causes on a large hub without any overload. It does
-/// not apply to links in use, whose failure must be noticed quickly.
-pub(super) const USUAL_PATIENCE: Duration = Duration::from_millis(400);
+/// The delay of timers that the control loop's own work causes on a large hub. Only a longer delay
+/// extends the probe timeout of a link in use.
+pub(super) const USUAL_TIMER_DELAY: Duration = Duration::from_millis(100);
+/// Missed probes after which a large federation gives up the greeting on a relayed link. A hub that
+/// has just restarted is slow, and another handshake would make it slower.
+pub(super) const MISSES_FOR_RELAYED_GREETING: u32 = 5;
 /// Shortest life of a link that is not needed. Up to three times as much is added at random, so
 /// that gateways do not close links at the same time, each trusting in the link of the other.
 pub(super) const MIN_LINK_LIFETIME: Duration = Duration::from_secs(5);

@@ -153,22 +153,22 @@ fn relayed(links: &mut Links, now: Instant, conn: ConnId) {
 }
 
 #[test]
-fn a_slow_relay_has_until_the_timeout_to_deliver_the_greeting() {
-    let (mut links, t0) = large();
-    relayed(&mut links, t0, 1);
-    let mut closed_after = None;
-    run(&mut links, t0, t0 + ms(10_000), |_, now, effect| {
-        if let Effect::Close(1, _) = effect {
-            closed_after = Some(now - t0);
-        }
-    });
-    assert_eq!(closed_after, Some(GREETING_TIMEOUT));
+fn the_hub_of_a_large_federation_has_more_time_to_relay_a_greeting() {
+    for ((mut links, t0), expected) in [(start(), 600), (large(), 1500)] {
+        relayed(&mut links, t0, 1);
+        let mut closed_after = None;
+        run(&mut links, t0, t0 + ms(10_000), |_, now, effect| {
+            if let Effect::Close(1, _) = effect {
+                closed_after = Some(now - t0);
+            }
+        });
+        assert_eq!(closed_after, Some(ms(expected)));
+    }
 }
 
 #[test]
 fn only_an_overloaded_gateway_waits_longer_for_a_link_in_use() {
-    let time_to_suspect = |late: Duration| {
-        let (mut links, t0) = large();
+    let time_to_suspect = |(mut links, t0): (Links, Instant), late: Duration| {
         links.note_use(t0, "b");
         up(&mut links, t0, 1, "g", None);
         let probed_at = t0 + PROBE_INTERVAL + late;
@@ -180,8 +180,11 @@ fn only_an_overloaded_gateway_waits_longer_for_a_link_in_use() {
         });
         time.unwrap()
     };
-    assert_eq!(time_to_suspect(ms(100)), PROBE_TIMEOUT * 2);
-    assert!((ms(2000)..ms(3000)).contains(&time_to_suspect(ms(300))));
+    let usual = PROBE_TIMEOUT * 2;
+    assert_eq!(time_to_suspect(large(), ms(100)), usual);
+    assert_eq!(time_to_suspect(large(), ms(300)), usual + ms(800));
+    assert_eq!(time_to_suspect(large(), ms(2000)), usual, "after a pause");
+    assert_eq!(time_to_suspect(start(), ms(300)), usual);
 }
 
 #[test]
