@@ -129,6 +129,7 @@ impl Status {
             self.since.insert(name, (status.state(), since));
         }
 
+        // A status is large, and this sort moves each one only once.
         statuses.sort_by_cached_key(|s| {
             (
                 !s.local,

@@ -349,7 +349,7 @@ impl ControlLoop {
         } else {
             self.status
                 .is_outdated(&self.names)
-                .then(|| self.status.pace.next_at())
+                .then(|| self.status.next_at())
         };
 
         let deadlines = [
@@ -789,7 +789,7 @@ impl ControlLoop {
         // be called.
         if self.status.is_outdated(&self.names)
             && !self.routes.is_outdated(&self.records)
-            && now >= self.status.pace.next_at()
+            && now >= self.status.next_at()
         {
             self.publish_status(now);
         }
@@ -822,9 +822,7 @@ impl ControlLoop {
 
         if outcome.links_changed {
             self.paths.follow_links(&self.connections);
-            self.status
-                .pace
-                .expedite(now, self.connections.links.size());
+            self.status.follow_links(now, &self.connections.links);
             self.publish_routes(now);
             self.refresh_own_record();
         }
@@ -909,7 +907,7 @@ impl ControlLoop {
         self.routes.publish(now, started, sources);
 
         self.status.invalidate();
-        if now >= self.status.pace.next_at() {
+        if now >= self.status.next_at() {
             self.publish_status(now);
         }
     }

@@ -96,7 +96,8 @@ impl PathCache {
         });
     }
 
-    /// Lets the paths expire after a round trip changed. Returns whether they have expired now.
+    /// Lets the paths expire after a round trip changed. Returns whether to announce the round
+    /// trips now, which a large federation does once a second instead.
     pub(super) fn follow_round_trip(&mut self, now: Instant, size: FederationSize) -> bool {
         if size.is_small() {
             let is_due = now >= self.reweighed_at + MIN_REWEIGH_INTERVAL;

@@ -19,7 +19,7 @@ use crate::calls::relay::selection::{Relays, cheaper};
 use crate::diagnostics::link_status::{LinkSnapshot, TransportHistory};
 use crate::directory::{Directory, LinkView, NameStatus, SiblingReports, Status, path};
 use crate::gateway::control::status_pace::StatusPace;
-use crate::link::{ConnId, FederationSize};
+use crate::link::{ConnId, FederationSize, Links};
 use crate::transport::TransportKind;
 use crate::transport::fault::DialError;
 
@@ -42,7 +42,9 @@ pub(super) struct StatusPublisher {
     /// The [`NameGuard::conflicts_version`] that the status reflects, or `None` if something else
     /// has made it outdated.
     version: Option<u64>,
-    pub(super) pace: StatusPace,
+    pace: StatusPace,
+    /// The established links, each with its datacenter.
+    established: BTreeSet<(ConnId, String)>,
     /// Since when each datacenter has its state.
     status: Status,
     /// How each datacenter was last reached.
@@ -60,6 +62,7 @@ impl StatusPublisher {
             context,
             version: None,
             pace: StatusPace::new(now),
+            established: BTreeSet::new(),
             status: Status::default(),
             outages: Outages::default(),
             without_siblings: None,
@@ -75,6 +78,22 @@ impl StatusPublisher {
 
     pub(super) fn is_outdated(&self, names: &NameGuard) -> bool {
         self.version != Some(names.conflicts_version())
+    }
+
+    /// When the status may be rebuilt.
+    pub(super) fn next_at(&self) -> Instant {
+        self.pace.next_at()
+    }
+
+    /// Lets the status be rebuilt early if a link in use came or went. Failover and the routes of
+    /// siblings depend on that.
+    pub(super) fn follow_links(&mut self, now: Instant, links: &Links) {
+        let up = links.up().map(|(id, dc, ..)| (id, dc.to_owned()));
+        let before = std::mem::replace(&mut self.established, up.collect());
+        let mut changed = before.symmetric_difference(&self.established);
+        if links.size().is_small() || changed.any(|(_, dc)| !links.is_idle(now, dc)) {
+            self.pace.expedite(now, links.size());
+        }
     }
 
     /// Whether the status was published since the last call of this function.

@@ -13,7 +13,7 @@ use super::records::Records;
 use crate::link::{ConnId, Event, State};
 use crate::transport::CloseCode;
 
-/// Interval at which certificates of peers are checked again for expiry.
+/// Interval between two checks of peers' certificates for expiry.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Links that are checked for expiry at a time. Each check verifies signatures, and delays the loop.
 const MAX_LINKS_PER_CHECK: usize = 128;
