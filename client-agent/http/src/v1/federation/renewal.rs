@@ -20,6 +20,8 @@ const MAX_FULL_MESH: usize = 20;
 const LIKELY_HUBS: usize = 2;
 /// Time for asking all other datacenters.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
+/// The part of that time for each likely hub.
+const HUB_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What the gateways of a datacenter revealed about the CA key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,11 +72,17 @@ async fn search<F: Future<Output = CaKey>>(
         };
         (name, key)
     };
-    let first: Vec<_> = others.by_ref().take(hubs).map(ask).collect();
+    let ask_hub = |hub: (String, bool)| async move {
+        let unknown = (hub.0.clone(), CaKey::Unknown);
+        tokio::time::timeout(HUB_TIMEOUT, ask(hub))
+            .await
+            .unwrap_or(unknown)
+    };
+    let first: Vec<_> = others.by_ref().take(hubs).map(ask_hub).collect();
     let rest: Vec<_> = others.map(ask).collect();
     let mut probes = futures::stream::iter(first)
         .buffered(1)
-        .chain(futures::stream::iter(rest).buffered(MAX_CONCURRENT_PROBES));
+        .chain(futures::stream::iter(rest).buffer_unordered(MAX_CONCURRENT_PROBES));
     let collect = async {
         while holders(&answers).len() < enough
             && let Some(answer) = probes.next().await
@@ -83,6 +91,7 @@ async fn search<F: Future<Output = CaKey>>(
         }
     };
     let has_timed_out = tokio::time::timeout(SEARCH_TIMEOUT, collect).await.is_err();
+    answers.sort_by_cached_key(|(name, _)| (name != own, name.clone()));
 
     let is_complete =
         answers.len() > count && answers.iter().all(|(_, key)| *key != CaKey::Unknown);
@@ -211,5 +220,15 @@ mod tests {
             );
             assert!(!found.contains("no gateway has"), "{found}");
         }
+
+        let probe = |name: Option<String>| async move {
+            match name.as_deref() {
+                Some("dc1" | "dc2" | "dc3") => std::future::pending().await,
+                Some("dc500") => CaKey::Present,
+                _ => CaKey::Absent,
+            }
+        };
+        let found = search("dc0", &known, &probe).await.0.found;
+        assert!(found.starts_with("a gateway of dc500 has"), "{found}");
     }
 }
