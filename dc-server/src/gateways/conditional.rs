@@ -1,10 +1,16 @@
 //! Conditional reads, which keep replication from transferring unchanged data again.
 //!
 //! A replica repeats its blocking query every few seconds, to know that its copy is current. It
-//! sends the digest of the last response, and the source omits a response with the same digest.
+//! sends the digest of the last response, its *base*. The source omits a response with the same
+//! digest, and sends another one as a delta if it remembers the outline of the base. Without deltas,
+//! the traffic of one new token would grow with the square of the number of datacenters, because
+//! each datacenter has its own tokens and replicates those of all.
 //!
 //! An equal index would not be enough: the response also depends on `exports`, on the token and on
 //! the list of datacenters. Servers of earlier releases ignore the digest and send everything.
+
+mod delta;
+mod outlines;
 
 use std::sync::Arc;
 
@@ -19,10 +25,15 @@ use parking_lot::Mutex;
 use tonic::Status;
 use tonic::body::Body;
 
+use self::delta::Outline;
+use self::outlines::Outlines;
 use super::Gateways;
 
-/// In a request: the digest of the response that the caller has.
-const KNOWN: HeaderName = HeaderName::from_static("causeway-known");
+/// In a request: the digest of the response that the caller has, or [`NO_BASE`].
+const BASE: HeaderName = HeaderName::from_static("causeway-base");
+const NO_BASE: HeaderValue = HeaderValue::from_static("none");
+/// In a response: the body is a delta, and this is the digest of the message that it encodes.
+const DELTA: HeaderName = HeaderName::from_static("causeway-delta");
 /// In a response: the message is omitted. A gRPC client that overlooks this header fails for lack
 /// of a message, so it cannot mistake the response for an empty list.
 const UNCHANGED: HeaderName = HeaderName::from_static("causeway-unchanged");
@@ -38,7 +49,11 @@ struct Known {
     message: Bytes,
 }
 
-fn digest(message: &[u8]) -> Option<HeaderValue> {
+/// The digest of a message that is long enough to become the base.
+fn digest_to_remember(message: &[u8]) -> Option<HeaderValue> {
+    if message.len() < MIN_REMEMBERED_BYTES {
+        return None;
+    }
     let hash = ring::digest::digest(&ring::digest::SHA256, message);
     let text = STANDARD_NO_PAD.encode(hash.as_ref().get(..DIGEST_BYTES)?);
     text.try_into().ok()
@@ -48,23 +63,49 @@ fn body(message: Bytes, trailers: Option<HeaderMap>) -> Body {
     Body::new(Full::new(message).with_trailers(async move { trailers.map(Ok) }))
 }
 
-/// Omits the message of an authorised and filtered response if the caller already has it.
-pub(crate) async fn omit_if_known(
-    request: &HeaderMap,
-    response: Response,
-) -> Result<Response, Status> {
-    let Some(known) = request.get(KNOWN) else {
-        return Ok(response);
-    };
-    let (mut parts, whole) = response.into_parts();
-    let whole = whole.collect().await?;
-    let trailers = whole.trailers().cloned();
-    let mut message = whole.to_bytes();
-    if digest(&message).as_ref() == Some(known) {
-        parts.headers.insert(UNCHANGED, HeaderValue::from(1));
-        message = Bytes::new();
+/// What this server knows of the responses that replicas have.
+#[derive(Default)]
+pub(crate) struct Replicas(Mutex<Outlines>);
+
+impl Replicas {
+    /// Leaves out the parts of an authorised and filtered response that the caller already has.
+    pub(crate) async fn shorten(
+        &self,
+        datacenter: &str,
+        request: &HeaderMap,
+        response: Response,
+    ) -> Result<Response, Status> {
+        let Some(base) = request.get(BASE) else {
+            return Ok(response);
+        };
+        let (mut parts, whole) = response.into_parts();
+        let whole = whole.collect().await?;
+        let trailers = whole.trailers().cloned();
+        let mut message = whole.to_bytes();
+
+        if let Some(digest) = digest_to_remember(&message) {
+            let key = (datacenter.to_owned(), digest.clone());
+            if digest == base {
+                // Another server may have sent the base.
+                if !self.0.lock().contains(&key) {
+                    let outline = Outline::of(&message);
+                    self.0.lock().insert(key, outline);
+                }
+                parts.headers.insert(UNCHANGED, HeaderValue::from(1));
+                message = Bytes::new();
+            } else {
+                let outline = Outline::of(&message);
+                let base = self.0.lock().take(&(datacenter.to_owned(), base.clone()));
+                if let Some(delta) = base.and_then(|base| delta::encode(&base, &message, &outline))
+                {
+                    parts.headers.insert(DELTA, digest);
+                    message = delta;
+                }
+                self.0.lock().insert(key, outline);
+            }
+        }
+        Ok(Response::from_parts(parts, body(message, trailers)))
     }
-    Ok(Response::from_parts(parts, body(message, trailers)))
 }
 
 impl Gateways {
@@ -85,9 +126,8 @@ async fn read(
     mut request: Request,
 ) -> Result<Response, TransportError> {
     let known = last.lock().clone();
-    if let Some(known) = &known {
-        request.headers_mut().insert(KNOWN, known.digest.clone());
-    }
+    let base = known.as_ref().map_or(NO_BASE, |known| known.digest.clone());
+    request.headers_mut().insert(BASE, base);
 
     let (parts, whole) = channel.call(request).await?.into_parts();
     let limited = Limited::new(whole, MAX_MESSAGE_BYTES);
@@ -107,107 +147,27 @@ async fn read(
 
     let trailers = whole.trailers().cloned();
     let mut message = whole.to_bytes();
-    if let Some(known) = known.filter(|_| parts.headers.contains_key(UNCHANGED)) {
-        message = known.message;
-    } else if message.len() >= MIN_REMEMBERED_BYTES {
+    let base = known.map(|known| known.message).unwrap_or_default();
+    if parts.headers.contains_key(UNCHANGED) {
+        return Ok(Response::from_parts(parts, body(base, trailers)));
+    }
+
+    let expected = parts.headers.get(DELTA);
+    if expected.is_some() {
+        message = delta::apply(&base, &message, MAX_MESSAGE_BYTES).unwrap_or_default();
+    }
+    let digest = digest_to_remember(&message);
+    if expected.is_some() && expected != digest.as_ref() {
+        *last.lock() = None;
+        let text = "the changes that the source sent do not fit the last response; the next attempt fetches all data";
+        return Ok(Reason::Internal.status(text).into_http());
+    }
+    if let Some(digest) = digest {
         let message = message.clone();
-        *last.lock() = digest(&message).map(|digest| Known { digest, message });
+        *last.lock() = Some(Known { digest, message });
     }
     Ok(Response::from_parts(parts, body(message, trailers)))
 }
 
 #[cfg(test)]
-mod tests {
-    use causeway_proto::kv::kv_client::KvClient;
-    use causeway_proto::kv::{Entry, ListReply, ListRequest};
-    use causeway_proto::member::Members;
-    use causeway_proto::meta::Meta;
-    use rand::rngs::StdRng;
-    use rand::{RngExt as _, SeedableRng as _};
-    use tokio::sync::watch;
-
-    use super::super::client::client;
-    use super::*;
-    use crate::access::acl::resolver::filter::answer;
-    use crate::access::frame;
-
-    #[derive(Clone, Default)]
-    struct Source {
-        reply: ListReply,
-        is_earlier_release: bool,
-        refuses: bool,
-        has_omitted: bool,
-    }
-
-    async fn respond(
-        source: Arc<Mutex<Source>>,
-        request: Request,
-    ) -> Result<Response, TransportError> {
-        let now = source.lock().clone();
-        if now.refuses {
-            return Ok(Reason::Denied.status("no").into_http());
-        }
-        let mut response = answer(frame::body(&now.reply));
-        if !now.is_earlier_release {
-            let headers = request.into_parts().0.headers;
-            response = omit_if_known(&headers, response).await.unwrap();
-        }
-        source.lock().has_omitted = response.headers().contains_key(UNCHANGED);
-        Ok(response)
-    }
-
-    #[tokio::test]
-    async fn a_reader_always_gets_the_current_data_and_only_changes_are_sent() {
-        let source = Arc::new(Mutex::new(Source::default()));
-        let shared = Arc::clone(&source);
-        let gateways = Gateways {
-            members: watch::Sender::new(Members::default()).subscribe(),
-            dial: Arc::new(|_| Channel::closed(Status::unavailable("there is one gateway"))),
-            local: Some(Channel::from_fn(move |request| {
-                respond(Arc::clone(&shared), request)
-            })),
-        }
-        .for_repeated_read();
-
-        let mut rng = StdRng::seed_from_u64(1);
-        let mut previous = None;
-        for round in 0..500 {
-            let entry = Entry {
-                key: rng
-                    .random_range(0..2)
-                    .to_string()
-                    .repeat(MIN_REMEMBERED_BYTES),
-                ..Entry::default()
-            };
-            let now = Source {
-                reply: ListReply {
-                    entries: vec![entry; rng.random_range(0..3)],
-                },
-                is_earlier_release: rng.random_bool(0.2),
-                refuses: rng.random_bool(0.2),
-                has_omitted: false,
-            };
-            *source.lock() = now.clone();
-            let result = gateways
-                .call(
-                    &Meta::default(),
-                    crate::TEST_TIMEOUT,
-                    ListRequest::default(),
-                    client!(KvClient::list),
-                )
-                .await;
-            if now.refuses {
-                assert_eq!(Reason::from_status(&result.unwrap_err()), Reason::Denied);
-                continue;
-            }
-            assert_eq!(result.unwrap().into_inner(), now.reply, "round {round}");
-            let is_same = !now.reply.entries.is_empty()
-                && previous.replace(now.reply.clone()) == Some(now.reply);
-            assert_eq!(
-                source.lock().has_omitted,
-                is_same && !now.is_earlier_release,
-                "round {round}"
-            );
-        }
-    }
-}
+mod tests;

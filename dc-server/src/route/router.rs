@@ -62,6 +62,7 @@ use crate::consensus::Consensus;
 use crate::consensus::audit::with_author;
 use crate::consensus::node::leadership;
 use crate::gateways::Gateways;
+use crate::gateways::conditional::Replicas;
 use crate::store::{KeyedWrite, RequestDigest, Store};
 
 /// Interval at which [`Router::idle`] checks for calls in flight.
@@ -90,6 +91,7 @@ pub struct Router {
     clients: ClientLimits,
     draining: watch::Receiver<bool>,
     exports: Exports,
+    replicas: Replicas,
     store: Arc<Store>,
     acls: Option<Acls>,
 }
@@ -138,6 +140,7 @@ impl Router {
             clients: ClientLimits::default(),
             draining,
             exports,
+            replicas: Replicas::default(),
             store,
             acls,
         }

@@ -19,7 +19,6 @@ use crate::access::acl::authorize::{AccessDecision, Need, ReplyFilter};
 use crate::access::acl::{self, Acls, Credential, Identity};
 use crate::access::exports::authorize;
 use crate::access::exports::enforcer::{filtered, follow};
-use crate::gateways::conditional::omit_if_known;
 use crate::route::decide::{Proof, is_long};
 
 impl Router {
@@ -186,7 +185,9 @@ impl Router {
                 follow(response, admitted, rights, changes, self.store.clone())
             } else {
                 let visible = filtered(response, &admitted, &rights, &self.store).await?;
-                omit_if_known(&call.parts.headers, visible).await?
+                self.replicas
+                    .shorten(from, &call.parts.headers, visible)
+                    .await?
             };
             return Ok(Attempt::Answer(match reader {
                 Some(reader) => response.map(|body| hold_until_sent(body, reader)),
