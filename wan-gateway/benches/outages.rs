@@ -23,8 +23,8 @@ use causeway_gateway_testkit::hub::{Hub, SPOKES, gateways_of};
 use causeway_gateway_testkit::load::{Figures, Load, RTT, both, ms, pair, standby, watch_time};
 use causeway_gateway_testkit::scenes::pass;
 use causeway_gateway_testkit::support::{
-    Dir, Federation, GET, Plan, TEST_TIMEOUT, TestDatacenter, all_linked, answered, send_request,
-    until,
+    APPLY, Dir, Federation, GET, Plan, TEST_TIMEOUT, TestDatacenter, all_linked, answered,
+    send_request, until,
 };
 use causeway_gateway_testkit::wan::{ConnectProxy, Wan};
 use causeway_gateway_testkit::{scenes, support, usage};
@@ -421,17 +421,24 @@ async fn junk() {
 /// First calls and outages in a federation of 22 datacenters, whose hub has four gateways.
 async fn large() {
     let mut hub = Hub::start(4, RTT).await;
-    let mut extra = Vec::new();
-    for (spoke, callee) in hub.spokes.iter().zip(&SPOKES[10..15]) {
-        let first = answered(spoke, callee).await;
-        extra.push(first.saturating_sub(answered(spoke, callee).await));
+    for (kind, method, callers) in [("read", GET, 0..3), ("write", APPLY, 3..6)] {
+        let mut extra = Vec::new();
+        for caller in callers {
+            let (channel, callee) = (hub.spokes[caller].channel(), SPOKES[caller + 6]);
+            let timed = async || {
+                let started = Instant::now();
+                send_request(&channel, method, callee, "x").await.unwrap();
+                started.elapsed()
+            };
+            extra.push(timed().await.saturating_sub(timed().await));
+        }
+        extra.sort();
+        row(
+            &format!("large: first {kind} between spokes 160 ms apart, above a later one, median"),
+            extra[1],
+            RTT * 2,
+        );
     }
-    extra.sort();
-    row(
-        "large: first read between spokes 160 ms apart, above a later one, median",
-        extra[2],
-        RTT * 2,
-    );
 
     let (one, other) = hub.spokes_apart().unwrap();
     let (channel, callee) = (hub.spokes[one].channel(), SPOKES[other]);

@@ -302,7 +302,6 @@ async fn first_response(
     mut rest: Option<Body>,
 ) -> Result<ForwardedResponse, Status> {
     let repeatable = (call.class.repeatable || call.keyed.is_some()) && rest.is_none();
-    let is_read = repeatable && matches!(call.class.kind, Kind::Read | Kind::Stream);
     let target = call.target;
     let unreachable = || routes.load().unreachable(std::time::Instant::now(), target);
     let mut attempts_in_flight = FuturesUnordered::new();
@@ -318,7 +317,7 @@ async fn first_response(
                 return Err(unreachable());
             }
             let table = routes.load_full();
-            let opening = || table.pick_opening(target, &tried).filter(|_| is_read);
+            let opening = || table.pick_opening(target, &tried).filter(|_| repeatable);
             let Some(link) = table.pick(target, &tried).or_else(opening) else {
                 let Some(wait) = table.wait_for_link(std::time::Instant::now(), target) else {
                     // A link that broke just now may still be in this table: the next one says
@@ -514,20 +513,6 @@ async fn at_least(state: &mut watch::Receiver<State>, level: State) {
     let _ = state.wait_for(|s| *s >= level).await;
 }
 
-/// Waits for the greeting of a link on which a read was sent early. Its response counts only if the
-/// greeting shows that the peer is the rightful holder of its datacenter's name.
-async fn greeted(link: &Link) -> Result<(), ResponseError> {
-    // An error means that the link is closed.
-    let _ = link.watch().wait_for(|s| *s != State::Greeting).await;
-    if link.was_established() {
-        Ok(())
-    } else {
-        Err(ResponseError::Link(
-            "the link was not established".to_owned(),
-        ))
-    }
-}
-
 async fn attempt(
     link: Arc<Link>,
     call: &OutboundCall<'_>,
@@ -589,7 +574,11 @@ async fn attempt(
         ResponseError::Frame(reason) => Failure::Status(Reason::Internal.status(reason)),
     };
     let head = answer.next_item().await.map_err(broken)?;
-    greeted(&link).await.map_err(broken)?;
+    // The call may have been sent before the greeting.
+    if !link.is_accepted().await {
+        let reason = "the link was not established".to_owned();
+        return Err(Failure::Broken(id, reason));
+    }
     call.response_begun.store(true, Ordering::Relaxed);
 
     match head {
@@ -803,25 +792,27 @@ mod tests {
     const MOMENT: Duration = Duration::from_millis(10);
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_read_precedes_the_greeting_and_its_response_waits_for_it() {
-        for (method, outcome) in [
-            ("kv.v1.Kv/Get", State::Up),
-            ("kv.v1.Kv/Get", State::Draining),
-            ("kv.v1.Kv/Apply", State::Up),
-            ("event.v1.Events/Fire", State::Up),
+    async fn only_a_repeatable_call_precedes_the_greeting_and_its_response_waits_for_it() {
+        for (method, size, outcome) in [
+            ("Get", 0, State::Up),
+            ("Get", 0, State::Draining),
+            ("Apply", 0, State::Up),
+            ("Apply", 0, State::Draining),
+            ("Apply", MAX_BUFFERED_BYTES + 1, State::Up),
         ] {
             let (near, far) = link(1, TransportKind::Relay).await;
             let far = Transport::Tcp(Box::new(far));
             let mut routes = table(&[], &[("dc2".to_owned(), true)].into());
             routes.add_opening(Arc::clone(&near));
             let routes = arc_swap::ArcSwap::from_pointee(routes);
-            let request = http::Request::post(format!("/causeway.{method}"));
-            let request = request.header(DATACENTER, "dc2").body(Body::empty());
-            let mut response = pin!(call(&routes, "dc1", 1024, request.unwrap()));
+            let request = http::Request::post(format!("/causeway.kv.v1.Kv/{method}"));
+            let body = Body::new(http_body_util::Full::new(Bytes::from(vec![0; size])));
+            let request = request.header(DATACENTER, "dc2").body(body);
+            let mut response = pin!(call(&routes, "dc1", usize::MAX, request.unwrap()));
 
             assert!(timeout(MOMENT, &mut response).await.is_err());
             let arrived = timeout(MOMENT, far.accept_bi()).await;
-            assert_eq!(arrived.is_ok(), method == "kv.v1.Kv/Get");
+            assert_eq!(arrived.is_ok(), size <= MAX_BUFFERED_BYTES);
             let Ok(Ok((send, _request))) = arrived else {
                 continue;
             };

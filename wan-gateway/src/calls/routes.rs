@@ -229,7 +229,8 @@ impl Routes {
         }
     }
 
-    /// Selects such a link, other than those tried. A read can be sent on it a round trip early.
+    /// Selects such a link, other than those tried. A call that can be repeated may be sent on it
+    /// a round trip early.
     pub(crate) fn pick_opening(&self, datacenter: &str, tried: &[ConnId]) -> Option<Arc<Link>> {
         let mut opening = self.by_datacenter.get(datacenter)?.opening.iter();
         opening

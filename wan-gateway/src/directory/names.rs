@@ -146,6 +146,21 @@ impl Directory {
         there.filter(|r| r.sole_source().is_none() && !r.combined.left)
     }
 
+    /// The identity in the record that a gateway of this datacenter signed with this certificate.
+    /// Returns `None` if there is no such record, or if another identity is linked under that name.
+    pub fn identity_of_signer(&self, datacenter: &str, certificate: &[u8]) -> Option<&str> {
+        let is_signer = |r: &&Entry| r.proof().is_some_and(|p| p.certificate == certificate);
+        let identity = &self
+            .first_hand(datacenter)
+            .find(is_signer)?
+            .newest()
+            .identity;
+        let mut linked = self.linked_elsewhere(datacenter);
+        linked
+            .all(|(other, _)| other == identity)
+            .then_some(identity)
+    }
+
     /// Identities of this name that signed a record and are linked to another datacenter, which
     /// confirms it; each with that datacenter.
     pub fn linked_elsewhere<'a>(
@@ -271,6 +286,29 @@ mod tests {
             neighbour_identities: linked.iter().map(|(_, identity)| short(identity)).collect(),
             ..GatewayRecord::default()
         }
+    }
+
+    #[test]
+    #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
+    fn a_certificate_stands_for_the_identity_that_it_signed_unless_another_one_is_linked() {
+        let mut directory = Directory::new("dc4", "g", 1, vec![]);
+        let records = [
+            gateway_record("dc1", "x", &[("dc2", "one")]),
+            gateway_record("dc2", "one", &[("dc1", "x")]),
+            gateway_record("dc2", "two", &[]),
+        ];
+        let signed = records.map(|record| {
+            let proof = SignedRecord {
+                certificate: record.gateway.clone().into_bytes(),
+                ..SignedRecord::default()
+            };
+            (record, proof)
+        });
+        directory.merge_signed(Instant::now(), 1, signed.into());
+
+        let identities = ["dc2-one", "dc2-two", "dc2-unknown", "dc1-x"]
+            .map(|certificate| directory.identity_of_signer("dc2", certificate.as_bytes()));
+        assert_eq!(identities, [Some("one"), None, None, None]);
     }
 
     #[test]

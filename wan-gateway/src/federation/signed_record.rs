@@ -33,7 +33,7 @@ const MAX_INVALID_CHAINS: usize = 16;
 /// SHA-256 of a certificate.
 pub(crate) type Fingerprint = Vec<u8>;
 
-fn fingerprint(certificate: &[u8]) -> Fingerprint {
+pub(crate) fn fingerprint(certificate: &[u8]) -> Fingerprint {
     ring::digest::digest(&ring::digest::SHA256, certificate)
         .as_ref()
         .to_vec()

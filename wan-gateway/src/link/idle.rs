@@ -94,13 +94,13 @@ impl Links {
             .is_some_and(|c| c.is_idle && c.state == State::Up && c.misses == 0)
     }
 
-    /// Whether this end dialled a relayed link for a datacenter in use, and awaits the greeting.
-    /// Unlike the peer of a direct link, its peer has already proved its name to the relay.
+    /// Whether this end dialled a link for a datacenter in use, and awaits the greeting. That does
+    /// not hold for a configured address, at which any datacenter may answer.
     pub fn is_opening_on_demand(&self, now: Instant, conn: ConnId) -> bool {
         self.conns.get(&conn).is_some_and(|c| {
             c.state == State::Greeting
-                && c.dialled.is_some()
-                && c.relayed()
+                && (c.expected.is_some() || c.relayed() && c.dialled.is_some())
+                && !c.is_visit
                 && !self.demand.size.is_small()
                 && !self.demand.is_idle(now, &c.datacenter)
         })

@@ -1,16 +1,19 @@
 //! Each name belongs to one datacenter.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use causeway_certs::signed_statement::sign_as_self;
 use causeway_gateway::SharedState;
+use causeway_gateway::calls::frame;
 use causeway_gateway_testkit::rogue::{FRAME, Rogue, Silent, eventually, record};
 use causeway_gateway_testkit::support::*;
 use causeway_proto::federation::v1::{
     CertificateChain, GatewayRecord, GatewayStatus, GossipFrame, NameClaim, Server, SignedRecord,
 };
 use causeway_proto::member::{Member, MemberStatus, tag};
+use causeway_proto::meta::DATACENTER;
 use prost::Message;
 
 /// A separate cluster that is called dc2, too, and dials one gateway.
@@ -103,6 +106,25 @@ async fn two_datacenters_do_not_answer_to_one_name() {
             .eq(["first"])
     })
     .await;
+}
+
+/// A gateway may send a call right behind its greeting. If the greeting is refused, the call must
+/// have no effect.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_call_is_served_only_after_the_greeting_has_been_accepted() {
+    let federation = Federation::new(&["dc1", "dc2"]);
+    let one = federation.datacenter("dc1").start().await;
+    let rogue = Rogue::dial(&federation, "dc2", &one).await;
+    let mut head = http::HeaderMap::new();
+    head.insert(DATACENTER, "dc1".parse().unwrap());
+    let (mut send, mut recv) = rogue.conn().open_bi().await.unwrap();
+    let head = frame::request_head(APPLY, &head).unwrap();
+    send.write_all(&head).await.unwrap();
+    send.finish().unwrap();
+
+    // The gateway closes the link for lack of a greeting.
+    assert!(recv.read_to_end(1 << 16).await.is_err());
+    assert_eq!(one.toy.begun.load(Ordering::SeqCst), 0);
 }
 
 /// Two clusters of one name are linked with different datacenters before these meet. A copied

@@ -114,13 +114,17 @@ pub(crate) async fn calls(link: Arc<Link>, handler: CallHandler, tasks: Tasks) -
                 let permit = handler.budget.stream(Instant::now().into_std());
                 // Limited by the peer's streams; ends with the connection.
                 tasks.spawn(async move {
-                    let _serving = serving;
+                    // A second datacenter with the same name may call before it is refused.
+                    if !serving.0.is_accepted().await {
+                        return;
+                    }
                     match permit {
                         Ok(_permit) => serve(handler, send, recv).await,
                         Err(status) => {
                             refuse(Outgoing::new(send, 0, handler.traffic), &status).await
                         }
                     }
+                    drop(serving);
                 });
             }
             Err(error) => return error,

@@ -115,9 +115,16 @@ impl Link {
         self.state.send_replace(state);
     }
 
-    /// Whether the link has ever been up.
-    pub(crate) fn was_established(&self) -> bool {
-        self.was_established.load(Ordering::Acquire)
+    /// Waits for the peer's greeting, and returns whether it established the link. It does only if
+    /// the peer is the rightful holder of its datacenter's name. The state machine closes a link
+    /// that has no greeting in time.
+    pub(crate) async fn is_accepted(&self) -> bool {
+        let was_established = || self.was_established.load(Ordering::Acquire);
+        if !was_established() {
+            // An error means that the link is closed.
+            let _ = self.watch().wait_for(|s| *s != State::Greeting).await;
+        }
+        was_established()
     }
 
     pub(crate) fn shares_address(&self) -> bool {

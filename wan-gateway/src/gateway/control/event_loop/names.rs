@@ -26,10 +26,12 @@ use super::name_proof::fits_into_claim;
 use super::records::Records;
 use super::saving::SavedFile;
 use crate::diagnostics::doctor::RENAME_ADVICE;
+use crate::directory::Directory;
 use crate::federation::identity::{
     self, Claim, Contests, Disputes, Holder, LastLinked, Names, Presence, UnprovenClaims,
 };
-use crate::federation::signed_record::{RecordError, RecordSigner, is_timely};
+use crate::federation::signed_record::{RecordError, RecordSigner, fingerprint, is_timely};
+use crate::link::connection::handle::Link;
 use crate::link::{ConnId, State};
 use crate::transport::CloseCode;
 
@@ -161,9 +163,15 @@ impl NameGuard {
             .map(|(name, conflict)| (name.as_str(), conflict.text.as_str()))
     }
 
-    /// Whether two datacenters may have this name.
-    pub(super) fn is_disputed(&self, name: &str) -> bool {
-        self.disputed.contains(name) || self.conflicts.contains_key(name)
+    /// Whether the certificate of a peer shows, ahead of its greeting, that the peer holds its
+    /// datacenter's name: it signed a record whose identity nobody disputes.
+    pub(super) fn is_known_holder(&self, link: &Link, directory: &Directory) -> bool {
+        let name = &link.datacenter;
+        let certificate = link.conn.chain().first().map(|leaf| fingerprint(leaf));
+        let identity = certificate.and_then(|of| directory.identity_of_signer(name, &of));
+        identity.is_some_and(|identity| self.holders.holder(name).is_none_or(|h| h == identity))
+            && !self.disputed.contains(name)
+            && !self.conflicts.contains_key(name)
     }
 
     /// A number that grows whenever a conflict is recorded.
