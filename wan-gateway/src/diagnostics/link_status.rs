@@ -179,6 +179,14 @@ impl TransportHistory {
             .or_insert(reason);
     }
 
+    /// Notes that the direct links to a gateway were closed on purpose. A relayed link is then no
+    /// fallback, as at the start.
+    pub fn released(&mut self, datacenter: &str, gateway: &str) {
+        let history = self.of(datacenter, gateway);
+        history.kind = None;
+        history.pending_fallback = None;
+    }
+
     /// Records the established links of a gateway, each with its origin; returns a change of
     /// transport.
     pub fn record(
@@ -451,6 +459,18 @@ mod tests {
             Some(Change::Fallback(_))
         ));
         assert_eq!(fallbacks(&t), 2);
+    }
+
+    #[test]
+    fn a_relayed_link_after_an_unneeded_direct_one_is_no_fallback() {
+        let t0 = start();
+        let mut t = TransportHistory::default();
+        t.record(t0, "b", "g", &[QUIC]);
+        t.released("b", "g");
+        for s in 1..4 {
+            t.record(t0 + Duration::from_secs(s), "b", "g", &[RELAY]);
+        }
+        assert_eq!(fallbacks(&t), 0);
     }
 
     #[test]

@@ -106,6 +106,19 @@ impl Links {
         })
     }
 
+    /// Whether this was the last direct link to its gateway, and drains in a federation that closes
+    /// the links that it does not need.
+    pub fn is_released(&self, conn: ConnId) -> bool {
+        let is_in_place = |other: ConnId| {
+            let other = self.conns.get(&other);
+            other.is_some_and(|c| !c.relayed() && c.state != State::Draining)
+        };
+        let direct = self.conns.get(&conn).filter(|c| !c.relayed());
+        direct.is_some_and(|c| c.state == State::Draining)
+            && !self.demand.size.is_full_mesh()
+            && !self.others_to_gateway(conn).any(is_in_place)
+    }
+
     /// Whether this connection only measures the round trip, and never becomes a link.
     pub fn is_visit(&self, conn: ConnId) -> bool {
         self.conns.get(&conn).is_some_and(|c| c.is_visit)

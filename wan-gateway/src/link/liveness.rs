@@ -314,7 +314,7 @@ impl Links {
 
     /// Other connections to the same gateway; they are probed from the first missed probe on, since
     /// they may have to take over.
-    fn others_to_gateway(&self, id: ConnId) -> impl Iterator<Item = ConnId> {
+    pub(super) fn others_to_gateway(&self, id: ConnId) -> impl Iterator<Item = ConnId> {
         let conn = self.conns.get(&id);
         self.conns.iter().filter_map(move |(other, c)| {
             let conn = conn?;

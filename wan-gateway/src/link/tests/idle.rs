@@ -22,6 +22,23 @@ fn dial(links: &mut Links) -> Option<(String, u64)> {
     })
 }
 
+/// Establishes connection 1 to the gateway `g`.
+fn up_over_tcp(links: &mut Links, now: Instant, dialled: Option<(String, u64)>) {
+    let connected = Event::Connected {
+        conn: 1,
+        dialled,
+        datacenter: "b".into(),
+        kind: TransportKind::Tcp,
+    };
+    links.handle(now, connected);
+    let greeting = Event::Greeting {
+        conn: 1,
+        gateway: "g".into(),
+        incarnation: 0,
+    };
+    links.handle(now, greeting);
+}
+
 #[test]
 fn a_dormant_target_is_untried_until_its_first_attempt_has_a_result() {
     for answers in [false, true] {
@@ -64,6 +81,22 @@ fn a_link_that_falls_silent_has_failed_and_one_that_is_drained_has_not() {
 }
 
 #[test]
+fn only_the_last_link_to_a_gateway_is_released_and_only_beyond_a_full_mesh() {
+    for (size, expected) in [(50, [false, true]), (20, [false, false])] {
+        let (mut links, t0) = large();
+        links.set_size(FederationSize(size));
+        up_over_tcp(&mut links, t0, None);
+        up(&mut links, t0, 2, "g", None);
+        up(&mut links, t0, 3, "sibling", None);
+        let released = [1, 2].map(|conn| {
+            links.handle(t0, Event::Drain { conn });
+            links.is_released(conn)
+        });
+        assert_eq!((released, links.is_released(3)), (expected, false));
+    }
+}
+
+#[test]
 fn a_relayed_link_in_use_wakes_its_carrier_for_a_short_time() {
     let (mut links, t0) = large();
     links.note_relayed_use(t0, "b");
@@ -78,19 +111,8 @@ fn a_relayed_link_in_use_wakes_its_carrier_for_a_short_time() {
 fn a_standby_is_not_drained_while_it_carries_a_relayed_link() {
     let (mut links, t0) = large();
     links.note_relayed_use(t0, "b");
-    let connected = Event::Connected {
-        conn: 1,
-        dialled: dial(&mut links),
-        datacenter: "b".into(),
-        kind: TransportKind::Tcp,
-    };
-    links.handle(t0, connected);
-    let greeting = Event::Greeting {
-        conn: 1,
-        gateway: "g".into(),
-        incarnation: 0,
-    };
-    links.handle(t0, greeting);
+    let dialled = dial(&mut links);
+    up_over_tcp(&mut links, t0, dialled);
     up(&mut links, t0, 2, "g", None);
     for (has_streams, expected) in [(true, State::Up), (false, State::Draining)] {
         links.set_has_streams(1, has_streams);

@@ -833,6 +833,9 @@ impl Connections {
                 kind,
                 format!("{}: {reason}", kind.as_str()),
             );
+            if self.links.is_released(id) {
+                history.released(&link.datacenter, gateway);
+            }
         }
 
         link.set_shares_address(self.links.may_be_forwarded(id));
