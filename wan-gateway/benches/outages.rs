@@ -495,6 +495,19 @@ async fn large() {
         worst(&reads.end().await),
         ms(2500),
     );
+    drop(hub);
+
+    let hub = Hub::start(4, RTT).await;
+    hub.wans.iter().for_each(|wan| wan.block_udp(true));
+    let pairs = hub.spokes[15..18].iter().zip(&SPOKES[18..]);
+    let pairs = pairs.map(|(caller, callee)| (caller.channel(), *callee));
+    let reads = Load::start(pairs.collect(), ms(20));
+    pass(ms(3000)).await;
+    row(
+        "large: UDP dies at the first read between spokes: worst",
+        worst(&reads.end().await),
+        ms(4500),
+    );
 }
 
 async fn measure(on: impl Fn(&str) -> bool) {

@@ -261,6 +261,8 @@ pub struct Links {
     shares_address: bool,
     /// When a working link behind a shared address last broke, by datacenter.
     broken: BTreeMap<String, Instant>,
+    /// See [`Links::await_first_link`]; the time of the first call, by datacenter.
+    first_calls: BTreeMap<String, Instant>,
     /// See [`Links::has_failed`].
     failed: BTreeSet<String>,
     conns: BTreeMap<ConnId, Conn>,
@@ -286,6 +288,7 @@ impl Links {
             own: own.to_owned(),
             shares_address: false,
             broken: BTreeMap::new(),
+            first_calls: BTreeMap::new(),
             failed: BTreeSet::new(),
             conns: BTreeMap::new(),
             dialings: BTreeMap::new(),
@@ -436,6 +439,7 @@ impl Links {
             conn.since = now;
             if state == State::Up {
                 self.failed.remove(&conn.datacenter);
+                self.first_calls.remove(&conn.datacenter);
             } else if state == State::Suspected && !conn.relayed() {
                 self.failed.insert(conn.datacenter.clone());
             }

@@ -102,6 +102,13 @@ impl Routes {
         Some(left).filter(|left| !left.is_zero())
     }
 
+    /// Whether a datacenter has no link, but a path on which no dial has failed.
+    pub(crate) fn is_on_demand(&self, datacenter: &str) -> bool {
+        self.by_datacenter.get(datacenter).is_some_and(|route| {
+            route.links.is_empty() && route.siblings.is_empty() && route.unlinked_since.is_none()
+        })
+    }
+
     /// Requests a link to a datacenter that has none, once for each table.
     pub(crate) fn request_link(&self, datacenter: &str, urgency: Urgency) {
         if let Some(link_requests) = &self.link_requests

@@ -32,6 +32,14 @@ impl Links {
         }
     }
 
+    /// Notes that a call waits for a datacenter that has a path but no link. If it is idle, calls
+    /// go on waiting after a dial has failed. Call this before [`Links::note_use`].
+    pub fn await_first_link(&mut self, now: Instant, datacenter: &str) {
+        if self.demand.is_idle(now, datacenter) {
+            self.first_calls.insert(datacenter.to_owned(), now);
+        }
+    }
+
     /// Notes that replication needs a link to this datacenter. It is dialled, but stays idle.
     pub fn note_background_use(&mut self, now: Instant, datacenter: &str) {
         let was_wanted = self.demand.wants(datacenter);

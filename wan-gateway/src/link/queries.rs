@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use super::timeouts::REDIAL_TIMEOUT;
+use super::timeouts::{FIRST_LINK_TIMEOUT, REDIAL_TIMEOUT};
 use super::{Conn, ConnId, Links, State};
 
 impl Links {
@@ -89,14 +89,18 @@ impl Links {
             .collect()
     }
 
-    /// Datacenters to which a link is dialled again ([`REDIAL_TIMEOUT`]), and until when to wait
-    /// for it.
+    /// Datacenters to which a link is dialled again ([`REDIAL_TIMEOUT`]) or for their first call
+    /// ([`FIRST_LINK_TIMEOUT`]), and until when to wait for it.
     pub fn redialled(&mut self, now: Instant) -> BTreeMap<String, Instant> {
-        self.broken.retain(|_, at| now < *at + REDIAL_TIMEOUT);
-        self.broken
-            .iter()
-            .map(|(datacenter, at)| (datacenter.clone(), *at + REDIAL_TIMEOUT))
-            .collect()
+        let mut awaited = BTreeMap::new();
+        for (since, timeout) in [
+            (&mut self.broken, REDIAL_TIMEOUT),
+            (&mut self.first_calls, FIRST_LINK_TIMEOUT),
+        ] {
+            since.retain(|_, at| now < *at + timeout);
+            awaited.extend(since.iter().map(|(dc, at)| (dc.clone(), *at + timeout)));
+        }
+        awaited
     }
 
     /// Last error of dialling a datacenter, or `""`.

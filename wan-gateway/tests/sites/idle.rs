@@ -1,8 +1,9 @@
 //! A federation that is too large for links between all of its datacenters.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use causeway_gateway_testkit::hub::{Hub, SPOKES, gateways_of};
+use causeway_gateway_testkit::load::MAX_HARMLESS_STALL;
 use causeway_gateway_testkit::support::*;
 use causeway_proto::federation::v1::directory_client::DirectoryClient;
 use causeway_proto::federation::v1::{ExamineRequest, GatewayState, GatewayStatus};
@@ -203,4 +204,22 @@ async fn the_gateways_of_a_hub_share_its_spokes_and_stand_in_for_each_other() {
     })
     .await;
     answered(&hub.spokes[one], SPOKES[other]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn first_calls_wait_while_idle_links_change_to_tcp() {
+    let _machine = exclusive_machine();
+    let hub = Hub::start(1, Duration::ZERO).await;
+    let started = Instant::now();
+    hub.wans[0].block_udp(true);
+    let calls = [(15, APPLY), (16, APPLY), (17, GET)].map(async |(caller, method)| {
+        let channel = hub.spokes[caller].channel();
+        let answer = send_request(&channel, method, SPOKES[caller + 3], "x").await;
+        // A busy machine may need longer for the change than a call waits.
+        let has_waited = started.elapsed() > Duration::from_secs(4);
+        let is_excused = has_waited || longest_stall(started) > MAX_HARMLESS_STALL;
+        assert!(answer.is_ok() || is_excused, "{answer:?}");
+    });
+    futures::future::join_all(calls).await;
+    answered(&hub.spokes[15], SPOKES[18]).await;
 }

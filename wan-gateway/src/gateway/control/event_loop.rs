@@ -625,9 +625,15 @@ impl ControlLoop {
 
     /// Has a datacenter dialled, directly and through a relay. The first link takes the call.
     fn request_link(&mut self, now: Instant, datacenter: &str, urgency: Urgency) {
+        let links = &mut self.connections.links;
         match urgency {
-            Urgency::Foreground => self.connections.links.note_use(now, datacenter),
-            Urgency::Background => self.connections.links.note_background_use(now, datacenter),
+            Urgency::Foreground => {
+                if self.context.routes.load().is_on_demand(datacenter) {
+                    links.await_first_link(now, datacenter);
+                }
+                links.note_use(now, datacenter);
+            }
+            Urgency::Background => links.note_background_use(now, datacenter),
         }
         self.relays.selection.request(now, datacenter);
     }

@@ -81,6 +81,24 @@ fn a_link_that_falls_silent_has_failed_and_one_that_is_drained_has_not() {
 }
 
 #[test]
+fn calls_wait_for_the_first_link_to_an_idle_datacenter_only_and_not_for_long() {
+    for is_linked in [false, true] {
+        let (mut links, t0) = large();
+        // The second call finds the datacenter in use, and does not extend the wait.
+        for now in [t0, t0 + ms(1000)] {
+            links.await_first_link(now, "b");
+            links.note_use(now, "b");
+        }
+        if is_linked {
+            up(&mut links, t0 + ms(2000), 1, "g", None);
+        }
+        let until = links.redialled(t0 + ms(2000)).remove("b");
+        assert_eq!(until, (!is_linked).then_some(t0 + ms(4500)));
+        assert!(links.redialled(t0 + ms(4500)).is_empty());
+    }
+}
+
+#[test]
 fn only_the_last_link_to_a_gateway_is_released_and_only_beyond_a_full_mesh() {
     for (size, expected) in [(50, [false, true]), (20, [false, false])] {
         let (mut links, t0) = large();
