@@ -5,7 +5,7 @@
 //! shapes are `hub`, where all but the first datacenter only dial out, `reachable`, `consul`, and
 //! `replicating`, whose hub has three gateways and is the primary for ACLs and 100 config entries.
 //! `crowd` is like `hub`, but the datacenters beyond 33 are minimal spokes within this process.
-//! `SETTLE=60` sets the seconds before the measurement.
+//! `SETTLE` sets the seconds before the measurement; by default, they depend on the shape.
 #![allow(clippy::disallowed_methods, reason = "a benchmark touches the world")]
 #![allow(unreachable_pub, reason = "a benchmark is a crate of its own")]
 

@@ -174,6 +174,20 @@ fn at_rest(nodes: &[Node], count: usize) -> String {
     )
 }
 
+/// The time after the start in which the gateways finish the work that they do only once.
+fn settling_seconds(shape: &str, count: u64) -> u64 {
+    20 + match shape {
+        _ if count <= 12 => 0,
+        "consul" => 40,
+        // Standby links that were opened during the start close after five minutes.
+        "replicating" => 310,
+        // A gateway visits each datacenter that it can dial, one in two seconds.
+        "reachable" => 40 + 2 * count,
+        // A gateway observes its round trips for this long, and corrects those of the busy start.
+        _ => count.min(300),
+    }
+}
+
 /// Prints the row of one federation.
 pub fn measure(shape: &str, count: usize) {
     let real = if shape == "crowd" {
@@ -221,13 +235,8 @@ pub fn measure(shape: &str, count: usize) {
         });
     }
 
-    // A gateway visits each datacenter that it can dial once, one in two seconds.
-    let visits = if shape == "reachable" && count > 20 {
-        2 * count as u64
-    } else {
-        0
-    };
-    let settle = std::env::var("SETTLE").map_or(60 + visits, |s| s.parse().unwrap());
+    let default = || settling_seconds(shape, count as u64);
+    let settle = std::env::var("SETTLE").map_or_else(|_| default(), |s| s.parse().unwrap());
     pace_until(Instant::now() + Duration::from_secs(settle));
     // If a later step times out, the figures so far are not lost.
     print!(
