@@ -17,7 +17,7 @@ const CHUNK_BYTES: [usize; 3] = [512, 2048, 8192];
 
 /// The hash and the length of each chunk of a message, which take about 1 % of its size.
 #[derive(Debug)]
-pub(super) struct Outline(Vec<(u64, usize)>);
+pub(super) struct Outline(Box<[(u64, usize)]>);
 
 impl Outline {
     pub(super) fn of(message: &[u8]) -> Self {
