@@ -156,6 +156,8 @@ struct GatewayHistory {
     fallbacks: u64,
     last: Option<Fallback>,
     linked: bool,
+    /// See [`TransportHistory::released`].
+    is_released: bool,
 }
 
 /// Transports of calls to each gateway of other datacenters.
@@ -179,12 +181,10 @@ impl TransportHistory {
             .or_insert(reason);
     }
 
-    /// Notes that the direct links to a gateway were closed on purpose. A relayed link is then no
-    /// fallback, as at the start.
+    /// Notes that the direct links to a gateway were closed on purpose. A relayed link is no
+    /// fallback until there has been a direct link again.
     pub fn released(&mut self, datacenter: &str, gateway: &str) {
-        let history = self.of(datacenter, gateway);
-        history.kind = None;
-        history.pending_fallback = None;
+        self.of(datacenter, gateway).is_released = true;
     }
 
     /// Records the established links of a gateway, each with its origin; returns a change of
@@ -202,10 +202,12 @@ impl TransportHistory {
         history
             .end_reasons
             .retain(|kind, _| !up.iter().any(|(k, _)| k == kind));
-        let Some((best, origin)) = up.iter().min() else {
+        let counts = |(kind, _): &&(_, _)| !history.is_released || *kind != TransportKind::Relay;
+        let Some((best, origin)) = up.iter().filter(counts).min() else {
             history.pending_fallback = None;
             return None;
         };
+        history.is_released = false;
 
         let before = match history.kind {
             Some(kind) => kind,
@@ -471,6 +473,19 @@ mod tests {
             t.record(t0 + Duration::from_secs(s), "b", "g", &[RELAY]);
         }
         assert_eq!(fallbacks(&t), 0);
+    }
+
+    #[test]
+    fn a_tcp_link_that_is_reopened_on_demand_is_no_new_fallback() {
+        let t0 = start();
+        let mut t = TransportHistory::default();
+        for s in 0..8 {
+            if s == 4 {
+                t.released("b", "g");
+            }
+            t.record(t0 + Duration::from_secs(s), "b", "g", &[TCP]);
+        }
+        assert_eq!(fallbacks(&t), 1);
     }
 
     #[test]
