@@ -209,17 +209,22 @@ async fn the_gateways_of_a_hub_share_its_spokes_and_stand_in_for_each_other() {
 #[tokio::test(flavor = "multi_thread")]
 async fn first_calls_wait_while_idle_links_change_to_tcp() {
     let _machine = exclusive_machine();
-    let hub = Hub::start(1, Duration::ZERO).await;
-    let started = Instant::now();
-    hub.wans[0].block_udp(true);
-    let calls = [(15, APPLY), (16, APPLY), (17, GET)].map(async |(caller, method)| {
-        let channel = hub.spokes[caller].channel();
-        let answer = send_request(&channel, method, SPOKES[caller + 3], "x").await;
-        // A busy machine may need longer for the change than a call waits.
-        let has_waited = started.elapsed() > Duration::from_secs(4);
-        let is_excused = has_waited || longest_stall(started) > MAX_HARMLESS_STALL;
-        assert!(answer.is_ok() || is_excused, "{answer:?}");
-    });
-    futures::future::join_all(calls).await;
-    answered(&hub.spokes[15], SPOKES[18]).await;
+    // A busy machine may need longer for the change than a call waits.
+    for _ in 0..3 {
+        let hub = Hub::start(1, Duration::ZERO).await;
+        let started = Instant::now();
+        hub.wans[0].block_udp(true);
+        let calls = [(15, APPLY), (16, APPLY), (17, GET)].map(async |(caller, method)| {
+            let channel = hub.spokes[caller].channel();
+            let answer = send_request(&channel, method, SPOKES[caller + 3], "x").await;
+            let has_waited = started.elapsed() > Duration::from_secs(4);
+            let is_excused = has_waited || longest_stall(started) > MAX_HARMLESS_STALL;
+            assert!(answer.is_ok() || is_excused, "{answer:?}");
+            answer.is_ok()
+        });
+        if futures::future::join_all(calls).await == [true; 3] {
+            return;
+        }
+    }
+    panic!("first calls failed in each of three federations");
 }
