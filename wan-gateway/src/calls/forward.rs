@@ -177,12 +177,13 @@ async fn attempt_all(
             .unwrap_or_else(|| IdempotencyKey::new(rand::random()))
     });
     let keyed = idempotency_key.map(|idempotency_key| (idempotency_key, Instant::now()));
-    frame::request_head(parts.uri.path(), &parts.headers)
+    let head = frame::request_head(parts.uri.path(), &parts.headers)
         .map_err(|error| Reason::TooLarge.status(error.to_string()))?;
     let (buffered_body, rest) = within(until, buffer_body(body))
         .await
         .ok_or_else(|| deadline_exceeded(target))??;
-    if buffered_body.iter().map(Bytes::len).sum::<usize>() > request_limit {
+    let body_size = buffered_body.iter().map(Bytes::len).sum::<usize>();
+    if body_size > request_limit {
         return Err(Reason::TooLarge.status(format!(
             "the request is too large to forward: {request_limit} bytes are allowed"
         )));
@@ -197,6 +198,7 @@ async fn attempt_all(
         keyed,
         sent,
         buffered_body,
+        size: head.len() + body_size,
         request_limit,
         class,
         urgency,
@@ -240,6 +242,8 @@ struct OutboundCall<'a> {
     /// Number of links on which a write was sent and not refused.
     sent: AtomicUsize,
     buffered_body: Vec<Bytes>,
+    /// The bytes of the head and the buffered body.
+    size: usize,
     request_limit: usize,
     class: Class,
     urgency: Urgency,
@@ -253,8 +257,7 @@ impl OutboundCall<'_> {
     /// For calls that may be hedged when late: whether the response has begun. Large requests are
     /// not sent twice.
     fn late_response(&self) -> Option<Arc<AtomicBool>> {
-        let size: usize = self.buffered_body.iter().map(Bytes::len).sum();
-        (!self.is_blocking_query && size <= MAX_HEDGED_BYTES)
+        (!self.is_blocking_query && self.size <= MAX_HEDGED_BYTES)
             .then(|| Arc::clone(&self.response_begun))
     }
 }
@@ -317,7 +320,7 @@ async fn first_response(
                 return Err(unreachable());
             }
             let table = routes.load_full();
-            let opening = || table.pick_opening(target, &tried).filter(|_| repeatable);
+            let opening = || table.pick_opening(target, &tried, repeatable.then_some(call.size)?);
             let Some(link) = table.pick(target, &tried).or_else(opening) else {
                 let Some(wait) = table.wait_for_link(std::time::Instant::now(), target) else {
                     // A link that broke just now may still be in this table: the next one says
@@ -785,6 +788,7 @@ mod tests {
 
     use super::*;
     use crate::calls::testing::{link, table};
+    use crate::link::connection::handle::MAX_EARLY_BYTES;
     use crate::transport::TransportKind;
     use crate::transport::connection::Transport;
 
@@ -792,13 +796,13 @@ mod tests {
     const MOMENT: Duration = Duration::from_millis(10);
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_repeatable_call_precedes_the_greeting_and_its_response_waits_for_it() {
+    async fn only_a_small_call_precedes_the_greeting_and_its_response_waits_for_it() {
         for (method, size, outcome) in [
             ("Get", 0, State::Up),
             ("Get", 0, State::Draining),
             ("Apply", 0, State::Up),
             ("Apply", 0, State::Draining),
-            ("Apply", MAX_BUFFERED_BYTES + 1, State::Up),
+            ("Apply", MAX_EARLY_BYTES, State::Up),
         ] {
             let (near, far) = link(1, TransportKind::Relay).await;
             let far = Transport::Tcp(Box::new(far));
@@ -812,7 +816,7 @@ mod tests {
 
             assert!(timeout(MOMENT, &mut response).await.is_err());
             let arrived = timeout(MOMENT, far.accept_bi()).await;
-            assert_eq!(arrived.is_ok(), size <= MAX_BUFFERED_BYTES);
+            assert_eq!(arrived.is_ok(), size == 0);
             let Ok(Ok((send, _request))) = arrived else {
                 continue;
             };

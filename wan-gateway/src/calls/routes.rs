@@ -236,12 +236,18 @@ impl Routes {
         }
     }
 
-    /// Selects such a link, other than those tried. A call that can be repeated may be sent on it
-    /// a round trip early.
-    pub(crate) fn pick_opening(&self, datacenter: &str, tried: &[ConnId]) -> Option<Arc<Link>> {
-        let mut opening = self.by_datacenter.get(datacenter)?.opening.iter();
+    /// Selects such a link, other than those tried, and reserves `bytes` on it. A call that can be
+    /// repeated may be sent on it a round trip early.
+    pub(crate) fn pick_opening(
+        &self,
+        datacenter: &str,
+        tried: &[ConnId],
+        bytes: usize,
+    ) -> Option<Arc<Link>> {
+        let opening = self.by_datacenter.get(datacenter)?.opening.iter();
         opening
-            .find(|link| link.state() == State::Greeting && !tried.contains(&link.id))
+            .filter(|link| link.state() == State::Greeting && !tried.contains(&link.id))
+            .find(|link| link.reserve_early(bytes))
             .cloned()
     }
 

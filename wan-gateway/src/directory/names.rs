@@ -146,19 +146,15 @@ impl Directory {
         there.filter(|r| r.sole_source().is_none() && !r.combined.left)
     }
 
-    /// The identity in the record that a gateway of this datacenter signed with this certificate.
-    /// Returns `None` if there is no such record, or if another identity is linked under that name.
-    pub fn identity_of_signer(&self, datacenter: &str, certificate: &[u8]) -> Option<&str> {
+    /// The identity that a gateway has signed with this certificate, if calls may be sent to it
+    /// ahead of the greeting. They may not if another identity is linked under that name.
+    pub fn early_callee(&self, datacenter: &str, certificate: &[u8]) -> Option<&str> {
         let is_signer = |r: &&Entry| r.proof().is_some_and(|p| p.certificate == certificate);
-        let identity = &self
-            .first_hand(datacenter)
-            .find(is_signer)?
-            .newest()
-            .identity;
+        let record = self.first_hand(datacenter).find(is_signer)?.newest();
         let mut linked = self.linked_elsewhere(datacenter);
-        linked
-            .all(|(other, _)| other == identity)
-            .then_some(identity)
+        // Release 0.2.0, which never shares links, serves calls before it checks the caller's name.
+        (record.shares_links && linked.all(|(other, _)| other == record.identity))
+            .then_some(&record.identity)
     }
 
     /// Identities of this name that signed a record and are linked to another datacenter, which
@@ -290,14 +286,16 @@ mod tests {
 
     #[test]
     #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
-    fn a_certificate_stands_for_the_identity_that_it_signed_unless_another_one_is_linked() {
+    fn early_calls_need_a_recent_gateway_that_signed_an_undisputed_identity() {
         let mut directory = Directory::new("dc4", "g", 1, vec![]);
         let records = [
             gateway_record("dc1", "x", &[("dc2", "one")]),
             gateway_record("dc2", "one", &[("dc1", "x")]),
             gateway_record("dc2", "two", &[]),
+            gateway_record("dc3", "old", &[]),
         ];
-        let signed = records.map(|record| {
+        let signed = records.map(|mut record| {
+            record.shares_links = record.identity != "old";
             let proof = SignedRecord {
                 certificate: record.gateway.clone().into_bytes(),
                 ..SignedRecord::default()
@@ -307,8 +305,9 @@ mod tests {
         directory.merge_signed(Instant::now(), 1, signed.into());
 
         let identities = ["dc2-one", "dc2-two", "dc2-unknown", "dc1-x"]
-            .map(|certificate| directory.identity_of_signer("dc2", certificate.as_bytes()));
+            .map(|certificate| directory.early_callee("dc2", certificate.as_bytes()));
         assert_eq!(identities, [Some("one"), None, None, None]);
+        assert_eq!(directory.early_callee("dc3", b"dc3-old"), None);
     }
 
     #[test]

@@ -108,7 +108,7 @@ impl Links {
         self.conns.get(&conn).is_some_and(|c| {
             c.state == State::Greeting
                 && (c.expected.is_some() || c.relayed() && c.dialled.is_some())
-                && !c.is_visit
+                && self.greets_first(conn)
                 && !self.demand.size.is_small()
                 && !self.demand.is_idle(now, &c.datacenter)
         })

@@ -114,17 +114,26 @@ async fn two_datacenters_do_not_answer_to_one_name() {
 async fn a_call_is_served_only_after_the_greeting_has_been_accepted() {
     let federation = Federation::new(&["dc1", "dc2"]);
     let one = federation.datacenter("dc1").start().await;
-    let rogue = Rogue::dial(&federation, "dc2", &one).await;
-    let mut head = http::HeaderMap::new();
-    head.insert(DATACENTER, "dc1".parse().unwrap());
-    let (mut send, mut recv) = rogue.conn().open_bi().await.unwrap();
-    let head = frame::request_head(APPLY, &head).unwrap();
-    send.write_all(&head).await.unwrap();
-    send.finish().unwrap();
+    let call_early = async || {
+        let rogue = Rogue::dial(&federation, "dc2", &one).await;
+        let mut head = http::HeaderMap::new();
+        head.insert(DATACENTER, "dc1".parse().unwrap());
+        let (mut send, recv) = rogue.conn().open_bi().await.unwrap();
+        let head = frame::request_head(APPLY, &head).unwrap();
+        send.write_all(&head).await.unwrap();
+        send.finish().unwrap();
+        (rogue, recv)
+    };
 
     // The gateway closes the link for lack of a greeting.
-    assert!(recv.read_to_end(1 << 16).await.is_err());
+    let (_silent, mut response) = call_early().await;
+    assert!(response.read_to_end(1 << 16).await.is_err());
     assert_eq!(one.toy.begun.load(Ordering::SeqCst), 0);
+
+    let (greeter, mut response) = call_early().await;
+    greeter.send_records(vec![greeter.record()]).await;
+    response.read_to_end(1 << 16).await.unwrap();
+    assert_eq!(one.toy.begun.load(Ordering::SeqCst), 1);
 }
 
 /// Two clusters of one name are linked with different datacenters before these meet. A copied

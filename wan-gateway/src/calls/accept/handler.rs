@@ -116,7 +116,8 @@ pub(crate) async fn calls(link: Arc<Link>, handler: CallHandler, tasks: Tasks) -
                 tasks.spawn(async move {
                     // A second datacenter with the same name may call before it is refused.
                     if !serving.0.is_accepted().await {
-                        return;
+                        // This resets the stream, so the caller may try another link.
+                        return drop(Outgoing::new(send, 0, handler.traffic));
                     }
                     match permit {
                         Ok(_permit) => serve(handler, send, recv).await,

@@ -31,6 +31,9 @@ pub(crate) const INITIAL_MAX_STREAMS: u32 = 1024;
 const HEDGE_COST: u64 = 10;
 /// Limit of saved credit: ten hedged calls at once.
 const MAX_HEDGE_CREDIT: u64 = 100;
+/// Limit of the calls that are sent ahead of the greeting. The peer does not read them yet, so they
+/// must leave room for the greeting in the connection's flow control window.
+pub(crate) const MAX_EARLY_BYTES: usize = 64 << 10;
 
 /// An established connection to a gateway of another datacenter.
 #[derive(Debug)]
@@ -63,6 +66,8 @@ pub(crate) struct Link {
     doubt: AtomicU64,
     /// Credit for hedged calls.
     credit: AtomicU64,
+    /// What remains of [`MAX_EARLY_BYTES`].
+    early_bytes: AtomicUsize,
     /// Whether other gateways may answer at the peer's address.
     shares_address: AtomicBool,
     state: watch::Sender<State>,
@@ -95,6 +100,7 @@ impl Link {
             doubted: Notify::new(),
             doubt: AtomicU64::new(u64::MAX),
             credit: AtomicU64::new(MAX_HEDGE_CREDIT),
+            early_bytes: AtomicUsize::new(MAX_EARLY_BYTES),
             shares_address: AtomicBool::new(false),
             state: watch::Sender::new(State::Greeting),
             was_established: AtomicBool::new(false),
@@ -125,6 +131,14 @@ impl Link {
             let _ = self.watch().wait_for(|s| *s != State::Greeting).await;
         }
         was_established()
+    }
+
+    /// Reserves room for a call that is sent ahead of the greeting. Returns whether there was room.
+    pub(crate) fn reserve_early(&self, bytes: usize) -> bool {
+        let rest = |left: usize| left.checked_sub(bytes);
+        self.early_bytes
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, rest)
+            .is_ok()
     }
 
     pub(crate) fn shares_address(&self) -> bool {

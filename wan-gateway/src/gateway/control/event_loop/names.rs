@@ -163,15 +163,16 @@ impl NameGuard {
             .map(|(name, conflict)| (name.as_str(), conflict.text.as_str()))
     }
 
-    /// Whether the certificate of a peer shows, ahead of its greeting, that the peer holds its
-    /// datacenter's name: it signed a record whose identity nobody disputes.
-    pub(super) fn is_known_holder(&self, link: &Link, directory: &Directory) -> bool {
+    /// Whether calls may be sent on a link ahead of the greeting. The peer's certificate must have
+    /// signed a record as the holder of its name, and nobody may dispute either end's name.
+    pub(super) fn allows_early_calls(&self, link: &Link, directory: &Directory) -> bool {
         let name = &link.datacenter;
         let certificate = link.conn.chain().first().map(|leaf| fingerprint(leaf));
-        let identity = certificate.and_then(|of| directory.identity_of_signer(name, &of));
+        let identity = certificate.and_then(|of| directory.early_callee(name, &of));
         identity.is_some_and(|identity| self.holders.holder(name).is_none_or(|h| h == identity))
-            && !self.disputed.contains(name)
-            && !self.conflicts.contains_key(name)
+            && [name, &self.context.config.datacenter]
+                .iter()
+                .all(|name| !self.disputed.contains(*name) && !self.conflicts.contains_key(*name))
     }
 
     /// A number that grows whenever a conflict is recorded.

@@ -149,7 +149,7 @@ impl RoutePublisher {
         }
         for (id, active) in &connections.active {
             if connections.links.is_opening_on_demand(now, *id)
-                && names.is_known_holder(&active.link, directory)
+                && names.allows_early_calls(&active.link, directory)
             {
                 routes.add_opening(Arc::clone(&active.link));
             }
