@@ -3,9 +3,9 @@
 //! same scenes.
 //!
 //! `cargo bench -p causeway-gateway --bench outages [-- ROW ...]`; rows: blocked nat address
-//! blackout udp satellite loss alone transfers relay gateway flapping restart crowd cut removal
-//! junk large. `LINK_SECONDS=600` sets how long the satellite link is measured. The round trip is 80 ms
-//! unless noted.
+//! blackout udp satellite loss alone transfers relay gateway flapping restart crowd cut heal
+//! removal junk large. `LINK_SECONDS=600` sets how long the satellite link is measured. The round
+//! trip is 80 ms unless noted.
 #![allow(
     clippy::disallowed_methods,
     dead_code,
@@ -418,6 +418,31 @@ async fn junk() {
     );
 }
 
+/// Cuts a link that is in use, for 8 to 10 s, so that it heals at different points between dials.
+async fn cut_and_heal(scene: &str, caller: &TestDatacenter, callee: &str, wans: &[Wan]) {
+    let (mut noticed, mut healed) = (Vec::new(), Vec::new());
+    for round in 0..7 {
+        pass(ms(5000)).await;
+        let started = Instant::now();
+        wans.iter().for_each(|wan| wan.blackout(true));
+        caller
+            .state(callee, Some(GatewayState::Unreachable), TEST_TIMEOUT)
+            .await;
+        noticed.push(started.elapsed());
+        pass(ms(8000 + 300 * round).saturating_sub(started.elapsed())).await;
+        wans.iter().for_each(|wan| wan.blackout(false));
+        healed.push(answered(caller, callee).await);
+    }
+    for (what, mut times, goal) in [
+        ("a cut is noticed", noticed, ms(1500)),
+        ("the network is back: a read succeeds", healed, ms(500)),
+    ] {
+        times.sort();
+        row(&format!("{scene}: {what}, median"), times[3], goal);
+        row(&format!("{scene}: {what}, worst"), times[6], goal);
+    }
+}
+
 /// First calls and outages in a federation of 22 datacenters, whose hub has four gateways.
 async fn large() {
     let mut hub = Hub::start(4, RTT).await;
@@ -449,21 +474,7 @@ async fn large() {
         )
     };
     let reads = load();
-    pass(ms(5000)).await;
-    let started = Instant::now();
-    hub.wans.iter().for_each(|wan| wan.blackout(true));
-    hub.spokes[one]
-        .state("hub", Some(GatewayState::Unreachable), TEST_TIMEOUT)
-        .await;
-    row("large: a cut is noticed", started.elapsed(), ms(1500));
-    pass(ms(7000)).await;
-    hub.wans.iter().for_each(|wan| wan.blackout(false));
-    let healed = answered(&hub.spokes[one], "hub").await;
-    row(
-        "large: the network is back after 8 s: a read succeeds",
-        healed,
-        ms(500),
-    );
+    cut_and_heal("large", &hub.spokes[one], "hub", &hub.wans).await;
     reads.end().await;
 
     for spoke in [one, other] {
@@ -607,6 +618,12 @@ async fn measure(on: impl Fn(&str) -> bool) {
     }
     if on("cut") {
         cut().await;
+    }
+    if on("heal") {
+        let (_federation, wan, one, _two) = pair().await;
+        let reads = Load::start(vec![(one.channel(), "dc2")], ms(20));
+        cut_and_heal("two datacenters", &one, "dc2", &[wan]).await;
+        reads.end().await;
     }
     if on("removal") {
         removal().await;
