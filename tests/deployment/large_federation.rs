@@ -12,8 +12,9 @@ const DATACENTERS: u8 = 22;
 fn start(name: &str) -> Deployment {
     let mut deployment = Deployment::empty(name);
     deployment.add_datacenter("dc1", &private(1, 3), &Uplink::Forwarded(private(1, 3)));
-    let mut command =
-        format!("causeway federation create -public dc1={PUBLIC} dc1=10.1.0.1,10.1.0.2,10.1.0.3");
+    let mut command = format!(
+        "causeway federation create -dial-out -public dc1={PUBLIC} dc1=10.1.0.1,10.1.0.2,10.1.0.3"
+    );
     for n in 2..=DATACENTERS {
         deployment.add_datacenter(&format!("dc{n}"), &private(n, 1), &Uplink::DialsOut);
         command.push_str(&format!(" dc{n}=10.{n}.0.1"));

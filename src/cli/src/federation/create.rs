@@ -27,7 +27,8 @@ pub static CREATE: Command = Command {
            outwards. Copy the directory NAME to its machines and run `causeway agent -config-dir NAME` there. `. NAME/env` sets the address,\n\
            certificate and token for the command line. NAME/agent is for machines without a server. The first datacenter is the primary:\n\
            its token (NAME/token) has all permissions everywhere; the other tokens have them in their own datacenter only. Its gateways have the\n\
-           CA key, with which they renew certificates and admit datacenters.",
+           CA key, with which they renew certificates and admit datacenters. Above 20 datacenters, all others dial only two hubs: the first two\n\
+           that have -public, a host name or a public address, or else the first two of the list.",
     flags: &[
         flag(
             "dir",
@@ -38,6 +39,11 @@ pub static CREATE: Command = Command {
             "public",
             "name=address",
             "Address at which the other datacenters reach all gateways of a datacenter: a load balancer, port forwarding; repeatable.",
+        ),
+        flag(
+            "dial-out",
+            "",
+            "Datacenters that have only private addresses and no -public accept no connections, and nobody dials them.",
         ),
         flag(
             "standby",
@@ -63,29 +69,48 @@ pub static CREATE: Command = Command {
     },
 };
 
-/// Makes each datacenter dial the others, and the first one the primary. It also gets the
-/// authority's key, unless that is `offline`.
-fn federate(datacenters: &mut [Datacenter], offline: bool) {
-    // Links to configured peers never close, so a large federation names only its first datacenters
-    // with an address. Gossip announces the others.
+/// The datacenters that all others dial, or `None` if all dial each other. Links to configured peers
+/// never close, so a large federation names only two, and gossip announces the rest.
+fn hubs(datacenters: &[Datacenter]) -> Option<Vec<&Datacenter>> {
     const MAX_FULL_MESH: usize = 20;
     const HUBS: usize = 2;
 
-    let gateways: Vec<Vec<String>> = datacenters.iter().map(Datacenter::gateways).collect();
+    let is_any_public = datacenters.iter().any(Datacenter::has_public_address);
+    let candidates = datacenters
+        .iter()
+        .filter(|datacenter| !is_any_public || datacenter.has_public_address());
+    (datacenters.len() > MAX_FULL_MESH).then(|| candidates.take(HUBS).collect())
+}
+
+/// Tells the operator of a large federation which datacenters are its hubs.
+fn describe_hubs(datacenters: &[Datacenter]) -> Option<String> {
+    let hubs = hubs(datacenters)?;
+    let names = Vec::from_iter(hubs.iter().map(|hub| hub.name.as_str()));
+    let mut text = format!(
+        "==> All other datacenters dial {}. To choose other hubs, list them first and give each a -public address\n",
+        names.join(" and ")
+    );
+    let primary = datacenters.first()?.name.as_str();
+    if !names.contains(&primary) {
+        text.push_str(&format!(
+            "==> Warning: {primary} is the primary because it is listed first, but it is no hub. All datacenters replicate from it, so list a hub first\n"
+        ));
+    }
+    Some(text)
+}
+
+/// Makes each datacenter dial the others or the [`hubs`], and the first one the primary. It also
+/// gets the authority's key, unless that is `offline`.
+fn federate(datacenters: &mut [Datacenter], offline: bool) {
+    let dialled = hubs(datacenters).unwrap_or_else(|| datacenters.iter().collect());
+    let listening = dialled.iter().filter(|dc| dc.listen.is_some());
+    let dialled = Vec::from_iter(listening.map(|dc| (dc.name.clone(), dc.gateways())));
     let primary = datacenters
         .first()
         .map(|datacenter| datacenter.name.clone())
         .unwrap_or_default();
     for (at, datacenter) in datacenters.iter_mut().enumerate() {
-        let others = gateways
-            .iter()
-            .enumerate()
-            .filter(|(other, gateways)| *other != at && !gateways.is_empty())
-            .take(if gateways.len() > MAX_FULL_MESH {
-                HUBS
-            } else {
-                MAX_FULL_MESH
-            });
+        let others = dialled.iter().filter(|(name, _)| *name != datacenter.name);
         datacenter.peers = others.flat_map(|(_, gateways)| gateways).cloned().collect();
         datacenter.access = Some(Access {
             primary: primary.clone(),
@@ -93,6 +118,17 @@ fn federate(datacenters: &mut [Datacenter], offline: bool) {
         });
         datacenter.authority = at == 0 && !offline;
     }
+}
+
+/// Makes the datacenters without a public address dial out only.
+fn stop_private_listeners(datacenters: &mut [Datacenter]) -> Result<(), String> {
+    if !datacenters.iter().any(Datacenter::has_public_address) {
+        return Err("-dial-out leaves no datacenter to dial, because all have private addresses: add -public for one that the others reach".to_owned());
+    }
+    for datacenter in datacenters.iter_mut().filter(|dc| !dc.has_public_address()) {
+        datacenter.listen = None;
+    }
+    Ok(())
 }
 
 /// Gives the authority's key to more datacenters.
@@ -203,6 +239,9 @@ pub(crate) fn created(input: &Input) -> Result<String, FederationError> {
         }
     }
 
+    if input.bool("dial-out") {
+        stop_private_listeners(&mut datacenters).map_err(usage)?;
+    }
     let offline = input.bool("offline-ca");
     federate(&mut datacenters, offline);
     add_standbys(&mut datacenters, input.values("standby"), offline).map_err(usage)?;
@@ -284,6 +323,7 @@ pub(crate) fn created(input: &Input) -> Result<String, FederationError> {
         ));
     }
 
+    text.extend(describe_hubs(&datacenters));
     let first = &datacenters[0].name;
     let holders = datacenters.iter().filter(|datacenter| datacenter.authority);
     let holders = Vec::from_iter(holders.map(|datacenter| datacenter.name.as_str())).join(" and ");
@@ -311,13 +351,48 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_large_federation_is_not_configured_as_a_full_mesh() {
-        for (count, expected) in [(20, 19), (21, 2)] {
-            let parse = |n| Datacenter::parse(&format!("dc{n}=10.{n}.0.1")).unwrap();
+    fn a_large_federation_dials_only_its_hubs() {
+        for (count, public, expected) in [
+            (20, &[5][..], Vec::from_iter(0..20)),
+            (21, &[], vec![0, 1]),
+            (21, &[0], vec![0]),
+            (21, &[18, 19, 20], vec![18, 19]),
+        ] {
+            let host = |n: u8| format!("{}.0.0.{n}", if public.contains(&n) { 198 } else { 10 });
+            let parse = |n| Datacenter::parse(&format!("dc{n}={}", host(n))).unwrap();
             let mut datacenters: Vec<Datacenter> = (0..count).map(parse).collect();
             federate(&mut datacenters, false);
-            assert!(datacenters.iter().all(|dc| dc.peers.len() == expected));
+            for (own, datacenter) in (0..).zip(&datacenters) {
+                let others = expected.iter().filter(|n| **n != own);
+                let peers = Vec::from_iter(others.map(|n| format!("{}:443", host(*n))));
+                assert_eq!(datacenter.peers, peers, "dc{own} with {public:?}");
+            }
+
+            let text = describe_hubs(&datacenters);
+            let is_warned = text.map(|text| text.contains("Warning: dc0 is the primary"));
+            assert_eq!(is_warned, (count > 20).then_some(expected[0] != 0));
         }
+    }
+
+    #[test]
+    fn a_datacenter_that_dials_out_is_neither_advertised_nor_dialled() {
+        let mut all =
+            ["dc1=198.51.100.1", "dc2=10.2.0.1"].map(|text| Datacenter::parse(text).unwrap());
+        assert!(stop_private_listeners(&mut all[1..]).is_err());
+        stop_private_listeners(&mut all).unwrap();
+        federate(&mut all, false);
+
+        let secrets = Secrets::new(None).unwrap();
+        let settings = all.map(|datacenter| {
+            let config = datacenter.config(&secrets);
+            json!(["listen", "advertise", "peers"].map(|key| &config["gateway"][key]))
+        });
+        let hub = "198.51.100.1:443";
+        let expected = [
+            json!(["0.0.0.0:443", [hub], []]),
+            json!(["none", null, [hub]]),
+        ];
+        assert_eq!(settings, expected);
     }
 
     #[test]

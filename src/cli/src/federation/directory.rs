@@ -118,15 +118,20 @@ impl Datacenter {
             .find(IpAddr::is_loopback)
     }
 
+    fn private_machines(&self) -> usize {
+        let hosts = self.machines.iter().map(|(host, _)| host);
+        hosts.filter(|h| h.parse().is_ok_and(is_private)).count()
+    }
+
     /// Whether some of its machines have private addresses and others do not. The latter may be
     /// forwarded ports then, which no gateway finds on its own interfaces.
     fn has_mixed_addresses(&self) -> bool {
-        let private = self
-            .machines
-            .iter()
-            .filter(|(host, _)| host.parse().is_ok_and(is_private))
-            .count();
-        (1..self.machines.len()).contains(&private)
+        (1..self.machines.len()).contains(&self.private_machines())
+    }
+
+    /// Whether it has `-public`, a host name, or an address outside the private networks.
+    pub(super) fn has_public_address(&self) -> bool {
+        self.public.is_some() || self.private_machines() < self.machines.len()
     }
 
     /// Addresses at which other datacenters dial its gateways.

@@ -396,7 +396,7 @@ options! {
     GATEWAY_ENABLED = "gateway.enabled", Flag, "true", None, Used, "Run a gateway in this process, where there is a `gateway` block.";
     GATEWAY_LISTEN = "gateway.listen", Text, "0.0.0.0:443", None, Used, "Address for links from other datacenters, UDP and TCP; `none`: only outbound links.";
     GATEWAY_ADVERTISE = "gateway.advertise", List, "", None, Reloadable, "Addresses (`host:port`) advertised to other datacenters. Default: the advertised address with the port of `gateway.listen`.";
-    GATEWAY_PEERS = "gateway.peers", List, "", None, Used, "Gateways of other datacenters to connect to, `host:port`. One is enough; the others are discovered.";
+    GATEWAY_PEERS = "gateway.peers", List, "", None, Used, "Gateways of other datacenters to connect to, `host:port`. One is enough to discover the others. Above 20 datacenters, name a gateway of every hub.";
     GATEWAY_LAN_PORT = "gateway.lan_port", Number, "8303", None, Used, "Port for calls from the servers of this datacenter.";
     GATEWAY_CONNECT_FROM = "gateway.connect_from", List, "", None, Used, "Networks (`10.1.2.0/24`) of the machines whose programs may connect to services of other datacenters through this gateway. Default: all.";
     GATEWAY_CONNECT_WITHOUT_TOKEN = "gateway.connect_without_token", Flag, "true", None, Used, "Let members that run release 0.2.0, which send no token with connections, connect to services of other datacenters. Set it to false once all agents are upgraded.";
