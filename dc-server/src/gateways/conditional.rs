@@ -85,23 +85,24 @@ impl Replicas {
 
         if let Some(digest) = digest_to_remember(&message) {
             let key = (datacenter.to_owned(), digest.clone());
-            if digest == base {
+            let base = (datacenter.to_owned(), base.clone());
+            let known = self.0.lock().confirm(&base);
+            if key == base {
                 // Another server may have sent the base.
-                if !self.0.lock().contains(&key) {
+                if known.is_none() {
                     let outline = Outline::of(&message);
-                    self.0.lock().insert(key, outline);
+                    self.0.lock().insert(key, outline, None);
                 }
                 parts.headers.insert(UNCHANGED, HeaderValue::from(1));
                 message = Bytes::new();
             } else {
                 let outline = Outline::of(&message);
-                let base = self.0.lock().take(&(datacenter.to_owned(), base.clone()));
-                if let Some(delta) = base.and_then(|base| delta::encode(&base, &message, &outline))
+                if let Some(delta) = known.and_then(|base| delta::encode(&base, &message, &outline))
                 {
                     parts.headers.insert(DELTA, digest);
                     message = delta;
                 }
-                self.0.lock().insert(key, outline);
+                self.0.lock().insert(key, outline, Some(base));
             }
         }
         Ok(Response::from_parts(parts, body(message, trailers)))

@@ -22,6 +22,8 @@ struct Source {
     refuses: bool,
     /// Whether the last byte of the response is changed.
     corrupts: bool,
+    /// Whether the response is lost on its way.
+    loses: bool,
     /// The size of the last response.
     sent_bytes: usize,
 }
@@ -36,6 +38,10 @@ async fn respond(source: Arc<Mutex<Source>>, request: Request) -> Result<Respons
         let headers = request.into_parts().0.headers;
         let shortened = now.replicas.shorten("dc2", &headers, response);
         response = shortened.await.unwrap();
+    }
+
+    if now.loses {
+        return Ok(Reason::Unreachable.status("lost").into_http());
     }
 
     let (parts, whole) = response.into_parts();
@@ -137,6 +143,11 @@ async fn a_change_of_a_long_list_costs_a_few_kilobytes() {
             0 => reader.source.lock().reply.entries.insert(at, new),
             1 => reader.source.lock().reply.entries[at] = new,
             _ => drop(reader.source.lock().reply.entries.remove(at)),
+        }
+        if round % 4 == 3 {
+            reader.source.lock().loses = true;
+            assert_eq!(reader.read().await, Err(Reason::Unreachable));
+            reader.source.lock().loses = false;
         }
         let sent = reader.read().await.unwrap();
         assert!(sent < 20_000, "round {round}: {sent} bytes");
