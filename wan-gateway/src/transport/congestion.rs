@@ -3,6 +3,7 @@
 //! quinn's own BBR allows two windows, paced at two and a half times the rate, so that a router
 //! with a queue of 50 ms drops a third of the packets.
 
+pub(super) mod acknowledged;
 mod cross_traffic;
 mod model;
 #[cfg(test)]

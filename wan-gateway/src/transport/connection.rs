@@ -147,7 +147,7 @@ impl Transport {
     /// A counter that grows with every proof that both directions work.
     pub(crate) fn progress(&self) -> u64 {
         match self {
-            Self::Quic(conn) => conn.stats().frame_rx.acks,
+            Self::Quic(conn) => super::congestion::acknowledged::progress(conn),
             Self::Tcp(tcp) => tcp.received(),
         }
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use causeway_gateway_testkit::load::*;
 use causeway_gateway_testkit::scenes::{self, pass};
 use causeway_gateway_testkit::support::*;
-use causeway_gateway_testkit::wan::Wan;
+use causeway_gateway_testkit::wan::{Direction, Wan};
 use causeway_proto::rejection::Reason;
 use http_body_util::BodyExt;
 
@@ -24,6 +24,25 @@ async fn a_nat_that_forgets_fails_no_call() {
 #[tokio::test(flavor = "multi_thread")]
 async fn udp_that_dies_fails_no_call() {
     scenes::udp_dies().await.0.assert_no_failures();
+}
+
+/// The other end repeats its old acknowledgements until QUIC times out there.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_link_that_only_receives_is_suspected_before_the_other_end_times_out() {
+    let (_federation, wan, one, two) = one_link().await;
+    let reads = Load::start(both(&one, &two), ms(20));
+    pass(ms(500)).await;
+    let started = Instant::now();
+    wan.block_direction(Some(Direction::Out));
+    until("a suspected link", || {
+        !one.is_up(&two.plan.config.node_name, "quic")
+    })
+    .await;
+
+    let statuses = two.gateway().statuses().borrow().clone();
+    let is_open = statuses.iter().any(|status| !status.links.is_empty());
+    assert!(is_open || longest_stall(started) > MAX_HARMLESS_STALL);
+    reads.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

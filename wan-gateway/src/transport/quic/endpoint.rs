@@ -18,6 +18,7 @@ use super::lan::forwarder::Lan;
 use super::server_id::{self, ServerId};
 use super::socket::io::Socket;
 use crate::transport::congestion::PathModel;
+use crate::transport::congestion::acknowledged::Observed;
 use crate::transport::tls::Tls;
 use crate::transport::{Congestion, Settings};
 
@@ -52,10 +53,13 @@ pub(crate) fn connection(
         .send_window(u64::from(settings.receive_window))
         .datagram_receive_buffer_size(Some(64 << 10))
         .datagram_send_buffer_size(64 << 10);
-    match settings.congestion {
-        Congestion::Bbr => config.congestion_controller_factory(Arc::new(path_model())),
-        Congestion::Cubic => config.congestion_controller_factory(Arc::new(CubicConfig::default())),
-    };
+    config.congestion_controller_factory(Arc::new(Observed {
+        factory: match settings.congestion {
+            Congestion::Bbr => Arc::new(path_model()),
+            Congestion::Cubic => Arc::new(CubicConfig::default()),
+        },
+        origin: Instant::now(),
+    }));
     config.qlog_stream(trace);
     Arc::new(config)
 }
