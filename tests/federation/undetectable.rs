@@ -47,6 +47,7 @@ const UNDETECTABLE: &[(&str, &[&str])] = &[
             "calls-of-one-site",
             "claims-to-be-old",
             "dials-that-wait",
+            "early-call",
             "token-leaves",
         ],
     ),
