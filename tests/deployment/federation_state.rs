@@ -668,12 +668,15 @@ fn a_server_and_a_gateway_of_an_earlier_release_keep_their_state() {
             .join("second/dc3/dc3-cli-consul-0.pem")
             .exists()
     );
-    assert!(
-        agent
-            .put("/v1/operator/feature-level", "")
-            .text()
-            .contains("dc1-server-1 knows")
-    );
+    // A server of 0.1.0 does not know this request, and the agent may send it there.
+    let leader = federation.leader("dc1");
+    for (node, expected) in [
+        (leader.as_str(), "dc1-server-1 knows"),
+        ("dc1-agent", "upgrade"),
+    ] {
+        let refusal = federation.node(node).put("/v1/operator/feature-level", "");
+        assert!(refusal.text().contains(expected), "{}", refusal.text());
+    }
 
     // The gateway still runs the earlier release after the state has moved.
     let server = federation.node_mut("dc1-server-1");

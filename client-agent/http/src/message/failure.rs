@@ -74,7 +74,12 @@ impl Failure {
             tonic::Code::Unknown => Reason::Unreachable,
             _ => Reason::from_status(status),
         };
-        let message = status.message();
+        let message = match (status.code(), status.message()) {
+            (tonic::Code::Unimplemented, "") => {
+                "the server that got this request runs an earlier release and does not know it: upgrade all servers"
+            }
+            (_, message) => message,
+        };
         let text = match reason {
             Reason::Deadline => {
                 let message = if message.is_empty() {
