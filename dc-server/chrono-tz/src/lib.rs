@@ -1,1 +1,0 @@
-//! Nothing: no code of ours or of our dependencies uses time zones.
