@@ -5,10 +5,12 @@ use std::sync::Arc;
 
 use causeway_proto::raft as wire;
 use openraft::errors::{NetworkError, RPCError, Unreachable};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::{AppendEntriesRequest, AppendError};
 use tonic::{Code, Status};
 
-use super::types::{MessageError, Types, entry_out, log_id_opt, log_id_out, vote_in, vote_out};
+use super::types::{
+    LogId, MessageError, Types, entry_out, log_id_opt, log_id_out, vote_in, vote_out,
+};
 
 /// The time as of which a leader's message is current.
 #[derive(Debug, Clone, Copy)]
@@ -56,19 +58,40 @@ pub(super) fn append_out(
     }
 }
 
-/// Decodes a response.
-pub(super) fn append_in(
-    reply: &wire::AppendReply,
-) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+/// A response as openraft expects it.
+pub(super) type AppendResult = Result<openraft::raft::AppendResult<Types>, RPCError<Types>>;
+
+/// Log IDs between which an unanswered message lies.
+pub(super) struct InFlight {
+    prev: Option<LogId>,
+    pub(super) last: Option<LogId>,
+}
+
+impl InFlight {
+    pub(super) fn of(message: &AppendEntriesRequest<Types>) -> Self {
+        let prev = message.prev_log_id;
+        let last = message.entries.last().map(|entry| entry.log_id).or(prev);
+        Self { prev, last }
+    }
+}
+
+/// Decodes the response to a message.
+pub(super) fn append_in(reply: &wire::AppendReply, message: &InFlight) -> AppendResult {
     Ok(match reply.outcome() {
-        wire::append_reply::Outcome::Success => AppendEntriesResponse::Success,
-        wire::append_reply::Outcome::Partial => AppendEntriesResponse::PartialSuccess(
-            log_id_opt(reply.matching.as_ref()).map_err(malformed)?,
-        ),
-        wire::append_reply::Outcome::Conflict => AppendEntriesResponse::Conflict,
-        wire::append_reply::Outcome::HigherVote => {
-            AppendEntriesResponse::HigherVote(vote_in(reply.vote.as_ref()).map_err(malformed)?)
+        wire::append_reply::Outcome::Success => Ok(message.last),
+        wire::append_reply::Outcome::Partial => {
+            Ok(log_id_opt(reply.matching.as_ref()).map_err(malformed)?)
         }
+        wire::append_reply::Outcome::Conflict => Err(AppendError::Conflict {
+            // A message without a previous entry cannot conflict.
+            log_id: message
+                .prev
+                .ok_or_else(|| malformed(MessageError("a conflict with nothing")))?,
+            hint: None,
+        }),
+        wire::append_reply::Outcome::HigherVote => Err(AppendError::HigherVote(
+            vote_in(reply.vote.as_ref()).map_err(malformed)?,
+        )),
         wire::append_reply::Outcome::Unspecified => {
             return Err(malformed(MessageError("an append without an outcome")));
         }

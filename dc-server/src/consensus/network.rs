@@ -17,8 +17,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
@@ -28,9 +28,9 @@ use tonic::{Code, Status};
 
 use super::machine::storage::Outgoing;
 use super::machine::{SnapshotFile, file};
+use super::messages::{AppendResult, InFlight, append_in, append_out, failure, malformed};
 pub use super::messages::{Clock, Moment};
-use super::messages::{append_in, append_out, failure, malformed};
-use super::pipeline::{AppendResult, MAX_IN_FLIGHT, Pipeline};
+use super::pipeline::{MAX_IN_FLIGHT, Pipeline};
 use super::types::{Peer, Types, Vote, log_id_opt, log_id_out, vote_in, vote_out};
 
 /// Largest Raft message, bytes: an entry with the largest transaction, with room to spare.
@@ -189,7 +189,7 @@ impl Link {
             vote: Some(vote_out(&rpc.vote)),
             last_log: rpc.last_log_id.as_ref().map(log_id_out),
             pre_vote,
-            leader_transfer: rpc.leadership_transfer,
+            leader_transfer: rpc.leadership_transfer_from.is_some(),
             to: self.target,
         };
         let mut client = self.client()?;
@@ -220,7 +220,7 @@ impl RaftNetworkV2<Types> for Link {
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> AppendResult {
         let mut client = self.client()?;
         let deadline = if rpc.entries.is_empty() {
             option.hard_ttl()
@@ -228,7 +228,10 @@ impl RaftNetworkV2<Types> for Link {
             option.hard_ttl().max(MIN_APPEND_TIMEOUT)
         };
         let request = append_out(&rpc, self.target, (self.network.clock)());
-        append_in(&self.call(deadline, client.append(request)).await?)
+        append_in(
+            &self.call(deadline, client.append(request)).await?,
+            &InFlight::of(&rpc),
+        )
     }
 
     fn stream_append<'s, S>(

@@ -21,27 +21,18 @@ use std::time::Duration;
 use causeway_proto::raft as wire;
 use futures::{Stream, StreamExt as _};
 use openraft::base::BoxStream;
-use openraft::errors::{NetworkError, RPCError};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
+use openraft::errors::NetworkError;
+use openraft::raft::AppendEntriesRequest;
 use tokio::sync::mpsc;
 use tonic::Streaming;
 
-use super::messages::{Clock, append_in, append_out, failure, malformed};
+use super::messages::{AppendResult, Clock, InFlight, append_in, append_out, failure, malformed};
 use super::types::{LogId, MessageError, Types};
 
 /// Messages in flight to a follower: one with entries, one with their commit index, and the next
 /// one with entries. More would only split the entries into smaller messages, each at the cost of a
 /// large one.
 pub(super) const MAX_IN_FLIGHT: usize = 3;
-
-/// A response as openraft expects it.
-pub(super) type AppendResult = Result<StreamAppendResult<Types>, RPCError<Types>>;
-
-/// Log IDs between which an unanswered message lies.
-struct InFlight {
-    prev: Option<LogId>,
-    last: Option<LogId>,
-}
 
 /// The AppendEntries stream to one follower.
 pub(super) struct Pipeline<S> {
@@ -135,15 +126,7 @@ where
         if self.in_flight.is_empty() {
             self.overdue.set(tokio::time::sleep(self.timeout));
         }
-        let last = message
-            .entries
-            .last()
-            .map(|entry| entry.log_id)
-            .or(message.prev_log_id);
-        self.in_flight.push_back(InFlight {
-            prev: message.prev_log_id,
-            last,
-        });
+        self.in_flight.push_back(InFlight::of(message));
         if let Some(requests) = &self.requests {
             // If the stream is closed, `replies` returns the reason.
             let _ = requests
@@ -159,13 +142,7 @@ where
             .pop_front()
             .ok_or_else(|| malformed(MessageError("an answer to nothing")))?;
         self.overdue.set(tokio::time::sleep(self.timeout));
-        match append_in(reply)? {
-            // A message without a previous entry cannot conflict.
-            AppendEntriesResponse::Conflict if message.prev.is_none() => {
-                Err(malformed(MessageError("a conflict with nothing")))
-            }
-            answer => Ok(answer.into_stream_result(message.prev, message.last)),
-        }
+        append_in(reply, &message)
     }
 
     /// Whether another message in flight ends at or before this log ID: its response will say the

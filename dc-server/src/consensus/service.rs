@@ -10,7 +10,7 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest,
 };
 use openraft::type_config::alias::SnapshotOf;
 use tokio::sync::{mpsc, oneshot};
@@ -110,20 +110,19 @@ impl Follower {
         Ok((call, rpc))
     }
 
-    fn reply(&self, call: Call, answer: AppendEntriesResponse<Types>) -> wire::AppendReply {
+    fn reply(&self, call: Call, answer: AppendResult<Types>) -> wire::AppendReply {
         use wire::append_reply::Outcome;
-        let (outcome, matching, vote) = match answer {
-            AppendEntriesResponse::Success => (Outcome::Success, None, None),
-            AppendEntriesResponse::PartialSuccess(matching) => (Outcome::Partial, matching, None),
-            AppendEntriesResponse::Conflict => (Outcome::Conflict, None, None),
-            AppendEntriesResponse::HigherVote(vote) => (Outcome::HigherVote, None, Some(vote)),
+        let (outcome, vote) = match answer {
+            Ok(_) => (Outcome::Success, None),
+            Err(AppendError::Conflict { .. }) => (Outcome::Conflict, None),
+            Err(AppendError::HigherVote(vote)) => (Outcome::HigherVote, Some(vote)),
         };
         if outcome != Outcome::HigherVote {
             self.contact.record_call(call, self.applied.index());
         }
         wire::AppendReply {
             outcome: outcome.into(),
-            matching: matching.as_ref().map(log_id_out),
+            matching: None,
             vote: vote.as_ref().map(vote_out),
         }
     }
@@ -176,7 +175,7 @@ impl Follower {
                 match answers.next().await {
                     Some(Ok(answer)) => {
                         let goes_on = answer.is_ok();
-                        let reply = follower.reply(taken.recv().await?, answer.into());
+                        let reply = follower.reply(taken.recv().await?, answer);
                         Some((Ok(reply), goes_on.then_some((answers, taken, error))))
                     }
                     Some(Err(fatal)) => Some((Err(internal(fatal)), None)),
@@ -258,12 +257,17 @@ impl Service for RaftService {
                 Reason::Draining.status("this server has just started and does not vote yet")
             );
         }
-        let rpc = VoteRequest {
-            vote: vote_in(request.vote.as_ref()).map_err(malformed)?,
-            last_log_id: log_id_opt(request.last_log.as_ref()).map_err(malformed)?,
-            leadership_transfer: request.leader_transfer,
-        };
         let raft = &self.follower.raft;
+        let vote = vote_in(request.vote.as_ref()).map_err(malformed)?;
+        // A transfer overrides the lease of the leader that ordered it, whose term is the one before.
+        let leader = raft.metrics().borrow_watched().vote;
+        let is_ordered = request.leader_transfer
+            && vote.leader_id.term.checked_sub(1) == Some(leader.leader_id.term);
+        let rpc = VoteRequest {
+            vote,
+            last_log_id: log_id_opt(request.last_log.as_ref()).map_err(malformed)?,
+            leadership_transfer_from: is_ordered.then_some(leader),
+        };
         let answer = if request.pre_vote {
             raft.pre_vote(rpc).await
         } else {

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use causeway_proto::raft::raft_server::{Raft, RaftServer};
 use futures::StreamExt as _;
-use openraft::raft::StreamAppendResult;
+
 use openraft::vote::RaftLeaderId as _;
 use openraft::{EntryPayload, RaftNetworkFactory as _};
 use tonic::{Request, Response, Streaming};
@@ -119,7 +119,7 @@ async fn link(together: usize) -> (Link, Arc<AtomicUsize>) {
 async fn two(
     link: &mut Link,
     within: Duration,
-) -> Result<Vec<StreamAppendResult<Types>>, RPCError<Types>> {
+) -> Result<Vec<openraft::raft::AppendResult<Types>>, RPCError<Types>> {
     let input = futures::stream::iter([message(3), message(4)]).chain(futures::stream::pending());
     let answers = async {
         let answers = link.stream_append(input, RPCOption::new(within)).await?;
