@@ -24,6 +24,14 @@ impl openraft::Instant for Instant {
         let now = True::now();
         Process::current().map_or(Self(now), |process| process.clock.read(now))
     }
+
+    fn checked_add(&self, time: Duration) -> Option<Self> {
+        self.0.checked_add(time).map(Self)
+    }
+
+    fn checked_sub(&self, time: Duration) -> Option<Self> {
+        self.0.checked_sub(time).map(Self)
+    }
 }
 
 impl Add<Duration> for Instant {
