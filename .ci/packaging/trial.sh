@@ -83,5 +83,8 @@ at() (
   . "$1/env"
   if [[ -e /run/netns/$1 ]]; then exec ip netns exec "$1" "${@:2}"; else exec "${@:2}"; fi
 )
-# code_block PAGE HEADING LANGUAGE: the code blocks of one language in a section of the manual.
-code_block() { sed -n "/^## $2\$/,/^## /p" "$repository/docs/$1" | sed -n "/^ *\`\`\`$3\$/,/^ *\`\`\`\$/{/^ *\`\`\`/!p}"; }
+# code_block NAME: the code block of the manual that has name=NAME in its fence. Fails if there is none.
+code_block() {
+  sed -n "/^ *\`\`\`[a-z]* name=$1\$/,/^ *\`\`\`\$/{/^ *\`\`\`/!p}" "$repository"/docs/*.md | grep '' ||
+    { echo "no fence in docs has name=$1" >&2; return 1; }
+}

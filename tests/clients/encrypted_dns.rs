@@ -6,19 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use causeway_testkit::harness::{Dir, Node, NodeKind, TEST_TIMEOUT, causeway, free_port, wait};
+use causeway_testkit::manual::code_block;
 use serde_json::{Value, json};
 
 use crate::tools::{Daemon, need, output};
 
-pub const PAGE: &str = include_str!("../../docs/dns.md");
-
-/// A file from the page.
-fn file(name: &str) -> String {
-    let (_, rest) = PAGE
-        .split_once(&format!(" {name}\n"))
-        .unwrap_or_else(|| panic!("docs/dns.md has no file {name}"));
-    rest.split_once("\n```").unwrap().0.to_owned()
-}
+const PAGE: &str = include_str!("../../docs/dns.md");
 
 /// One server with the page's configuration and certificate.
 struct Stage {
@@ -63,7 +56,7 @@ fn certify(dir: &Dir, address: &str) -> PathBuf {
 
 /// The page's configuration for a single server, with a service `web`.
 fn config(node: &Node, certs: &Path, address: &str) -> Value {
-    let mut config: Value = serde_json::from_str(&file("/etc/causeway/dns.json")).unwrap();
+    let mut config: Value = serde_json::from_str(&code_block("encrypted-dns-config")).unwrap();
     let own = json!({
         "node_name": "one", "data_dir": node.dir.join("data"), "server": true, "bootstrap": true, "bind_addr": "127.0.0.1",
         "tls": {"dns": {
@@ -115,10 +108,9 @@ fn kdig_and_curl_over_tls_https_and_quic() {
     let brings = "apt-get install knot-dnsutils curl";
     let [kdig, curl] = need("kdig", ["kdig", "curl"], brings);
     let s = stage("kdig");
-    let (_, commands) = PAGE.split_once("```sh\n").unwrap();
     let mut query_count = 0;
     let ca = s.ca.display().to_string();
-    for line in commands.split_once("\n```").unwrap().0.lines() {
+    for line in code_block("encrypted-dns-queries").lines() {
         let line = line.split(" #").next().unwrap();
         let port = if line.contains("https") {
             s.https
@@ -227,7 +219,7 @@ fn unbound_finds_names_label_by_label() {
 fn recursors_are_taken() {
     let dir = Dir::new("recursors");
     let path = dir.0.join("recursors.json");
-    let mut config: Value = serde_json::from_str(&file("/etc/causeway/recursors.json")).unwrap();
+    let mut config: Value = serde_json::from_str(&code_block("recursors-config")).unwrap();
     config["data_dir"] = json!(dir.0.join("data"));
     fs::write(&path, config.to_string()).unwrap();
     let text = output(Path::new(causeway()), [Path::new("validate"), &path]);

@@ -6,17 +6,19 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use causeway_testkit::harness::{Dir, TEST_TIMEOUT, causeway, wait};
-use causeway_testkit::recursor;
+use causeway_testkit::{manual, recursor};
 
-use crate::encrypted_dns::{PAGE, certificate_command};
+use crate::encrypted_dns::certificate_command;
 use crate::machine::Machine;
 use crate::nameservers::DigOutput;
 use crate::tools::{Daemon, find, missing, need, output};
 
 /// One section of the page.
 struct Resolver {
-    /// Its heading. Its files are written to their documented paths.
+    /// Its heading.
     section: &'static str,
+    /// The names of the code blocks with its files.
+    files: &'static [&'static str],
     /// The program and its package.
     program: &'static str,
     brings: &'static str,
@@ -28,6 +30,7 @@ struct Resolver {
 
 const RESOLVED: Resolver = Resolver {
     section: "systemd-resolved",
+    files: &["resolved-config", "resolved-anchors"],
     program: "systemd-resolved",
     brings: ".ci/clients unpacks it, since installing it changes this machine's DNS",
     start: r#"
@@ -46,6 +49,7 @@ const RESOLVED: Resolver = Resolver {
 
 const UNBOUND: Resolver = Resolver {
     section: "unbound",
+    files: &["unbound-config"],
     program: "unbound",
     brings: "apt-get install unbound",
     start: r#"/usr/libexec/unbound-helper root_trust_anchor_update; exec "$0" -d -p"#,
@@ -54,6 +58,7 @@ const UNBOUND: Resolver = Resolver {
 
 const BIND: Resolver = Resolver {
     section: "BIND",
+    files: &["bind-options", "bind-zones"],
     program: "named",
     brings: "apt-get install bind9",
     start: r#"install -d -o bind /run/named; exec "$0" -g -u bind"#,
@@ -62,6 +67,7 @@ const BIND: Resolver = Resolver {
 
 const DNSMASQ: Resolver = Resolver {
     section: "dnsmasq",
+    files: &["dnsmasq-config"],
     program: "dnsmasq",
     brings: "apt-get install dnsmasq-base",
     start: r#"exec "$0" -k -u dnsmasq -x /run/dnsmasq.pid -7 /etc/dnsmasq.d,.dpkg-dist,.dpkg-old,.dpkg-new --local-service"#,
@@ -76,14 +82,17 @@ const RESOLVERS: [Resolver; 7] = [
     DNSMASQ,
     Resolver {
         section: "systemd-resolved over TLS",
+        files: &["resolved-tls"],
         ..RESOLVED
     },
     Resolver {
         section: "unbound over TLS",
+        files: &["unbound-tls"],
         ..UNBOUND
     },
     Resolver {
         section: "BIND over TLS",
+        files: &["bind-tls"],
         ..BIND
     },
 ];
@@ -106,26 +115,17 @@ const QUERIES: &[(&str, &str, &[&str])] = &[
     ("-x 10.6.9.9", "NXDOMAIN", &[]),
 ];
 
-/// Writes the files of a section to their documented paths.
-fn install(machine: &Machine, section: &str) {
-    let (_, rest) = PAGE
-        .split_once(&format!("# {section}\n"))
-        .unwrap_or_else(|| panic!("docs/dns.md has no {section}"));
-    let text = rest.split("\n#").next().unwrap();
-    let mut files = 0;
-    for block in text.split("\n```").skip(1).step_by(2) {
-        let (head, content) = block.split_once('\n').unwrap();
-        if let Some((_, path)) = head.split_once(' ') {
-            machine.write(path, &format!("{content}\n"));
-            files += 1;
-        }
+/// Writes code blocks to their documented paths.
+fn install(machine: &Machine, names: &[&str]) {
+    for name in names {
+        let block = manual::find(name);
+        machine.write(&block.path.expect("a path in the fence"), &block.text);
     }
-    assert!(files > 0, "{section} has no file");
 }
 
 /// Starts an agent with the page's configuration and certificate, and services.
 fn agent(machine: &Machine, dir: &Path) -> Daemon {
-    install(machine, "Over TLS, HTTPS and QUIC");
+    install(machine, &["encrypted-dns-config"]);
     let causeway = causeway();
     // The agent's own certificate, here that of a server.
     let create = certificate_command().replace("-client", "-server");
@@ -222,7 +222,7 @@ fn resolvers_forward_as_the_page_says() {
             }
         });
         machine.run("rm -f /etc/resolv.conf; echo nameserver 127.0.0.1 >/etc/resolv.conf");
-        install(&machine, resolver.section);
+        install(&machine, resolver.files);
         if resolver.section == "systemd-resolved over TLS" {
             machine.run(
                 "mkdir -p /usr/local/share/ca-certificates

@@ -9,6 +9,7 @@ use causeway_testkit::harness::{
     Dir, TEST_TIMEOUT, causeway, dns, free_ports, free_ports_with_others_at, http, signal, wait,
     wait_for_exit,
 };
+use causeway_testkit::manual::code_block;
 use hickory_proto::rr::{RData, RecordType};
 
 struct Dev {
@@ -83,11 +84,8 @@ impl Drop for Dev {
 
 /// Runs the README's example of a drain at the agent of dc1.
 fn drain_as_in_the_readme(http_port: u16, dns_port: u16) {
-    let block = include_str!("../../README.md")
-        .split("```")
-        .find(|block| block.contains("causeway federation drain"))
-        .unwrap();
-    let lines: Vec<&str> = block.lines().skip(1).collect();
+    let block = code_block("readme-drain");
+    let lines: Vec<&str> = block.lines().collect();
     let [drain, resolve, undo] = lines.as_slice() else {
         panic!("no three lines: {lines:?}")
     };

@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 
 use causeway_testkit::harness::dns::query_at;
 use causeway_testkit::harness::{Dir, TEST_TIMEOUT, causeway, printed, wait, wait_for_log};
+use causeway_testkit::manual::code_block;
 use hickory_proto::rr::RecordType;
 use serde_json::Value;
 
-use crate::secure_setup::{Running, agent, documented_text, ip, shell};
+use crate::secure_setup::{Running, agent, ip, shell};
 
 /// All configuration files below a directory, with their text.
 fn settings(dir: &Path) -> Vec<(PathBuf, String)> {
@@ -97,7 +98,7 @@ fn secrets_of_all_datacenters_are_replaced_from_one_place() {
     run("causeway catalog nodes -service web | grep web-1");
 
     // As docs/deploying.md describes.
-    for line in documented_text("To publish all services and nodes:\n\n```sh\n", "\n```").lines() {
+    for line in code_block("publish-dns").lines() {
         run(line);
     }
     let dns = format!("{}:8600", ip(11)).parse().unwrap();

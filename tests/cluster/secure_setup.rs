@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
 use causeway_testkit::harness::{Dir, TEST_TIMEOUT, causeway, printed, wait, wait_for_log};
+use causeway_testkit::manual::code_block;
 use serde_json::{Value, json};
 
 /// Port of the gateways; 443 needs root.
@@ -83,15 +84,8 @@ pub(super) fn ip(host: u32) -> String {
 
 /// The five lines of the README, without their comments.
 fn lines() -> Vec<String> {
-    let readme =
-        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("README.md")).unwrap();
-    let block = readme
-        .split("```")
-        .find(|block| block.starts_with("sh\ncauseway federation create"))
-        .unwrap();
-    block
+    code_block("readme-two-datacenters")
         .lines()
-        .skip(1)
         .map(|line| line.split(" #").next().unwrap().trim().to_owned())
         .collect()
 }
@@ -324,17 +318,6 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
     );
 }
 
-/// The text between two strings in docs/deploying.md.
-pub(super) fn documented_text(from: &str, to: &str) -> String {
-    let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/deploying.md"))
-        .unwrap();
-    page.split_once(from)
-        .and_then(|(_, rest)| rest.split_once(to))
-        .unwrap()
-        .0
-        .to_owned()
-}
-
 /// Sets up a machine for services as docs/deploying.md describes: the agent's directory, a token
 /// for its node and service, and the service's file.
 pub(super) fn agent(
@@ -348,7 +331,8 @@ pub(super) fn agent(
     fs::create_dir_all(&place).unwrap();
     fs::rename(one.join("dc1/agent"), place.join("agent")).unwrap();
     // The first one is for the first datacenter.
-    let create = documented_text("each service:\n\n```sh\n", "  #");
+    let tokens = code_block("agent-tokens");
+    let (create, _) = tokens.split_once("  #").unwrap();
     assert!(create.starts_with("causeway acl token create"), "{create}");
     let made = cli(&format!("{create} -format json"));
     let made: Value = serde_json::from_str(&made).unwrap_or_else(|_| panic!("{made}"));
@@ -356,8 +340,7 @@ pub(super) fn agent(
         &place.join("agent/agent.json"),
         &json!({ "/acl/tokens/agent": made["SecretID"] }),
     );
-    let service =
-        documented_text("```json\n", "```").replace("TOKEN", made["SecretID"].as_str().unwrap());
+    let service = code_block("agent-service").replace("TOKEN", made["SecretID"].as_str().unwrap());
     fs::write(place.join("agent/web.json"), service).unwrap();
     // The directory works at any path and from any working directory.
     let elsewhere = dir.join("elsewhere");

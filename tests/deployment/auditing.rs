@@ -5,12 +5,12 @@ use std::io::{ErrorKind, Read};
 use std::net::TcpStream;
 
 use causeway_testkit::harness::{TEST_TIMEOUT, causeway, earlier_release, wait, wait_for_log};
+use causeway_testkit::manual::code_block;
 use serde_json::{Value, json};
 
-use crate::fixture::{Deployment, Machine, Options, code_blocks, printed, succeeded};
+use crate::fixture::{Deployment, Machine, Options, printed, succeeded};
 use crate::health::SmallDisk;
 
-const PAGE: &str = "auditing.md";
 const VALUE: &str = "a-confidential-value";
 const PUBLIC_KEY: &str = "-----BEGIN PUBLIC KEY-----
 MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAEXVfzFVYga13ctj18ycVWvsFpY6mt
@@ -19,15 +19,18 @@ yajCt/VnryR0UEWje5+mWozW1SbFLKhPC7I+G2FuWcxunOvhUGTcBhGFFw==
 const WEB: &str = "web.service.dc3.consul";
 
 /// A code block about the audit log, with the machine's own directory.
-fn log_block(machine: &Machine, number: usize) -> String {
+fn log_block(machine: &Machine, name: &str) -> String {
     let directory = machine.home.join("audit");
-    code_blocks(PAGE, "## Enable the audit log")[number]
-        .replace("/var/log/causeway", directory.to_str().unwrap())
+    code_block(name).replace("/var/log/causeway", directory.to_str().unwrap())
 }
 
 fn start(name: &str) -> Deployment {
     let prepare = |machine: &Machine| {
-        fs::write(machine.config_dir.join("audit.hcl"), log_block(machine, 0)).unwrap();
+        fs::write(
+            machine.config_dir.join("audit.hcl"),
+            log_block(machine, "audit-config"),
+        )
+        .unwrap();
     };
     Deployment::start_with(
         name,
@@ -113,7 +116,7 @@ fn the_journal_and_the_audit_log_name_the_author_of_each_change() {
 fn find_who_changed_a_key(deployment: &Deployment) {
     let token = deployment.create_token(r#"key_prefix "shop/" { policy = "write" }"#);
     let operator = deployment.server("dc1");
-    let steps = code_blocks(PAGE, "## Find who changed a key");
+    let changes = code_block("audit-changes");
     // The leader, its followers, an agent and other datacenters each have their own path to Raft.
     for writer in &deployment.machines {
         put(
@@ -122,7 +125,7 @@ fn find_who_changed_a_key(deployment: &Deployment) {
             &token.secret,
             &format!("{VALUE} {}", writer.name),
         );
-        let found = run(operator, &steps[0]);
+        let found = run(operator, &changes);
         let source = format!(" via {} in {}\n", writer.name, writer.datacenter);
         assert!(
             found.contains(&format!("by {} from 127.", token.accessor)) && found.ends_with(&source),
@@ -136,25 +139,29 @@ fn find_who_changed_a_key(deployment: &Deployment) {
     }
     let described = run(
         operator,
-        &format!("ACCESSOR_ID={}\n{}", token.accessor, steps[2]),
+        &format!(
+            "ACCESSOR_ID={}\n{}",
+            token.accessor,
+            code_block("audit-read-token")
+        ),
     );
     assert!(described.contains(&token.policy_id), "{described}");
     let servers = deployment.servers("dc1");
     assert!(
         servers
             .iter()
-            .any(|server| server.shell(&log_block(server, 1)).is_ok())
+            .any(|server| server.shell(&log_block(server, "audit-search")).is_ok())
     );
     assert!(run(operator, "causeway changes -kind=key").ends_with("changed   key shop/price\n"));
 
     put(operator, "/v1/kv/shop/price?cas=1", &token.secret, VALUE);
     await_line(deployment, "dc1", &["kv.cas", "\"failed\""]);
 
-    let before = run(operator, &steps[0]);
+    let before = run(operator, &changes);
     let leader = deployment.leader("dc1");
     leader.kill();
     leader.start();
-    assert_eq!(run(operator, &steps[0]), before);
+    assert_eq!(run(operator, &changes), before);
 }
 
 fn find_administrative_changes(deployment: &Deployment) {
@@ -431,7 +438,7 @@ fn the_audit_log_survives_a_cut_restarts_and_a_full_disk() {
 /// Exports `web` of dc3, which dc2 reaches through a relay, only to these nodes.
 fn export_to(deployment: &Deployment, nodes: &str) {
     let server = deployment.server("dc3");
-    let block = code_blocks(PAGE, "## Limit connections to named nodes")[0].replace("app-*", nodes);
+    let block = code_block("export-to-nodes").replace("app-*", nodes);
     server.write_config("exports.json", &json!({}));
     fs::write(server.config_dir.join("exports.hcl"), block).unwrap();
     server.run(&["reload"]);

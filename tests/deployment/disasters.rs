@@ -12,9 +12,10 @@ use causeway_certs::authority::Authority;
 use causeway_certs::certificates::Kind;
 use causeway_certs::material::Material;
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use causeway_testkit::manual::code_block;
 
 use crate::federation_state::{files, issue};
-use crate::fixture::{Deployment, Machine, runbook};
+use crate::fixture::{Deployment, Machine};
 
 const CA_KEY: &str = "consul-agent-ca-key.pem";
 
@@ -48,8 +49,9 @@ pub(crate) fn add_standby(
     key: &[u8],
     token: &str,
 ) {
-    let [configure, check] =
-        runbook("Add a standby").map(|step| with_names(&step, primary, standby));
+    let [configure, check] = ["standby-configure", "standby-check"]
+        .map(code_block)
+        .map(|step| with_names(&step, primary, standby));
     for server in deployment.servers(standby) {
         fs::write(server.config_dir.join(CA_KEY), key).unwrap();
         server.shell(&configure).unwrap();

@@ -3,25 +3,25 @@
 use std::fs;
 
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use causeway_testkit::manual::code_block;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 
-use crate::fixture::{Deployment, code_blocks};
+use crate::fixture::Deployment;
 use crate::programs::Daemon;
 
 #[test]
 #[ignore = "on request: as root, with the path of consul-esm in CONSUL_ESM_BIN"]
 fn consul_esm_checks_an_external_service() {
     let esm = std::env::var_os("CONSUL_ESM_BIN").expect("CONSUL_ESM_BIN must name consul-esm");
-    let blocks = code_blocks("containers.md", "## Check a machine without an agent");
     let deployment = Deployment::start("esm");
     deployment.namespaces();
-    let token = deployment.create_token(&blocks[0]).secret;
+    let token = deployment.create_token(&code_block("esm-policy")).secret;
     let (agent, host) = (deployment.agent("dc2"), deployment.server("dc2"));
 
     let address = host.listen("billing");
-    let registration = blocks[1]
+    let registration = code_block("esm-service")
         .replace("8080", &address.port().to_string())
         .replace("10.2.8.5", &address.ip().to_string());
     let mut registration: Value = serde_json::from_str(&registration).unwrap();

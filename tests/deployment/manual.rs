@@ -5,11 +5,10 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use causeway_testkit::manual::code_block;
 use serde_json::{Value, json};
 
-use crate::fixture::{
-    Deployment, Machine, Options, PUBLIC, Uplink, code_blocks, copy_directory, section,
-};
+use crate::fixture::{Deployment, Machine, Options, PUBLIC, Uplink, copy_directory, section};
 
 /// The situation and the instruction of each row.
 fn rows() -> Vec<(String, String)> {
@@ -151,7 +150,7 @@ fn web_fails_over(deployment: &Deployment) {
     let operator = deployment.server("dc1");
     std::fs::write(
         operator.home.join("web.hcl"),
-        &code_blocks("resolving.md", "## Fail over to another datacenter")[0],
+        code_block("resolver-failover"),
     )
     .unwrap();
     operator.run(&["config", "write", "web.hcl"]);
@@ -290,7 +289,7 @@ fn before_a_join() -> Deployment {
 #[ignore = "needs root"]
 fn a_datacenter_that_is_added_later() {
     let deployment = before_a_join();
-    let steps = &code_blocks("deploying.md", "## Add a datacenter")[0];
+    let steps = code_block("add-datacenter");
     let step = |words: &str| {
         steps
             .lines()
@@ -371,7 +370,7 @@ fn keys_that_are_made_by_hand() {
     deployment.add_datacenter("dc1", &private(1, 3), &Uplink::Routed);
     deployment.add_datacenter("dc2", &private(2, 3), &Uplink::Routed);
     let [keys, server, gateway] =
-        <[String; 3]>::try_from(code_blocks("deploying.md", "## By hand")).unwrap();
+        ["by-hand-keys", "by-hand-server", "by-hand-gateway"].map(code_block);
     let safe = deployment.server("dc1");
     safe.shell(&format!(
         "mkdir keys; cd keys; {keys}\nrm consul-agent-ca-key.pem"

@@ -6,11 +6,12 @@ use std::fs;
 use std::net::TcpStream;
 
 use causeway_testkit::harness::{TEST_TIMEOUT, free_port, http, wait};
+use causeway_testkit::manual::code_block;
 use causeway_util::percent;
 use regex::Regex;
 use serde_json::{Value, json};
 
-use crate::fixture::{Deployment, Machine, Options, code_blocks, copy_directory};
+use crate::fixture::{Deployment, Machine, Options, copy_directory};
 use crate::programs::{Daemon, installed_in};
 
 const RULES: &str = include_str!("../../docs/monitoring/alerts.yml");
@@ -28,10 +29,9 @@ struct Prometheus<'a> {
 impl<'a> Prometheus<'a> {
     fn start(deployment: &'a Deployment) -> Self {
         let machine = deployment.server("dc1");
-        let manual = code_blocks("monitoring.md", "## Collect metrics with Prometheus");
         let files = machine.home.join("prometheus");
         copy_directory(&machine.home.join("created/dc1"), &files);
-        let created = machine.shell(&manual[0]).unwrap();
+        let created = machine.shell(&code_block("prometheus-token")).unwrap();
         let token = created
             .lines()
             .find_map(|line| line.strip_prefix("SecretID:"))
@@ -48,8 +48,7 @@ impl<'a> Prometheus<'a> {
             .iter()
             .map(|server| format!("{}:8501", server.address))
             .collect();
-        let job = manual[1]
-            .replace("\n   ", "\n")
+        let job = code_block("prometheus-config")
             .replace("/etc/prometheus/causeway", files.to_str().unwrap())
             .replace(r#"["10.1.0.1:8501"]"#, &json!(targets).to_string());
         let node = json!({ "job_name": "node", "static_configs": [{ "targets": [exporter], "labels": { "dc": "dc1" } }] });

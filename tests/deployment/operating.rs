@@ -3,8 +3,9 @@
 use std::fs;
 
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use causeway_testkit::manual::code_block;
 
-use crate::fixture::{Deployment, Machine, Options, code_blocks};
+use crate::fixture::{Deployment, Machine, Options};
 
 /// The value of a setting in a unit.
 fn setting<'a>(unit: &'a str, key: &str) -> &'a str {
@@ -98,7 +99,7 @@ fn the_unit_keeps_new_data_in_the_state_directory_and_never_hides_existing_data(
     });
     assert!(server.home.join("state/dc2/raft").is_dir());
 
-    let manual = code_blocks("install.md", "### Where the data is")[0]
+    let manual = code_block("relocate-data")
         .replace("sudo ", "")
         .replace("/etc/causeway/dc1", "dc2")
         .replace("/var/lib/causeway/dc1", "$PWD/state/dc2");
@@ -164,7 +165,7 @@ fn a_datacenter_is_restored_from_nothing_but_its_backups() {
 
     fs::remove_dir_all(server.config_dir.join("data")).unwrap();
     server.start();
-    let restore = &code_blocks("operating.md", "### Restore a datacenter from nothing")[0];
+    let restore = &code_block("restore-latest");
     wait("the restore", TEST_TIMEOUT, || server.shell(restore));
 
     let (other, root) = (deployment.agent("dc3"), &deployment.token("dc1"));

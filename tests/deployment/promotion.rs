@@ -5,11 +5,12 @@ use std::net::Ipv4Addr;
 
 use causeway_certs::certificates::Kind;
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use causeway_testkit::manual::code_block;
 use serde_json::{Value, json};
 
 use crate::disasters::{add_standby, await_renewal};
 use crate::federation_state::first_authority;
-use crate::fixture::{Deployment, Machine, Options, PUBLIC, Uplink, printed, runbook, succeeded};
+use crate::fixture::{Deployment, Machine, Options, PUBLIC, Uplink, printed, succeeded};
 
 /// dc1, the primary, is behind a forwarded port. dc2 accepts links, too. dc3 only dials out.
 fn three_datacenters(name: &str, flags: &str) -> Deployment {
@@ -138,7 +139,7 @@ fn the_primary_is_lost_and_returns() {
     assert!(handover.contains("add -force"), "{handover}");
     fs::write(two.home.join("admin-token"), root).unwrap();
     // The tests in `disasters` run the other steps.
-    let [_, promote, _, _] = runbook("The primary datacenter is gone");
+    let promote = code_block("primary-gone-promote");
     let refused = two.shell(&promote).unwrap_err();
     let has_row = |text: &str, row: &str| {
         text.lines()
@@ -192,7 +193,12 @@ fn the_primary_is_lost_and_returns() {
     await_renewal(three, &first_authority(one), Kind::Cli);
 
     // dc1 returns, yields by itself, and names what only it had.
-    let [list, revoke, hand_back] = runbook("The old primary returns");
+    let [list, revoke, hand_back] = [
+        "primary-returns-show",
+        "primary-returns-revoke",
+        "primary-returns-promote",
+    ]
+    .map(code_block);
     deployment.heal("dc1");
     one.start();
     await_rules(one, root, &["after", "before"]);

@@ -8,11 +8,10 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use causeway_testkit::manual::code_block;
 use serde_json::{Value, json};
 
-use crate::fixture::{
-    Deployment, Machine, Options, PUBLIC, Uplink, code_blocks, copy_directory, printed,
-};
+use crate::fixture::{Deployment, Machine, Options, PUBLIC, Uplink, copy_directory, printed};
 
 const DATACENTERS: [&str; 3] = ["dc1", "dc2", "dc3"];
 /// The port of the members' API.
@@ -58,11 +57,10 @@ impl Quorum {
         deployment.start_agents(&options);
 
         let operator = deployment.server("dc1");
-        let commands = code_blocks("quorum.md", "## Create a quorum");
         wait("links between all datacenters", TEST_TIMEOUT, || {
-            operator.shell(&commands[0])
+            operator.shell(&code_block("quorum-create"))
         });
-        operator.shell(&commands[1]).unwrap();
+        operator.shell(&code_block("quorum-policy")).unwrap();
 
         let directory = operator.home.join("global");
         let members = hosts.map(|host| {
@@ -133,7 +131,7 @@ impl Quorum {
 
     /// Waits until the command of the manual lists exactly three members, all of them voters.
     fn await_voters(&self, at: usize) {
-        let command = &code_blocks("quorum.md", "## Create a quorum")[2];
+        let command = code_block("quorum-check");
         let command = command.trim().lines().last().unwrap();
         wait("three voters", TEST_TIMEOUT, || {
             let peers = self.members[at].shell(command)?;

@@ -3,11 +3,12 @@
 use std::fs;
 
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use causeway_testkit::manual::code_block;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{RData, RecordType};
 use serde_json::json;
 
-use crate::fixture::{Deployment, Machine, Options, code_blocks, succeeded};
+use crate::fixture::{Deployment, Machine, Options, succeeded};
 
 /// Waits until `shop.corp.example` is a CNAME for `web` in the datacenter of `provider`, with its
 /// virtual address.
@@ -36,7 +37,7 @@ fn await_shop_in(agent: &Machine, provider: &Machine) {
 
 #[test]
 fn a_zone_leads_to_a_remote_service_and_follows_reloads() {
-    let zone = &code_blocks("dns.md", "## Your own zones")[1];
+    let zone = &code_block("zone-file");
     let prepare = |machine: &Machine| {
         if machine.name == "dc1-agent" {
             let file = machine.config_dir.join("corp.zone");

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Child, Stdio};
 
 use causeway_testkit::harness::{self, Dir, TEST_TIMEOUT, wait};
+use causeway_testkit::manual::code_block;
 use serde_json::{Value, json};
 
 use crate::machine::{Machine, column, run, shell, until};
@@ -25,12 +26,9 @@ const APP_RULES: &str = r#"key_prefix "" { policy = "write" } key_prefix "secret
 const DNS_RULES: &str =
     r#"node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
 
-/// The fenced block of the manual that contains this text.
-pub(crate) fn block(text: &str) -> String {
-    let page = include_str!("../../docs/from-consul.md");
-    let mut blocks = page.split("```").skip(1).step_by(2);
-    let found = blocks.find(|block| block.contains(text)).unwrap();
-    found.split_once('\n').unwrap().1.trim().to_owned()
+/// A code block of the manual, to which arguments can be appended.
+pub(crate) fn block(name: &str) -> String {
+    code_block(name).trim().to_owned()
 }
 
 /// The numbers of machines.
@@ -196,11 +194,11 @@ impl Site {
     /// Follows step 1.
     pub(crate) fn prepare_consul(&self) {
         for machine in &self.agents {
-            machine.write("etc/consul.d/dns-cache.json", &block("use_cache"));
+            machine.write("etc/consul.d/dns-cache.json", &block("move-dns-cache"));
             machine.put("/v1/agent/reload", ROOT, &"");
         }
         let (server, agent) = (&self.old[0], &self.agents[0]);
-        let check = block("move check").replace("127.0.0.1", &server.address.to_string());
+        let check = block("move-check").replace("127.0.0.1", &server.address.to_string());
         run(&self.dir.0, &below(&agent.home, &check)).unwrap();
     }
 
@@ -237,9 +235,9 @@ impl Site {
         let (line, port) = match &self.primary {
             Some(primary) => {
                 let token = self.start_federation(primary);
-                (block("federation join").replace("TOKEN", &token), "")
+                (block("move-join").replace("TOKEN", &token), "")
             }
-            None => (block("federation create"), ":8443"),
+            None => (block("move-create"), ":8443"),
         };
         let servers: Vec<_> = self
             .new
@@ -261,7 +259,7 @@ impl Site {
             if self.mock.is_none() {
                 machine.write(
                     "agent/move.json",
-                    &below(&machine.home, &block("\"cert_file\": \"\"")),
+                    &below(&machine.home, &block("move-agent-config")),
                 );
             }
         }
@@ -269,7 +267,7 @@ impl Site {
 
     /// The script that runs a command with the variables of step 3, at a new server that is up.
     fn script(&self, command: &str) -> String {
-        let step = block("move start");
+        let step = block("move-start");
         let mut variables = step.rsplit_once('\n').unwrap().0.to_owned();
         match &self.mock {
             Some(mock) => {
@@ -316,7 +314,11 @@ impl Site {
 
     /// The line of the manual with `move start` or `move finish`.
     pub(crate) fn line(verb: &str) -> String {
-        let step = block(&format!("move {verb}"));
+        let step = block(match verb {
+            "start" => "move-start",
+            "finish" => "move-finish",
+            _ => panic!("the manual has no step {verb}"),
+        });
         step.lines().last().unwrap().trim().to_owned()
     }
 
@@ -351,7 +353,7 @@ impl Site {
     /// Follows step 5. `signal` stops Consul.
     pub(crate) fn switch(&self, machine: &Machine, signal: &str) {
         machine.stop(signal);
-        machine.start(&below(&machine.home, &block("-data-dir /opt/consul")));
+        machine.start(&below(&machine.home, &block("move-agent")));
         self.wait_until_listed(machine, false);
     }
 

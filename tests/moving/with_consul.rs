@@ -335,7 +335,7 @@ fn a_datacenter_goes_back_after_the_finish() {
     }
     assert_eq!(agent.http("DELETE", "/v1/kv/deleted", APP, "").code, 200);
 
-    let step = block("import -to").replace("10.1.0.1", &old.address.to_string());
+    let step = block("move-back").replace("10.1.0.1", &old.address.to_string());
     site.command(step.lines().last().unwrap()).unwrap();
     agent.stop("TERM");
     site.new[0].stop("KILL");

@@ -16,6 +16,7 @@ use causeway_testkit::harness::{
     read_expanded_config, wait,
 };
 use causeway_testkit::lab::{Lab, Space, enter};
+use causeway_testkit::manual::code_block;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 
@@ -762,12 +763,7 @@ const SHARING: [(&str, &str); 3] = [
 /// Configures the load balancer of docs/load-balancers.md with these gateways, as its health checks
 /// would, and flushes its connections.
 fn balance(world: &World, to: &[&str]) {
-    let page = include_str!("../../docs/load-balancers.md");
-    let rules = page
-        .split("\n## nftables\n")
-        .nth(1)
-        .and_then(|section| section.split("```\n").nth(1))
-        .unwrap();
+    let rules = code_block("balancer-nftables");
     let all = "mod 3 map { 0 : 10.1.0.1, 1 : 10.1.0.2, 2 : 10.1.0.3 }";
     assert!(
         rules.contains(all) && rules.contains("daddr 198.51.100.2 "),

@@ -85,6 +85,36 @@ fn tests_wait_for_conditions() {
     }
 }
 
+#[test]
+fn tests_use_every_named_block_and_every_step_of_a_runbook() {
+    let scripts = fs::read_dir(root().join(".ci/packaging")).unwrap();
+    let scripts: String = scripts
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| path.is_file())
+        .map(|path| fs::read_to_string(path).unwrap())
+        .collect();
+    let in_scripts: Vec<&str> = scripts
+        .lines()
+        .filter(|line| line.contains("code_block "))
+        .flat_map(|line| line.split([' ', ';', ')']))
+        .collect();
+    let sources = all_sources();
+    for block in causeway_testkit::manual::all() {
+        let quoted = format!("{:?}", block.name);
+        assert!(
+            in_scripts.contains(&block.name.as_str())
+                || sources.iter().any(|(_, text)| text.contains(&quoted)),
+            "no test uses the code block {quoted}"
+        );
+    }
+
+    let runbooks = fs::read_to_string(root().join("docs/disasters.md")).unwrap();
+    assert!(
+        !runbooks.contains("```sh\n"),
+        "a step in docs/disasters.md has no name, so no test runs it"
+    );
+}
+
 /// SECURITY.md lists tests for each promise, as `file.rs::test`: each of them must exist, and a
 /// mutation must break at least one per promise.
 #[test]

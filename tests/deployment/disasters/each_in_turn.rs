@@ -8,12 +8,13 @@ use std::time::Instant;
 
 use causeway_certs::certificates::Kind;
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use causeway_testkit::manual::code_block;
 use serde_json::{Value, json};
 
 use super::load::{Load, Outcome, PORT, Probe, Way};
 use super::{CA_KEY, add_standby, await_renewal, bring_token, with_names};
 use crate::federation_state::first_authority;
-use crate::fixture::{Deployment, Options, Uplink, printed, runbook, succeeded};
+use crate::fixture::{Deployment, Options, Uplink, printed, succeeded};
 use crate::manual::private;
 
 /// A service with an instance in every datacenter.
@@ -249,8 +250,14 @@ impl Round<'_> {
 
     /// Follows "The primary datacenter is gone" with this standby, and returns the new token.
     fn promote(&self, standby: &str, other: &str) -> String {
-        let [show, promote, create_token, remove] = runbook("The primary datacenter is gone")
-            .map(|step| with_names(&step, self.victim, standby));
+        let [show, promote, create_token, remove] = [
+            "primary-gone-show",
+            "primary-gone-promote",
+            "primary-gone-token",
+            "primary-gone-remove",
+        ]
+        .map(code_block)
+        .map(|step| with_names(&step, self.victim, standby));
         let server = self.deployment.server(standby);
         bring_token(server, self.token);
         assert!(server.shell(&show).unwrap().contains(other));
@@ -281,7 +288,7 @@ impl Round<'_> {
 
     /// Follows "A datacenter is gone".
     fn remove(&self, primary: &str) {
-        let [show, remove] = runbook("A datacenter is gone");
+        let [show, remove] = ["gone-list", "gone-remove"].map(code_block);
         let server = self.deployment.server(primary);
         bring_token(server, self.token);
         wait("the loss in the list", TEST_TIMEOUT, || {
@@ -354,7 +361,7 @@ fn each_datacenter_is_drained_cut_off_and_lost_under_load() {
     add_machines(&mut deployment, 1, 3, true);
     add_machines(&mut deployment, 2, 3, true);
     add_machines(&mut deployment, 3, 1, false);
-    let [create] = runbook("Prepare");
+    let create = code_block("create-with-standby");
     deployment.create(&create, &Options::default());
     deployment.start_agents(&Options::default());
     for datacenter in deployment.datacenters() {

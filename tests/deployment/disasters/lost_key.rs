@@ -5,9 +5,10 @@ use std::fs;
 use causeway_certs::authority::Authority;
 use causeway_certs::certificates::Kind;
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use causeway_testkit::manual::code_block;
 
 use super::{CA_KEY, await_renewal, bring_token, restart_servers};
-use crate::fixture::{Deployment, Machine, runbook, succeeded};
+use crate::fixture::{Deployment, Machine, succeeded};
 
 const CA: &str = "consul-agent-ca.pem";
 
@@ -41,7 +42,14 @@ fn await_connections(deployment: &Deployment) {
 fn a_lost_ca_key_is_replaced_on_the_machines_and_not_remotely() {
     let deployment = Deployment::start("lost-key");
     deployment.namespaces();
-    let [create, trust, install, distrust, check] = runbook("The CA key is lost");
+    let [create, trust, install, distrust, check] = [
+        "lost-key-create",
+        "lost-key-trust",
+        "lost-key-install",
+        "lost-key-distrust",
+        "lost-key-check",
+    ]
+    .map(code_block);
     let operator = deployment.server("dc1");
     for server in deployment.servers("dc1") {
         server.kill();

@@ -8,10 +8,11 @@ use std::time::Instant;
 use causeway_agent::tunnel::address;
 use causeway_agent::tunnel::host::{Host, Kind};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use causeway_testkit::manual::code_block;
 use serde_json::json;
 
 use super::{DATACENTERS, PORT, Quorum};
-use crate::fixture::{Machine, code_blocks, copy_directory, succeeded};
+use crate::fixture::{Machine, copy_directory, succeeded};
 use crate::postgres;
 use crate::programs::Daemon;
 
@@ -88,15 +89,18 @@ fn one_primary_is_writable_through_twenty_cuts() {
     fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o777)).unwrap();
 
     let machines = DATACENTERS.map(|name| deployment.agent(name));
-    let blocks = code_blocks("quorum.md", "## Patroni");
     let token = deployment.create_token(r#"service_prefix "" { policy = "write" }"#);
     for machine in machines {
         let server = deployment.server(&machine.datacenter);
-        fs::write(server.config_dir.join("pg.hcl"), &blocks[0]).unwrap();
+        fs::write(
+            server.config_dir.join("pg.hcl"),
+            code_block("patroni-export"),
+        )
+        .unwrap();
         server.signal("HUP");
         fs::write(
             machine.config_dir.join("pg.hcl"),
-            blocks[1].replace("TOKEN", &token.secret),
+            code_block("patroni-service").replace("TOKEN", &token.secret),
         )
         .unwrap();
         machine.signal("HUP");

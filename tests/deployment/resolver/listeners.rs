@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 
 use causeway_testkit::harness::{TEST_TIMEOUT, dns, wait};
 use causeway_testkit::lab::{Space, cable};
+use causeway_testkit::manual::code_block;
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 
 use super::{Responder, register, set_status, write_resolver};
-use crate::fixture::{Machine, code_blocks};
+use crate::fixture::Machine;
 
 const LISTENER: &str = "172.17.0.1:15432";
 const NAME: &str = "db.service.dc2.consul";
@@ -105,8 +106,11 @@ fn a_listener_serves_the_networks_that_both_datacenters_allow() {
         Responder::start(owner, address, tag)
     });
 
-    let blocks = code_blocks("containers.md", "## Offer a service");
-    fs::write(host.config_dir.join("listeners.hcl"), &blocks[1]).unwrap();
+    fs::write(
+        host.config_dir.join("listeners.hcl"),
+        code_block("listener-config"),
+    )
+    .unwrap();
     let tagged = json!({ "service": "primary.db.service.dc2", "address": "172.17.0.1:25432", "allow_from": ["172.17.0.0/24"] });
     // Only the target of this name is exported for listeners.
     let redirected = json!({ "service": "old.service.dc2", "address": "172.17.0.1:35432", "allow_from": ["172.17.0.0/24"] });
@@ -122,7 +126,7 @@ fn a_listener_serves_the_networks_that_both_datacenters_allow() {
     await_refusal(host, &allowed, root, "listeners = true");
     assert_eq!(dig(&allowed, NAME, RecordType::A).unwrap().answers, []);
     let export = deployment.server("dc2").config_dir.join("listeners.hcl");
-    fs::write(&export, &blocks[0]).unwrap();
+    fs::write(&export, code_block("listener-export")).unwrap();
     deployment.server("dc2").signal("HUP");
 
     // The stranger's answer is cached first.

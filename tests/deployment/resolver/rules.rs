@@ -3,12 +3,13 @@
 use std::net::Ipv4Addr;
 
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use causeway_testkit::manual::code_block;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 
 use super::{Responder, ask_by_tcp, await_instance, register, set_status, write_resolver};
-use crate::fixture::{Deployment, code_blocks, printed};
+use crate::fixture::{Deployment, printed};
 
 /// Starts `shop` in versions 1 and 2, and `sorry`, on the agent of dc2.
 fn populate(deployment: &Deployment) -> Vec<Responder> {
@@ -35,7 +36,7 @@ fn names_and_watchers_follow_subsets_redirects_and_other_services() {
     let _responders = populate(&deployment);
     let caller = deployment.agent("dc3");
     let operator = deployment.server("dc3");
-    let example = &code_blocks("resolving.md", "## Subsets, redirects and other services")[0];
+    let example = &code_block("resolver-subsets");
     std::fs::write(operator.home.join("shop.hcl"), example).unwrap();
     let written = operator.cli_as(&deployment.token("dc1"), &["config", "write", "shop.hcl"]);
     assert!(

@@ -4,12 +4,13 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use causeway_testkit::manual::code_block;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 
 use super::{register, set_status, write_resolver};
-use crate::fixture::{Deployment, Machine, code_blocks, printed, succeeded};
+use crate::fixture::{Deployment, Machine, printed, succeeded};
 
 const NAME: &str = "web.service.consul";
 
@@ -108,7 +109,7 @@ fn a_drain_moves_every_way_of_asking_without_a_failed_request() {
                 );
             }
         });
-        let commands = &code_blocks("steering.md", "## Drain a datacenter")[0];
+        let commands = &code_block("drain-steps");
         let mut commands = commands
             .lines()
             .map(|line| deployment.server("dc1").shell(line).unwrap());
@@ -234,7 +235,7 @@ fn shares_divide_the_answers_of_dns() {
     let deployment = super::start("shares");
     let caller = deployment.agent("dc3");
     let operator = deployment.server("dc1");
-    let example = &code_blocks("steering.md", "## Divide the lookups")[0];
+    let example = &code_block("resolver-split");
     std::fs::write(operator.home.join("web.hcl"), example).unwrap();
     operator.run(&["config", "write", "web.hcl"]);
     wait("the rule", TEST_TIMEOUT, || {

@@ -7,6 +7,7 @@
 //!   loopback.
 //! * [`floods`], [`load`], [`bare`] and [`recursor`] generate and answer traffic; [`usage`] and
 //!   [`table`] measure and report.
+//! * [`manual`] finds the code blocks of the manual by name.
 //! * [`raft_model`] is the model of Raft that simulations run, and [`corpus`] replays the inputs of
 //!   a fuzz target.
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
@@ -23,6 +24,7 @@ pub mod harness;
 #[cfg(target_os = "linux")]
 pub mod lab;
 pub mod load;
+pub mod manual;
 pub mod raft_model;
 pub mod recursor;
 pub mod subject;

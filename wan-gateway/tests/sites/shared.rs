@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use causeway_gateway_testkit::support::*;
 use causeway_proto::member::{Member, MemberStatus, tag};
+use causeway_testkit::manual::code_block;
 
 /// Member of the LAN gossip for a gateway that accepts links `at` this address and advertises
 /// another one.
@@ -213,12 +214,10 @@ async fn gateways_are_reached_at_an_anycast_address() {
     .await;
 }
 
-/// Configuration of this program from docs/load-balancers.md, for these gateways and a port of the
+/// The configuration in this code block of the manual, for these gateways and a port of the
 /// loopback interface.
-fn documented(program: &str, port: u16, gateways: &[SocketAddr]) -> String {
-    let page = include_str!("../../../docs/load-balancers.md");
-    let section = page.split(&format!("\n## {program}\n")).nth(1).unwrap();
-    let mut text = section.split("```\n").nth(1).unwrap().to_owned();
+fn documented(block: &str, port: u16, gateways: &[SocketAddr]) -> String {
+    let mut text = code_block(block);
     for (n, gateway) in gateways.iter().enumerate() {
         let line = format!("10.1.0.{}:443", n + 1);
         assert!(text.contains(&line), "{text}");
@@ -238,9 +237,9 @@ impl Drop for Balancer {
     }
 }
 
-/// Asserts that each of three gateways gets a link through this program over this transport.
+/// Asserts that each of three gateways gets a link through a load balancer over this transport.
 async fn each_is_reached_behind(
-    program: &str,
+    block: &str,
     transport: &str,
     command: impl Fn(&Path, &str) -> Command,
 ) {
@@ -267,7 +266,7 @@ async fn each_is_reached_behind(
     }
     let mut command = command(
         &federation.dir.0,
-        &documented(program, shared.port(), &addresses),
+        &documented(block, shared.port(), &addresses),
     );
     let log = federation.dir.0.join("balancer.log");
     let out = std::fs::File::create(&log).unwrap();
@@ -324,7 +323,7 @@ fn program(name: &str, brings: &str) -> PathBuf {
 #[ignore = "needs clients"]
 async fn gateways_are_reached_behind_nginx() {
     let nginx = program("nginx", "nginx libnginx-mod-stream");
-    each_is_reached_behind("nginx", "quic", |dir, stream| {
+    each_is_reached_behind("balancer-nginx", "quic", |dir, stream| {
         let module = Path::new("/usr/lib/nginx/modules/ngx_stream_module.so");
         let module = if module.exists() {
             format!("load_module {};\n", module.display())
@@ -346,7 +345,7 @@ async fn gateways_are_reached_behind_nginx() {
 #[ignore = "needs clients"]
 async fn gateways_are_reached_behind_haproxy() {
     let haproxy = program("haproxy", "haproxy");
-    each_is_reached_behind("HAProxy", "tcp", |dir, config| {
+    each_is_reached_behind("balancer-haproxy", "tcp", |dir, config| {
         let file = dir.join("haproxy.cfg");
         std::fs::write(&file, config).unwrap();
         let mut command = Command::new(&haproxy);
