@@ -32,8 +32,7 @@
 //! `SEED=7` runs one seed, `SEEDS=10000` that many on all cores, from `SEED` on. `SECONDS=60`
 //! injects faults for that long in each, `FLAW=Lease` puts a bug into the model of Raft ([`Flaw`]).
 //! For the first failing seed, the test prints the fewest faults that still make it fail; with
-//! `KEEP_GOING=1` it lists all failing seeds instead. `undetectable` lists the product's faults
-//! that the simulation cannot detect.
+//! `KEEP_GOING=1` it lists all failing seeds instead.
 #![allow(
     clippy::disallowed_methods,
     reason = "reads variables and the clock, for progress and for the time that a search may take"
@@ -53,7 +52,6 @@ mod subscriber;
 mod tokens;
 mod trace;
 mod tunnel;
-mod undetectable;
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
