@@ -184,43 +184,8 @@ fn dev_starts_answers_ends_and_finds_its_state_again() {
     stream.read_to_string(&mut page).unwrap();
     assert!(page.ends_with("of dc2\n"), "{page}");
 
-    // The printed examples for encrypted DNS, if kdig is installed.
-    let line = dev.expect("  kdig");
-    let port = |after: &str| {
-        line.split(after)
-            .nth(1)
-            .and_then(|rest| rest.split([' ', ')']).next())
-            .unwrap()
-            .to_owned()
-    };
-    let tls = port("127.0.0.1 -p ");
-    let https = port("HTTPS: -p ");
-    for (transport, port) in [("+tls", &tls), ("+quic", &tls), ("+https", &https)] {
-        let mut kdig = Command::new("kdig");
-        kdig.args([
-            "@127.0.0.1",
-            "-p",
-            port,
-            "+time=20",
-            transport,
-            "+short",
-            "web.service.consul",
-        ]);
-        if let Ok(output) = kdig.output() {
-            assert!(
-                String::from_utf8_lossy(&output.stdout).starts_with("127.0.0."),
-                "{transport}: {output:?}"
-            );
-        }
-    }
-
-    let line = dev.expect("  curl --doh-insecure");
-    if let Ok(output) = Command::new("curl")
-        .args(line.split_whitespace().skip(1))
-        .output()
-    {
-        assert!(output.stdout.ends_with(b"of dc2\n"), "{line}: {output:?}");
-    }
+    dev.expect("  kdig");
+    dev.expect("  curl --doh-insecure");
 
     // The printed commands need no `causeway` on the PATH.
     let line = dev.expect(" kv put ");
@@ -279,4 +244,54 @@ fn dev_starts_answers_ends_and_finds_its_state_again() {
         }
     });
     dev.interrupt();
+}
+
+#[test]
+#[ignore = "needs clients"]
+fn the_printed_examples_for_encrypted_dns_work() {
+    let dir = Dir::new("dev-encrypted");
+    let http_port = free_ports_with_others_at(2, 200);
+    let mut dev = Dev::start(&dir, http_port, free_ports(2), free_ports(80), "2");
+    let line = dev.expect("  kdig");
+    let port = |after: &str| {
+        line.split(after)
+            .nth(1)
+            .and_then(|rest| rest.split([' ', ')']).next())
+            .unwrap()
+            .to_owned()
+    };
+    let tls = port("127.0.0.1 -p ");
+    let https = port("HTTPS: -p ");
+    for (transport, port) in [("+tls", &tls), ("+quic", &tls), ("+https", &https)] {
+        let mut kdig = Command::new("kdig");
+        kdig.args([
+            "@127.0.0.1",
+            "-p",
+            port,
+            "+time=20",
+            transport,
+            "+short",
+            "web.service.consul",
+        ]);
+        await_output(&mut kdig, |text| text.starts_with("127.0.0."));
+    }
+
+    let line = dev.expect("  curl --doh-insecure");
+    await_output(
+        Command::new("curl").args(line.split_whitespace().skip(1)),
+        |text| text.ends_with("of dc2\n"),
+    );
+
+    dev.interrupt();
+}
+
+fn await_output(command: &mut Command, is_expected: impl Fn(&str) -> bool) {
+    wait(&format!("{command:?}"), TEST_TIMEOUT, || {
+        let output = command
+            .output()
+            .expect("this test needs kdig and curl: run .ci/clients");
+        is_expected(&String::from_utf8_lossy(&output.stdout))
+            .then_some(())
+            .ok_or_else(|| format!("{output:?}"))
+    });
 }

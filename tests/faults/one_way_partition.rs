@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use causeway_testkit::disturbance::{self, assert_timely};
 use causeway_testkit::harness::{self, TEST_TIMEOUT, wait};
 use serde_json::json;
 
@@ -22,7 +23,7 @@ fn term(datacenter: &Datacenter, i: usize) -> u64 {
 
 /// Runs each direction for this time.
 fn run(length: Duration) {
-    // A busy machine may silence a leader for a second. One election is tolerated.
+    // A busy machine may silence a leader for a second.
     let mut datacenter = Datacenter::prepare(
         "halfcut",
         3,
@@ -47,6 +48,7 @@ fn run(length: Duration) {
                     let mut written = 0;
                     let mut failed = Vec::new();
                     let mut longest = Duration::ZERO;
+                    let mut stall = Duration::ZERO;
                     while !stop.load(Ordering::SeqCst) {
                         let began = Instant::now();
                         match client.request("PUT", &format!("/v1/kv/cut/{i}/{written}"), b"x") {
@@ -55,9 +57,14 @@ fn run(length: Duration) {
                             Err(error) => failed.push(format!("{error:?}")),
                         }
                         longest = longest.max(began.elapsed());
-                        harness::pace_until(began + Duration::from_millis(100));
+
+                        // This request needs no leader, so only a busy machine delays it.
+                        let due = Instant::now().max(began + Duration::from_millis(100));
+                        harness::pace_until(due);
+                        let _ = client.request("GET", "/v1/agent/checks", b"");
+                        stall = stall.max(due.elapsed());
                     }
-                    (written, failed, longest)
+                    (written, failed, longest, stall)
                 })
             })
             .collect();
@@ -75,8 +82,10 @@ fn run(length: Duration) {
         stop.store(true, Ordering::SeqCst);
         let after = term(&datacenter, leader);
         let what = if deaf { "deaf" } else { "mute" };
+        let mut was_disturbed = false;
         for writer in writers {
-            let (written, failed, longest) = writer.join().expect("the writer ends");
+            let (written, failed, longest, stall) = writer.join().expect("the writer ends");
+            was_disturbed |= stall > Duration::from_millis(100);
             println!(
                 "{what} for {length:?}: {written} writes, the longest took {longest:?}; term {before}, then {after}"
             );
@@ -88,9 +97,10 @@ fn run(length: Duration) {
             );
             assert!(written > 0, "{what}: nothing was written");
         }
-        assert!(
-            after <= before + 1,
-            "{what}: the term went from {before} to {after}"
+        assert_timely(
+            after == before,
+            was_disturbed,
+            format_args!("{what}: the term went from {before} to {after}"),
         );
     }
 }
@@ -102,5 +112,5 @@ fn half_cut() {
     let length = std::env::var("LENGTH")
         .ok()
         .and_then(|text| crate::linearizability::length(&text));
-    run(length.unwrap_or(Duration::from_secs(10)));
+    disturbance::repeat(|_| run(length.unwrap_or(Duration::from_secs(10))));
 }

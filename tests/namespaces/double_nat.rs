@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use causeway_testkit::disturbance::assert_timely;
 use causeway_testkit::harness::http::Answer;
 use causeway_testkit::harness::{
     Federation, Node, NodeKind, TEST_TIMEOUT, causeway, http, is_borrowed, poll_delay, printed,
@@ -429,7 +430,7 @@ impl Load {
         // No link is involved in the control. Where three quarters of it took this long, the
         // machine is overloaded, and gateways rightly time out links.
         let busy = control.0[control.0.len() / 4] > 4 * ONE_WAY_DELAY;
-        assert!(failed.is_empty() || busy, "{what}: {failed:#?}");
+        assert_timely(failed.is_empty(), busy, format_args!("{what}: {failed:#?}"));
         worst
     }
 }

@@ -13,7 +13,7 @@ mod private_addresses;
 mod roaming;
 mod segments;
 
-use causeway_testkit::{harness, lab};
+use causeway_testkit::{disturbance, harness, lab};
 
 #[test]
 #[ignore = "needs root"]
@@ -68,5 +68,5 @@ fn machines_without_a_default_route_whose_addresses_change() {
 #[ignore = "needs root"]
 fn datacenters_behind_two_nats_each() {
     lab::require();
-    double_nat::run();
+    disturbance::repeat(|_| double_nat::run());
 }

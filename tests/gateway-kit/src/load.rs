@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use causeway_proto::channel::Channel;
 use causeway_proto::meta::GRPC_TIMEOUT;
+use causeway_testkit::disturbance::assert_timely;
 use http::HeaderValue;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
@@ -41,19 +42,14 @@ pub struct Figures {
     /// Latencies in ascending order.
     pub took: Vec<Duration>,
     pub failed: Vec<String>,
-    /// Longest stall of a gateway or of the network between them.
-    pub longest_stall: Duration,
+    /// Whether a gateway or the network between them stalled.
+    pub has_stalled: bool,
 }
-
-/// Longer stalls excuse lost links.
-pub const MAX_HARMLESS_STALL: Duration = Duration::from_millis(500);
 
 impl Load {
     pub fn start(channels: Vec<(Channel, &'static str)>, every: Duration) -> Self {
         let stop = CancellationToken::new();
         let stopped = stop.clone();
-        // Watches the runtime of the emulated network.
-        StallMonitor::start();
         let task = tokio::spawn(async move {
             let started = Instant::now();
             let mut calls = JoinSet::new();
@@ -86,7 +82,7 @@ impl Load {
                 figures.failed.extend(failed);
             }
             figures.took.sort();
-            figures.longest_stall = longest_stall(started);
+            figures.has_stalled = has_stalled(started);
             figures
         });
         Self { stop, task }
@@ -103,12 +99,15 @@ impl Figures {
     /// Asserts that no call failed.
     #[track_caller]
     pub fn assert_no_failures(&self) {
-        assert!(
-            self.failed.is_empty() || self.longest_stall > MAX_HARMLESS_STALL,
-            "{} of {} calls failed: {:#?}",
-            self.failed.len(),
-            self.took.len(),
-            self.failed
+        assert_timely(
+            self.failed.is_empty(),
+            self.has_stalled,
+            format_args!(
+                "{} of {} calls failed: {:#?}",
+                self.failed.len(),
+                self.took.len(),
+                self.failed
+            ),
         );
     }
 
@@ -116,9 +115,10 @@ impl Figures {
     /// calls.
     #[track_caller]
     pub fn assert_same_link(&self, wan: &Wan, handshakes: usize) {
-        assert!(
-            wan.handshakes() == handshakes || self.longest_stall > MAX_HARMLESS_STALL,
-            "a connection was begun anew"
+        assert_timely(
+            wan.handshakes() == handshakes,
+            self.has_stalled,
+            "a connection was begun anew",
         );
     }
 

@@ -25,7 +25,7 @@ use causeway_proto::rejection::Reason;
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
-pub use pulse::{StallMonitor, longest_stall};
+pub use pulse::{StallMonitor, has_stalled, longest_stall, repeat_if_stalled, repeat_on_threads};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

@@ -7,6 +7,7 @@
 //!   loopback.
 //! * [`floods`], [`load`], [`bare`] and [`recursor`] generate and answer traffic; [`usage`] and
 //!   [`table`] measure and report.
+//! * [`disturbance`] repeats a test that a busy machine disturbed.
 //! * [`manual`] finds the code blocks of the manual by name.
 //! * [`raft_model`] is the model of Raft that simulations run, and [`corpus`] replays the inputs of
 //!   a fuzz target.
@@ -19,6 +20,7 @@
 
 pub mod bare;
 pub mod corpus;
+pub mod disturbance;
 pub mod floods;
 pub mod harness;
 #[cfg(target_os = "linux")]

@@ -5,9 +5,10 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use causeway_gateway::Proxy;
-use causeway_gateway_testkit::load::{MAX_HARMLESS_STALL, standby, through};
+use causeway_gateway_testkit::load::{standby, through};
 use causeway_gateway_testkit::support::*;
 use causeway_gateway_testkit::wan::{ConnectProxy, ProxyBehaviour, Wan};
+use causeway_testkit::disturbance::assert_timely;
 use http_body_util::BodyExt;
 
 async fn on(dc: &TestDatacenter, datacenter: &str, expected: &str) {
@@ -104,77 +105,83 @@ async fn a_call_given_up_over_tcp_is_given_up_at_the_far_end_too() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn udp_that_dies_fails_no_read_and_is_taken_up_again() {
-    let (_federation, wan, one, two) =
-        through(|wan| wan.delay(Duration::from_millis(5), Duration::from_millis(2))).await;
-    on(&one, "dc2", "quic").await;
-    standby(&one, &two).await;
-    let since = Instant::now();
-    let mut failed = Vec::new();
+#[test]
+fn udp_that_dies_fails_no_read_and_is_taken_up_again() {
+    repeat_if_stalled(async || {
+        let (_federation, wan, one, two) =
+            through(|wan| wan.delay(Duration::from_millis(5), Duration::from_millis(2))).await;
+        on(&one, "dc2", "quic").await;
+        standby(&one, &two).await;
+        let since = Instant::now();
+        let mut failed = Vec::new();
 
-    for n in 0..200 {
-        if n == 50 {
-            wan.block_udp(true);
+        for n in 0..200 {
+            if n == 50 {
+                wan.block_udp(true);
+            }
+            let (channel, back) = if n % 2 == 0 {
+                (one.channel(), "dc2")
+            } else {
+                (two.channel(), "dc1")
+            };
+            match tokio::time::timeout(TEST_TIMEOUT, send_request(&channel, GET, back, "x")).await {
+                Ok(Ok(_)) => {}
+                other => failed.push((n, format!("{other:?}"))),
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        let (channel, back) = if n % 2 == 0 {
-            (one.channel(), "dc2")
-        } else {
-            (two.channel(), "dc1")
-        };
-        match tokio::time::timeout(TEST_TIMEOUT, send_request(&channel, GET, back, "x")).await {
-            Ok(Ok(_)) => {}
-            other => failed.push((n, format!("{other:?}"))),
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    assert!(
-        failed.is_empty() || longest_stall(since) > MAX_HARMLESS_STALL,
-        "{failed:?}"
-    );
+        assert_timely(
+            failed.is_empty(),
+            has_stalled(since),
+            format_args!("{failed:?}"),
+        );
 
-    on(&one, "dc2", "tcp").await;
-    // QUIC itself has given up by then, so that the gateway has to dial again.
-    tokio::time::sleep(Duration::from_secs(7)).await;
-    both_ways(&one, &two).await;
-    flow(&one, "dc2").await.unwrap();
-    wan.block_udp(false);
-    on(&one, "dc2", "quic").await;
-    on(&two, "dc1", "quic").await;
-    both_ways(&one, &two).await;
-
-    // The links have theirs: the next handshake is for flows.
-    let handshakes = wan.handshakes();
-    let end = Instant::now() + TEST_TIMEOUT;
-    while wan.handshakes() == handshakes {
-        assert!(Instant::now() < end, "flows stay on TCP");
+        on(&one, "dc2", "tcp").await;
+        // QUIC itself has given up by then, so that the gateway has to dial again.
+        tokio::time::sleep(Duration::from_secs(7)).await;
+        both_ways(&one, &two).await;
         flow(&one, "dc2").await.unwrap();
-    }
+        wan.block_udp(false);
+        on(&one, "dc2", "quic").await;
+        on(&two, "dc1", "quic").await;
+        both_ways(&one, &two).await;
+
+        // The links have theirs: the next handshake is for flows.
+        let handshakes = wan.handshakes();
+        let end = Instant::now() + TEST_TIMEOUT;
+        while wan.handshakes() == handshakes {
+            assert!(Instant::now() < end, "flows stay on TCP");
+            flow(&one, "dc2").await.unwrap();
+        }
+    });
 }
 
 /// The first connection of a program to the other datacenter, before the gateways know that UDP is
 /// lost. Only dc1 can dial.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_flow_that_begins_as_udp_dies_is_carried_over_tcp() {
-    for from in ["dc1", "dc2"] {
-        let (_federation, wan, one, two) = through(|_| {}).await;
-        on(&one, "dc2", "quic").await;
-        standby(&one, &two).await;
-        let (datacenter, to) = if from == "dc1" {
-            (&one, "dc2")
-        } else {
-            (&two, "dc1")
-        };
-        let since = Instant::now();
-        wan.block_udp(true);
-        let answer = tokio::time::timeout(TEST_TIMEOUT, flow(datacenter, to))
-            .await
-            .expect("an answer");
-        assert!(
-            answer.is_ok() || longest_stall(since) > MAX_HARMLESS_STALL,
-            "from {from}: {answer:?}"
-        );
-    }
+#[test]
+fn a_flow_that_begins_as_udp_dies_is_carried_over_tcp() {
+    repeat_if_stalled(async || {
+        for from in ["dc1", "dc2"] {
+            let (_federation, wan, one, two) = through(|_| {}).await;
+            on(&one, "dc2", "quic").await;
+            standby(&one, &two).await;
+            let (datacenter, to) = if from == "dc1" {
+                (&one, "dc2")
+            } else {
+                (&two, "dc1")
+            };
+            let since = Instant::now();
+            wan.block_udp(true);
+            let answer = tokio::time::timeout(TEST_TIMEOUT, flow(datacenter, to))
+                .await
+                .expect("an answer");
+            assert_timely(
+                answer.is_ok(),
+                has_stalled(since),
+                format_args!("from {from}: {answer:?}"),
+            );
+        }
+    });
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use causeway_gateway_testkit::hub::{Hub, SPOKES, gateways_of};
-use causeway_gateway_testkit::load::MAX_HARMLESS_STALL;
 use causeway_gateway_testkit::support::*;
 use causeway_proto::federation::v1::directory_client::DirectoryClient;
 use causeway_proto::federation::v1::{ExamineRequest, GatewayState, GatewayStatus};
 use causeway_proto::meta::BACKGROUND;
 use causeway_proto::rejection::Reason;
+use causeway_testkit::disturbance::assert_timely;
 
 const DATACENTERS: usize = 24;
 
@@ -206,25 +206,48 @@ async fn the_gateways_of_a_hub_share_its_spokes_and_stand_in_for_each_other() {
     answered(&hub.spokes[one], SPOKES[other]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn first_calls_wait_while_idle_links_change_to_tcp() {
-    let _machine = exclusive_machine();
-    // A busy machine may need longer for the change than a call waits.
-    for _ in 0..3 {
+#[test]
+fn first_calls_wait_while_idle_links_change_to_tcp() {
+    repeat_if_stalled(async || {
+        let _machine = exclusive_machine();
         let hub = Hub::start(1, Duration::ZERO).await;
         let started = Instant::now();
         hub.wans[0].block_udp(true);
         let calls = [(15, APPLY), (16, APPLY), (17, GET)].map(async |(caller, method)| {
             let channel = hub.spokes[caller].channel();
             let answer = send_request(&channel, method, SPOKES[caller + 3], "x").await;
-            let has_waited = started.elapsed() > Duration::from_secs(4);
-            let is_excused = has_waited || longest_stall(started) > MAX_HARMLESS_STALL;
-            assert!(answer.is_ok() || is_excused, "{answer:?}");
-            answer.is_ok()
+            println!("{method} took {:?}", started.elapsed());
+            // The change takes half of the time that a call waits, so even a short stall matters.
+            let was_disturbed = longest_stall(started) > Duration::from_millis(100);
+            assert_timely(answer.is_ok(), was_disturbed, format_args!("{answer:?}"));
         });
-        if futures::future::join_all(calls).await == [true; 3] {
-            return;
-        }
-    }
-    panic!("first calls failed in each of three federations");
+        futures::future::join_all(calls).await;
+    });
+}
+
+/// All datacenters of a hub are linked again after it restarts.
+#[tokio::test(flavor = "multi_thread")]
+async fn all_are_back_after_the_hub_restarts() {
+    const COUNT: usize = 16;
+    let _crowd = exclusive_machine();
+    let names: Vec<String> = (0..=COUNT).map(|n| format!("dc{n}")).collect();
+    let federation = Federation::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
+    let dir = Dir::new();
+    let hub = federation
+        .datacenter("dc0")
+        .with(|c| c.advertise = vec!["127.0.0.1:1".into()]);
+    let hub = hub.with(|c| c.data_dir = Some(dir.0.clone())).start().await;
+    // All dial it at the same time, as after a power cut.
+    let plans = names[1..].iter().map(|name| {
+        federation
+            .datacenter(name)
+            .outbound_only()
+            .dials(&[hub.addr()])
+    });
+    let plans: Vec<Plan> = plans.collect();
+    let datacenters = futures::future::join_all(plans.iter().map(Plan::start)).await;
+    all_linked(&hub, COUNT).await;
+    let hub = hub.kill().await.start().await;
+    all_linked(&hub, COUNT).await;
+    answered(&datacenters[COUNT - 1], "dc0").await;
 }

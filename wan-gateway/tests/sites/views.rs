@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use causeway_gateway::{Dependencies, Gateway};
-use causeway_gateway_testkit::support::{Federation, Plan, StallMonitor, TEST_TIMEOUT, until};
+use causeway_gateway_testkit::support::{
+    Federation, Plan, StallMonitor, TEST_TIMEOUT, repeat_on_threads, until,
+};
 use causeway_gateway_testkit::wan::{Direction, Wan};
 use causeway_proto::channel::Channel;
 use causeway_proto::federation::v1::GatewayState;
@@ -17,6 +19,7 @@ use causeway_proto::view::view_event::Change;
 use causeway_proto::view::views_client::ViewsClient;
 use causeway_proto::view::views_server::{Views, ViewsServer};
 use causeway_proto::view::{Heartbeat, NamesChange, SubscribeRequest, TopicKind, ViewEvent};
+use causeway_testkit::disturbance::assert_timely;
 use futures::stream::BoxStream;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -293,95 +296,97 @@ async fn a_slow_subscriber_costs_nothing_and_misses_nothing() {
 
 /// A gateway announces its shutdown: views move to another gateway of the datacenter without
 /// interruption.
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_view_moves_before_its_gateway_stops() {
-    let federation = Federation::new(&["dc1", "dc2"]);
-    let names = Names {
-        count: Arc::new(watch::Sender::new(3)),
-        opened: Arc::default(),
-        open: Arc::default(),
-        padding: 0,
-    };
-    let start = async |plan: Plan, servers: Channel| {
-        let world = Dependencies {
-            material: plan.material,
-            servers,
-            members: watch::channel(Members::default()).1,
+#[test]
+fn a_view_moves_before_its_gateway_stops() {
+    repeat_on_threads(1, async || {
+        let federation = Federation::new(&["dc1", "dc2"]);
+        let names = Names {
+            count: Arc::new(watch::Sender::new(3)),
+            opened: Arc::default(),
+            open: Arc::default(),
+            padding: 0,
         };
-        Gateway::start(plan.config, world, CancellationToken::new())
+        let start = async |plan: Plan, servers: Channel| {
+            let world = Dependencies {
+                material: plan.material,
+                servers,
+                members: watch::channel(Members::default()).1,
+            };
+            Gateway::start(plan.config, world, CancellationToken::new())
+                .await
+                .unwrap()
+        };
+
+        let far = |name: &'static str| {
+            federation
+                .datacenter("dc2")
+                .with(move |c| c.node_name = name.to_owned())
+        };
+        let channel = || Channel::new(ViewsServer::new(names.clone()));
+        let one = start(far("one"), channel()).await;
+        let near = federation.datacenter("dc1").dials(&[one.local_addr()]);
+        let near = start(
+            near,
+            Channel::closed(Status::unimplemented("nobody asks dc1")),
+        )
+        .await;
+        let gateways = || {
+            let datacenters = near.statuses().borrow().clone();
+            let dc = datacenters
+                .iter()
+                .find(|s| s.record.as_ref().is_some_and(|s| s.datacenter == "dc2"))
+                .cloned();
+            let up = dc
+                .unwrap_or_default()
+                .links
+                .into_iter()
+                .filter(|l| l.state == "up");
+            up.map(|l| l.gateway).collect::<BTreeSet<String>>()
+        };
+        until("a link to one", || gateways().contains("one")).await;
+
+        let meta = Meta {
+            datacenter: Some("dc2".into()),
+            ..Meta::default()
+        };
+        let ask = SubscribeRequest {
+            kind: TopicKind::ServiceNames.into(),
+            key: String::new(),
+        };
+        let stream = ViewsClient::new(near.channel())
+            .subscribe(meta.request(ask))
             .await
             .unwrap()
-    };
+            .into_inner();
+        let mut view = View {
+            stream,
+            seen: BTreeSet::new(),
+            resets: 0,
+        };
+        view.until(3).await;
+        let two = start(far("two").dials(&[near.local_addr()]), channel()).await;
+        until("a link to two", || gateways().contains("two")).await;
 
-    let far = |name: &'static str| {
-        federation
-            .datacenter("dc2")
-            .with(move |c| c.node_name = name.to_owned())
-    };
-    let channel = || Channel::new(ViewsServer::new(names.clone()));
-    let one = start(far("one"), channel()).await;
-    let near = federation.datacenter("dc1").dials(&[one.local_addr()]);
-    let near = start(
-        near,
-        Channel::closed(Status::unimplemented("nobody asks dc1")),
-    )
-    .await;
-    let gateways = || {
-        let datacenters = near.statuses().borrow().clone();
-        let dc = datacenters
-            .iter()
-            .find(|s| s.record.as_ref().is_some_and(|s| s.datacenter == "dc2"))
-            .cloned();
-        let up = dc
-            .unwrap_or_default()
-            .links
-            .into_iter()
-            .filter(|l| l.state == "up");
-        up.map(|l| l.gateway).collect::<BTreeSet<String>>()
-    };
-    until("a link to one", || gateways().contains("one")).await;
+        let opened = || names.opened.load(Ordering::SeqCst);
+        let before = opened();
+        let pulse = StallMonitor::start();
+        let since = Instant::now();
+        one.stop().await;
+        let after = opened();
+        // The gateway waits for less than a second, so even a short stall matters.
+        assert_timely(
+            after == before + 1,
+            pulse.longest_stall(since) > Duration::from_millis(100),
+            format_args!(
+                "the view was opened {} times at the other gateway",
+                after - before
+            ),
+        );
 
-    let meta = Meta {
-        datacenter: Some("dc2".into()),
-        ..Meta::default()
-    };
-    let ask = SubscribeRequest {
-        kind: TopicKind::ServiceNames.into(),
-        key: String::new(),
-    };
-    let stream = ViewsClient::new(near.channel())
-        .subscribe(meta.request(ask))
-        .await
-        .unwrap()
-        .into_inner();
-    let mut view = View {
-        stream,
-        seen: BTreeSet::new(),
-        resets: 0,
-    };
-    view.until(3).await;
-    let two = start(far("two").dials(&[near.local_addr()]), channel()).await;
-    until("a link to two", || gateways().contains("two")).await;
-
-    let opened = || names.opened.load(Ordering::SeqCst);
-    let before = opened();
-    let pulse = StallMonitor::start();
-    let since = Instant::now();
-    one.stop().await;
-    let after = opened();
-    if pulse.longest_stall(since) > Duration::from_millis(100) {
-        // The gateway waits for less than a second, and this machine stalled in that time.
-        return;
-    }
-    assert_eq!(
-        after,
-        before + 1,
-        "the view is open at the other gateway already"
-    );
-
-    names.count.send_modify(|n| *n += 1);
-    view.until(4).await;
-    drop((view, two));
+        names.count.send_modify(|n| *n += 1);
+        view.until(4).await;
+        drop((view, two));
+    });
 }
 
 #[tokio::test(flavor = "multi_thread")]

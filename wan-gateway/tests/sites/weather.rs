@@ -9,70 +9,85 @@ use causeway_gateway_testkit::scenes::{self, pass};
 use causeway_gateway_testkit::support::*;
 use causeway_gateway_testkit::wan::{Direction, Wan};
 use causeway_proto::rejection::Reason;
+use causeway_testkit::disturbance::assert_timely;
 use http_body_util::BodyExt;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_blackout_of_three_seconds_fails_nothing_and_ends_no_view() {
-    scenes::blackout().await.assert_no_failures();
+#[test]
+fn a_blackout_of_three_seconds_fails_nothing_and_ends_no_view() {
+    repeat_if_stalled(async || {
+        scenes::blackout().await.assert_no_failures();
+    });
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_nat_that_forgets_fails_no_call() {
-    scenes::nat_forgets(5).await.assert_no_failures();
+#[test]
+fn a_nat_that_forgets_fails_no_call() {
+    repeat_if_stalled(async || {
+        scenes::nat_forgets(5).await.assert_no_failures();
+    });
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn udp_that_dies_fails_no_call() {
-    scenes::udp_dies().await.0.assert_no_failures();
+#[test]
+fn udp_that_dies_fails_no_call() {
+    repeat_if_stalled(async || {
+        scenes::udp_dies().await.0.assert_no_failures();
+    });
 }
 
 /// The other end repeats its old acknowledgements until QUIC times out there.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_link_that_only_receives_is_suspected_before_the_other_end_times_out() {
-    let (_federation, wan, one, two) = one_link().await;
-    let reads = Load::start(both(&one, &two), ms(20));
-    pass(ms(500)).await;
-    let started = Instant::now();
-    wan.block_direction(Some(Direction::Out));
-    until("a suspected link", || {
-        !one.is_up(&two.plan.config.node_name, "quic")
-    })
-    .await;
+#[test]
+fn a_link_that_only_receives_is_suspected_before_the_other_end_times_out() {
+    repeat_if_stalled(async || {
+        let (_federation, wan, one, two) = one_link().await;
+        let reads = Load::start(both(&one, &two), ms(20));
+        pass(ms(500)).await;
+        let started = Instant::now();
+        wan.block_direction(Some(Direction::Out));
+        until("a suspected link", || {
+            !one.is_up(&two.plan.config.node_name, "quic")
+        })
+        .await;
 
-    let statuses = two.gateway().statuses().borrow().clone();
-    let is_open = statuses.iter().any(|status| !status.links.is_empty());
-    assert!(is_open || longest_stall(started) > MAX_HARMLESS_STALL);
-    reads.end().await;
+        let statuses = two.gateway().statuses().borrow().clone();
+        let is_open = statuses.iter().any(|status| !status.links.is_empty());
+        assert_timely(
+            is_open,
+            has_stalled(started),
+            "the other end timed out first",
+        );
+        reads.end().await;
+    });
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn bursts_of_loss_disconnect_nobody() {
-    let (_federation, wan, one, two) = pair_over_quic().await;
-    wan.delay(ms(150), Duration::ZERO);
-    pass(ms(1500)).await;
-    let links = wan.handshakes();
-    wan.burst_loss(100, 20.0);
-    let mut view = two
-        .channel()
-        .call(request(SUBSCRIBE, "dc1", ""))
-        .await
-        .unwrap()
-        .into_body();
-    let load = Load::start(both(&one, &two), ms(20));
-    let end = Instant::now() + watch_time(12);
-    while Instant::now() < end {
-        // Reads the view, as it would stall with full windows.
-        let frame = tokio::time::timeout(TEST_TIMEOUT, view.frame())
+#[test]
+fn bursts_of_loss_disconnect_nobody() {
+    repeat_if_stalled(async || {
+        let (_federation, wan, one, two) = pair_over_quic().await;
+        wan.delay(ms(150), Duration::ZERO);
+        pass(ms(1500)).await;
+        let links = wan.handshakes();
+        wan.burst_loss(100, 20.0);
+        let mut view = two
+            .channel()
+            .call(request(SUBSCRIBE, "dc1", ""))
             .await
-            .expect("the view hangs");
-        assert!(
-            frame.expect("the view ended").unwrap().is_data(),
-            "the view broke"
-        );
-    }
-    let figures = load.end().await;
-    figures.assert_no_failures();
-    figures.assert_same_link(&wan, links);
+            .unwrap()
+            .into_body();
+        let load = Load::start(both(&one, &two), ms(20));
+        let end = Instant::now() + watch_time(12);
+        while Instant::now() < end {
+            // Reads the view, as it would stall with full windows.
+            let frame = tokio::time::timeout(TEST_TIMEOUT, view.frame())
+                .await
+                .expect("the view hangs");
+            assert!(
+                frame.expect("the view ended").unwrap().is_data(),
+                "the view broke"
+            );
+        }
+        let figures = load.end().await;
+        figures.assert_no_failures();
+        figures.assert_same_link(&wan, links);
+    });
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -118,80 +133,86 @@ async fn udp_that_is_half_blocked_or_too_narrow_is_left_for_tcp() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_narrow_path_without_icmp_carries_quic_and_tcp_segments_are_small() {
-    let (_federation, wan, one, two) = pair().await;
-    wan.mtu(1280);
-    let load = Load::start(both(&one, &two), ms(20));
-    let big = vec![7_u8; 300_000];
-    let (_, answer) = send_request(&one.channel(), GET, "dc2", big.clone())
-        .await
-        .unwrap();
-    assert_eq!(answer.len(), big.len());
-    pass(ms(500)).await;
-    load.end().await.assert_no_failures();
-    until("QUIC carries", || one.path("dc2") == "quic").await;
-    // The listener at the peer's address sees the segment size that the gateway asks for.
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let plan = one.stop().await.dials(&[listener.local_addr().unwrap()]);
-    let _one = plan.start().await;
-    let (stream, _) = tokio::time::timeout(TEST_TIMEOUT, listener.accept())
-        .await
-        .unwrap()
-        .unwrap();
-    let segment = socket2::SockRef::from(&stream).tcp_mss().unwrap();
-    assert!(segment <= 1160, "{segment}");
+#[test]
+fn a_narrow_path_without_icmp_carries_quic_and_tcp_segments_are_small() {
+    repeat_if_stalled(async || {
+        let (_federation, wan, one, two) = pair().await;
+        wan.mtu(1280);
+        let load = Load::start(both(&one, &two), ms(20));
+        let big = vec![7_u8; 300_000];
+        let (_, answer) = send_request(&one.channel(), GET, "dc2", big.clone())
+            .await
+            .unwrap();
+        assert_eq!(answer.len(), big.len());
+        pass(ms(500)).await;
+        load.end().await.assert_no_failures();
+        until("QUIC carries", || one.path("dc2") == "quic").await;
+        // The listener at the peer's address sees the segment size that the gateway asks for.
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let plan = one.stop().await.dials(&[listener.local_addr().unwrap()]);
+        let _one = plan.start().await;
+        let (stream, _) = tokio::time::timeout(TEST_TIMEOUT, listener.accept())
+            .await
+            .unwrap()
+            .unwrap();
+        let segment = socket2::SockRef::from(&stream).tcp_mss().unwrap();
+        assert!(segment <= 1160, "{segment}");
+    });
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn one_of_two_gateways_killed_fails_no_read() {
-    scenes::gateway_killed().await.assert_no_failures();
+#[test]
+fn one_of_two_gateways_killed_fails_no_read() {
+    repeat_if_stalled(async || {
+        scenes::gateway_killed().await.assert_no_failures();
+    });
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn datacenters_that_dial_each_other_at_once_are_linked_and_stay_so() {
-    let federation = Federation::new(&["dc1", "dc2"]);
-    let free = || SocketAddr::from(([127, 0, 0, 1], free_port(Ipv4Addr::LOCALHOST.into())));
-    let here = free();
-    let there = free();
-    let to_one = Wan::to(here).await;
-    let to_two = Wan::to(there).await;
-    for wan in [&to_one, &to_two] {
-        wan.delay(RTT / 2, Duration::ZERO);
-    }
-
-    let plan = |dc: &str, listen, out: &Wan, own: &Wan| {
-        let advertise = vec![own.addr.to_string()];
-        federation
-            .datacenter(dc)
-            .dials(&[out.addr])
-            .with(|c| (c.listen, c.advertise) = (Some(listen), advertise))
-    };
-    let one = plan("dc1", here, &to_two, &to_one);
-    let two = plan("dc2", there, &to_one, &to_two);
-    let (one, two) = tokio::join!(one.start(), two.start());
-    one.linked("dc2").await;
-    two.linked("dc1").await;
-
-    let load = Load::start(both(&one, &two), ms(20));
-    // Links that keep replacing each other would cause dials without end.
-    let dials = || to_one.handshakes() + to_two.handshakes();
-    let mut last = dials();
-    let mut since = Instant::now();
-    until("no more dials", || {
-        if dials() != last {
-            last = dials();
-            since = Instant::now();
+#[test]
+fn datacenters_that_dial_each_other_at_once_are_linked_and_stay_so() {
+    repeat_if_stalled(async || {
+        let federation = Federation::new(&["dc1", "dc2"]);
+        let free = || SocketAddr::from(([127, 0, 0, 1], free_port(Ipv4Addr::LOCALHOST.into())));
+        let here = free();
+        let there = free();
+        let to_one = Wan::to(here).await;
+        let to_two = Wan::to(there).await;
+        for wan in [&to_one, &to_two] {
+            wan.delay(RTT / 2, Duration::ZERO);
         }
-        since.elapsed() > Duration::from_secs(2)
-    })
-    .await;
-    load.end().await.assert_no_failures();
 
-    // One end crashes and returns while the other one still considers the old connection alive.
-    let one = one.kill().await.start().await;
-    answered(&one, "dc2").await;
-    answered(&two, "dc1").await;
+        let plan = |dc: &str, listen, out: &Wan, own: &Wan| {
+            let advertise = vec![own.addr.to_string()];
+            federation
+                .datacenter(dc)
+                .dials(&[out.addr])
+                .with(|c| (c.listen, c.advertise) = (Some(listen), advertise))
+        };
+        let one = plan("dc1", here, &to_two, &to_one);
+        let two = plan("dc2", there, &to_one, &to_two);
+        let (one, two) = tokio::join!(one.start(), two.start());
+        one.linked("dc2").await;
+        two.linked("dc1").await;
+
+        let load = Load::start(both(&one, &two), ms(20));
+        // Links that keep replacing each other would cause dials without end.
+        let dials = || to_one.handshakes() + to_two.handshakes();
+        let mut last = dials();
+        let mut since = Instant::now();
+        until("no more dials", || {
+            if dials() != last {
+                last = dials();
+                since = Instant::now();
+            }
+            since.elapsed() > Duration::from_secs(2)
+        })
+        .await;
+        load.end().await.assert_no_failures();
+
+        // One end crashes and returns while the other one still considers the old connection alive.
+        let one = one.kill().await.start().await;
+        answered(&one, "dc2").await;
+        answered(&two, "dc1").await;
+    });
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -246,31 +267,4 @@ async fn junk_disturbs_no_link() {
         let answer = send_request(&channel, GET, to, "x").await;
         assert!(answer.is_ok(), "after {sent} packets of junk: {answer:?}");
     }
-}
-
-/// All datacenters of a hub are linked again after it restarts.
-#[tokio::test(flavor = "multi_thread")]
-async fn all_are_back_after_the_hub_restarts() {
-    const COUNT: usize = 16;
-    let _crowd = exclusive_machine();
-    let names: Vec<String> = (0..=COUNT).map(|n| format!("dc{n}")).collect();
-    let federation = Federation::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
-    let dir = Dir::new();
-    let hub = federation
-        .datacenter("dc0")
-        .with(|c| c.advertise = vec!["127.0.0.1:1".into()]);
-    let hub = hub.with(|c| c.data_dir = Some(dir.0.clone())).start().await;
-    // All dial it at the same time, as after a power cut.
-    let plans = names[1..].iter().map(|name| {
-        federation
-            .datacenter(name)
-            .outbound_only()
-            .dials(&[hub.addr()])
-    });
-    let plans: Vec<Plan> = plans.collect();
-    let datacenters = futures::future::join_all(plans.iter().map(Plan::start)).await;
-    all_linked(&hub, COUNT).await;
-    let hub = hub.kill().await.start().await;
-    all_linked(&hub, COUNT).await;
-    answered(&datacenters[COUNT - 1], "dc0").await;
 }

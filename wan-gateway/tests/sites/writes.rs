@@ -11,6 +11,7 @@ use causeway_gateway_testkit::wan::Wan;
 use causeway_proto::channel::Channel;
 use causeway_proto::meta::{GRPC_TIMEOUT, IDEMPOTENCY_KEY, IdempotencyKey};
 use causeway_proto::rejection::Reason;
+use causeway_testkit::disturbance::assert_timely;
 use http::HeaderValue;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -92,9 +93,10 @@ impl Writers {
                 "{word} was acknowledged and is not there"
             );
         }
-        assert!(
-            failed.is_empty() || longest_stall(self.since) > MAX_HARMLESS_STALL,
-            "{failed:#?}"
+        assert_timely(
+            failed.is_empty(),
+            has_stalled(self.since),
+            format_args!("{failed:#?}"),
         );
         assert!(
             arrivals > effects.len(),
@@ -107,105 +109,109 @@ async fn moment(rng: &mut StdRng, max: u64) {
     tokio::time::sleep(ms(rng.random_range(max / 4..max))).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn links_cut_at_random_moments() {
-    let (_federation, wan, one, two) = pair().await;
-    standby(&one, &two).await;
-    let seed = 1;
-    let mut rng = StdRng::seed_from_u64(seed);
-    let writers = Writers::start(&one.channel(), WRITERS);
-
-    for round in 0..6 {
-        moment(&mut rng, 400).await;
-        match round % 3 {
-            0 => {
-                wan.block_udp(true);
-                until("TCP", || wan.tcp_connections() > 0).await;
-                moment(&mut rng, 1500).await;
-                wan.cut_tcp();
-                wan.block_udp(false);
-            }
-            1 => wan.rebind(),
-            _ => {
-                wan.blackout(true);
-                moment(&mut rng, 1500).await;
-                wan.blackout(false);
-            }
-        }
-        // Outages that follow each other unnoticed would add up to one in which writes are rightly
-        // refused.
-        let before = two.toy.arrivals.load(Ordering::SeqCst);
-        until("writes go on", || {
-            two.toy.arrivals.load(Ordering::SeqCst) > before + 4 * WRITERS as usize
-        })
-        .await;
+#[test]
+fn links_cut_at_random_moments() {
+    repeat_if_stalled(async || {
+        let (_federation, wan, one, two) = pair().await;
         standby(&one, &two).await;
-    }
-    moment(&mut rng, 400).await;
-    writers
-        .judge(&format!("links cut (seed {seed})"), &two.toy)
-        .await;
+        let seed = 1;
+        let mut rng = StdRng::seed_from_u64(seed);
+        let writers = Writers::start(&one.channel(), WRITERS);
+
+        for round in 0..6 {
+            moment(&mut rng, 400).await;
+            match round % 3 {
+                0 => {
+                    wan.block_udp(true);
+                    until("TCP", || wan.tcp_connections() > 0).await;
+                    moment(&mut rng, 1500).await;
+                    wan.cut_tcp();
+                    wan.block_udp(false);
+                }
+                1 => wan.rebind(),
+                _ => {
+                    wan.blackout(true);
+                    moment(&mut rng, 1500).await;
+                    wan.blackout(false);
+                }
+            }
+            // Outages that follow each other unnoticed would add up to one in which writes are rightly
+            // refused.
+            let before = two.toy.arrivals.load(Ordering::SeqCst);
+            until("writes go on", || {
+                two.toy.arrivals.load(Ordering::SeqCst) > before + 4 * WRITERS as usize
+            })
+            .await;
+            standby(&one, &two).await;
+        }
+        moment(&mut rng, 400).await;
+        writers
+            .judge(&format!("links cut (seed {seed})"), &two.toy)
+            .await;
+    });
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn one_of_two_gateways_killed() {
-    let federation = Federation::new(&["dc1", "dc2"]);
-    // Servers behind both gateways.
-    let toy = Arc::new(StubServer {
-        datacenter: "dc2".into(),
-        ..StubServer::default()
-    });
+#[test]
+fn one_of_two_gateways_killed() {
+    repeat_if_stalled(async || {
+        let federation = Federation::new(&["dc1", "dc2"]);
+        // Servers behind both gateways.
+        let toy = Arc::new(StubServer {
+            datacenter: "dc2".into(),
+            ..StubServer::default()
+        });
 
-    // So that many writes are applied but not yet answered when the gateway is killed.
-    toy.slow_ms.store(200, Ordering::SeqCst);
-    let mut far = Vec::new();
-    for name in ["a", "b"] {
-        let mut plan = federation
-            .datacenter("dc2")
-            .with(|c| c.node_name = name.into())
-            .with(|c| c.advertise = vec!["127.0.0.1:1".into()]);
-        plan.toy = Some(Arc::clone(&toy));
-        let dc = plan.start().await;
-        let wan = Wan::to(dc.addr()).await;
-        wan.delay(RTT / 2, Duration::ZERO);
-        far.push((dc, wan));
-    }
+        // So that many writes are applied but not yet answered when the gateway is killed.
+        toy.slow_ms.store(200, Ordering::SeqCst);
+        let mut far = Vec::new();
+        for name in ["a", "b"] {
+            let mut plan = federation
+                .datacenter("dc2")
+                .with(|c| c.node_name = name.into())
+                .with(|c| c.advertise = vec!["127.0.0.1:1".into()]);
+            plan.toy = Some(Arc::clone(&toy));
+            let dc = plan.start().await;
+            let wan = Wan::to(dc.addr()).await;
+            wan.delay(RTT / 2, Duration::ZERO);
+            far.push((dc, wan));
+        }
 
-    let one = federation
-        .datacenter("dc1")
-        .outbound_only()
-        .dials(&[far[0].1.addr, far[1].1.addr])
-        .start()
+        let one = federation
+            .datacenter("dc1")
+            .outbound_only()
+            .dials(&[far[0].1.addr, far[1].1.addr])
+            .start()
+            .await;
+        one.linked("dc2").await;
+        for (dc, _) in &far {
+            standby(&one, dc).await;
+        }
+        let writers = Writers::start(&one.channel(), WRITERS);
+        until("writes", || toy.arrivals.load(Ordering::SeqCst) > 50).await;
+
+        let chosen = {
+            let datacenters = one.gateway().statuses();
+            let datacenters = datacenters.borrow();
+            let links = datacenters.iter().flat_map(|s| &s.links);
+            links
+                .into_iter()
+                .find(|l| l.chosen)
+                .map(|l| l.gateway.clone())
+                .unwrap()
+        };
+        let at = far
+            .iter()
+            .position(|(dc, _)| dc.plan.config.node_name == chosen)
+            .unwrap();
+        let (dies, _wan) = far.remove(at);
+        dies.kill().await;
+        let before = toy.arrivals.load(Ordering::SeqCst);
+        until("more writes", || {
+            toy.arrivals.load(Ordering::SeqCst) > before + 200
+        })
         .await;
-    one.linked("dc2").await;
-    for (dc, _) in &far {
-        standby(&one, dc).await;
-    }
-    let writers = Writers::start(&one.channel(), WRITERS);
-    until("writes", || toy.arrivals.load(Ordering::SeqCst) > 50).await;
-
-    let chosen = {
-        let datacenters = one.gateway().statuses();
-        let datacenters = datacenters.borrow();
-        let links = datacenters.iter().flat_map(|s| &s.links);
-        links
-            .into_iter()
-            .find(|l| l.chosen)
-            .map(|l| l.gateway.clone())
-            .unwrap()
-    };
-    let at = far
-        .iter()
-        .position(|(dc, _)| dc.plan.config.node_name == chosen)
-        .unwrap();
-    let (dies, _wan) = far.remove(at);
-    dies.kill().await;
-    let before = toy.arrivals.load(Ordering::SeqCst);
-    until("more writes", || {
-        toy.arrivals.load(Ordering::SeqCst) > before + 200
-    })
-    .await;
-    writers.judge("a gateway killed", &toy).await;
+        writers.judge("a gateway killed", &toy).await;
+    });
 }
 
 #[tokio::test(flavor = "multi_thread")]

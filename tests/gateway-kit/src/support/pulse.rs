@@ -1,8 +1,15 @@
 //! Detects when this machine stalled the runtimes of tests. Gateways rightly give up a silent peer,
-//! so tests judge links and calls only where no runtime stalled.
+//! so a test whose calls or links failed during a stall is repeated.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
+
+use causeway_testkit::disturbance;
+
+use super::exclusive_machine;
+
+/// Links survive stalls up to this length.
+const MAX_HARMLESS_STALL: Duration = Duration::from_millis(500);
 
 /// Time between two beats.
 const BEAT_INTERVAL: Duration = Duration::from_millis(100);
@@ -54,6 +61,34 @@ impl StallMonitor {
             .map(|(_, late)| *late)
             .fold(now, Duration::max)
     }
+}
+
+/// Runs a test by the rules of [`disturbance`], each time on a new runtime. No other test of this
+/// process runs beside a repetition.
+pub fn repeat_if_stalled(test: impl AsyncFn()) {
+    repeat_on_threads(2, test);
+}
+
+/// As [`repeat_if_stalled`], with this number of worker threads.
+pub fn repeat_on_threads(threads: usize, test: impl AsyncFn()) {
+    disturbance::repeat(|is_repetition| {
+        let _machine = is_repetition.then(exclusive_machine);
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(threads)
+            .enable_all()
+            .build()
+            .unwrap();
+        runtime.block_on(async {
+            // The emulated network runs here.
+            StallMonitor::start();
+            Box::pin(test()).await;
+        });
+    });
+}
+
+/// Whether a runtime has stalled since then for longer than links survive.
+pub fn has_stalled(since: Instant) -> bool {
+    longest_stall(since) > MAX_HARMLESS_STALL
 }
 
 /// Longest stall of any watched runtime since then.
