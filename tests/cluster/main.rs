@@ -6,6 +6,7 @@ mod acl;
 mod authorization;
 mod auto_encrypt;
 mod cli;
+mod cli_errors;
 mod cli_flags;
 mod consul;
 mod consul_cli;

@@ -53,6 +53,14 @@ pub enum ApiError {
     Unreadable(String),
 }
 
+impl ApiError {
+    /// Whether the token was refused. Only then may a command go on with a lesser result, since
+    /// any other error may be gone with the next attempt.
+    pub fn is_denied(&self) -> bool {
+        matches!(self, Self::Refused { code: 403, .. })
+    }
+}
+
 /// A response.
 pub struct Answer {
     /// HTTP status.

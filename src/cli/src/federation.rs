@@ -118,7 +118,8 @@ pub static REMOVE: Command = Command {
     rest: Rest::Flags,
     about: "Remove a datacenter: reject its certificates and close its links; run it on a gateway",
     more: "With the CA key (\"gateway.ca_key_file\"), it applies to all gateways of all datacenters, and deletes the ACL tokens\n\
-           that were made for the datacenter; -undo creates others. Without the key, it applies to this gateway only. It survives restarts.",
+           that were made for the datacenter; -undo creates others. Without the key, it applies to this gateway only. It survives restarts.\n\
+           Exit code 2 if the ACL tokens could not be changed for another reason than a lack of permission.",
     flags: &[
         flag(
             "undo",
@@ -207,9 +208,16 @@ fn token(input: &Input) -> ExitCode {
 
     client::run(input, "Error creating the token", |api| {
         let without = |error: client::ApiError| {
+            if !error.is_denied() {
+                eprintln!(
+                    "The ACL tokens for {datacenter} could not be created. Run the command again when this datacenter and the primary answer"
+                );
+                return Err(error);
+            }
             eprintln!(
                 "{datacenter} gets no ACL tokens with this join token: {error}. `federation join` will print the commands that create them"
             );
+            Ok(())
         };
         let request_token = |own: &[&str]| {
             let body = json!({
@@ -225,19 +233,24 @@ fn token(input: &Input) -> ExitCode {
                 .map_err(|e| client::ApiError::Unreadable(e.to_string()))
         };
 
-        let own = match purpose {
+        let plan = || match purpose {
             "renewal" => Ok(None),
             _ => TokenPlan::new(api, &datacenter, purpose == "gateway"),
         };
-        let own = own.unwrap_or_else(|error| {
-            without(error);
-            None
-        });
+        let own = match plan() {
+            // Servers that have just started refuse a token that they do not know yet. Only once
+            // the gateway has accepted the token does a refusal mean a lack of permission.
+            Err(error) if error.is_denied() => {
+                request_token(&[])?;
+                plan().or_else(|error| without(error).map(|()| None))?
+            }
+            own => own?,
+        };
 
         // The join token first, since the gateway may refuse it: then no ACL tokens are created.
         let mut made = request_token(&own.as_ref().map(TokenPlan::secrets).unwrap_or_default())?;
         if let Some(Err(error)) = own.map(|own| own.make(api)) {
-            without(error);
+            without(error)?;
             // Replaces the first join token, which contains them and was never printed.
             made = request_token(&[])?;
         }
@@ -247,16 +260,22 @@ fn token(input: &Input) -> ExitCode {
         }
         print_out(&format!("{}\n", document::<JoinToken>(&made)?.token));
         // The empty `dc=` overrides the query of `-datacenter`.
-        if purpose.is_empty()
-            && let Ok(found) = api.read("/v1/internal/exports?dc=")
-        {
+        if purpose.is_empty() {
             eprintln!(
                 "Access granted to {datacenter} in this datacenter: {}",
-                exports::summary(&found, &datacenter)
+                granted_access(api, "/v1/internal/exports?dc=", &datacenter)
             );
         }
         Ok(ExitCode::SUCCESS)
     })
+}
+
+/// Describes what the exports at `path` grant to a datacenter, or why that is not known.
+fn granted_access(api: &client::Api, path: &str, grantee: &str) -> String {
+    match api.read(path) {
+        Ok(granted) => exports::summary(&granted, grantee),
+        Err(error) => format!("not known: {error}"),
+    }
 }
 
 /// The path of the list of datacenters.
@@ -324,8 +343,9 @@ fn list(input: &Input) -> ExitCode {
                 links::milliseconds(status.rtt_us),
                 or_dash(&gateways.join(",")),
                 match &granted {
-                    Some(granted) if !status.local => exports::summary(granted, &status.datacenter),
-                    _ => "-".to_owned(),
+                    _ if status.local => "-".to_owned(),
+                    Some(granted) => exports::summary(granted, &status.datacenter),
+                    None => "unknown".to_owned(),
                 },
             ]);
         }
@@ -440,10 +460,7 @@ fn explain(input: &Input) -> ExitCode {
         let status = &datacenters[position];
         let mut text = describe_paths(name, status);
         if !status.local {
-            let permissions = |path: &str, grantee: &str| match api.read(path) {
-                Ok(granted) => exports::summary(&granted, grantee),
-                Err(_) => "not known: no server of it answers".to_owned(),
-            };
+            let permissions = |path: &str, grantee: &str| granted_access(api, path, grantee);
             text.push_str(&format!(
                 "  its access to this datacenter: {}\n",
                 permissions("/v1/internal/exports", name)
@@ -561,12 +578,12 @@ fn remove(input: &Input) -> ExitCode {
         };
         print_out(&format!("{name} {done} {scope}\n"));
 
-        match (everywhere, undo) {
+        let tokens = match (everywhere, undo) {
             // For the other gateways it is still a member, and needs its tokens.
-            (false, _) => {}
+            (false, _) => Ok(()),
             (true, true) => readmit_tokens(api, name),
             (true, false) => remove_tokens(api, name),
-        }
+        };
 
         let since = answer
             .issued_after
@@ -584,13 +601,17 @@ fn remove(input: &Input) -> ExitCode {
                 "Certificates that it got before {since} are refused. Make others: {renew}\nIf the removal was a mistake, accept the old ones again: causeway federation remove -undo -old-certificates {name}"
             ),
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(match tokens {
+            Err(error) if !error.is_denied() => ExitCode::from(2),
+            _ => ExitCode::SUCCESS,
+        })
     })
 }
 
 /// Deletes the tokens that were created for a datacenter, and reports it.
-fn remove_tokens(api: &client::Api, name: &str) {
-    match access::delete(api, &name.to_ascii_lowercase()) {
+fn remove_tokens(api: &client::Api, name: &str) -> Result<(), client::ApiError> {
+    let deleted = access::delete(api, &name.to_ascii_lowercase());
+    match &deleted {
         Ok(0) => {}
         Ok(count) => print_out(&format!(
             "Deleted {count} ACL tokens that were made for it\n"
@@ -599,11 +620,13 @@ fn remove_tokens(api: &client::Api, name: &str) {
             "ACL tokens that were made for it may still be valid: {error}. Run the command again, with a token that may write ACLs"
         ),
     }
+    deleted.map(drop)
 }
 
 /// Creates new tokens for a readmitted datacenter, and prints where to configure them.
-fn readmit_tokens(api: &client::Api, name: &str) {
-    match access::renew(api, &name.to_ascii_lowercase()) {
+fn readmit_tokens(api: &client::Api, name: &str) -> Result<(), client::ApiError> {
+    let renewed = access::renew(api, &name.to_ascii_lowercase());
+    match &renewed {
         Ok(None) => {}
         Ok(Some(tokens)) => print_out(&format!(
             "Its ACL tokens were deleted. Put these new tokens into the configuration of its servers, and run `causeway reload`:\n\n\
@@ -615,6 +638,7 @@ fn readmit_tokens(api: &client::Api, name: &str) {
             "New ACL tokens for it could not be created: {error}. Where you may write ACLs, create tokens with the policies {name}-servers and {name}-replication, for \"acl.tokens.agent\" and \"acl.tokens.replication\" in the configuration of its servers"
         ),
     }
+    renewed.map(drop)
 }
 
 fn gateway(input: &Input) -> ExitCode {

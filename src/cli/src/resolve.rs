@@ -128,7 +128,10 @@ fn run(input: &Input) -> ExitCode {
     }
     client::run(input, "Error resolving the name", |api| {
         // A token that may not read the agent still works with the usual domain.
-        let config = api.get("/v1/agent/self").unwrap_or_default();
+        let config = match api.get("/v1/agent/self") {
+            Err(error) if error.is_denied() => serde_json::Value::Null,
+            config => config?,
+        };
         let domain = |key: &str| config["DebugConfig"][key].as_str();
         let domains = [
             domain("DNSDomain").unwrap_or("consul"),
