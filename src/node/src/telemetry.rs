@@ -174,16 +174,18 @@ fn count_member_changes(known: &mut BTreeMap<String, MemberStatus>, members: &Me
     metrics::gauge!("consul_members_clients").set(f64::from(clients));
 }
 
-/// Resident and virtual memory in bytes, from `/proc/self/statm`; assumes pages of 4 KiB.
-fn memory(statm: &str) -> Option<(f64, f64)> {
-    let mut pages = statm.split_whitespace().map(|pages| pages.parse::<u32>());
-    let all = pages.next()?.ok()?;
-    let resident = pages.next()?.ok()?;
-    Some((f64::from(resident) * 4096.0, f64::from(all) * 4096.0))
+/// Resident and virtual memory in bytes, from `/proc/self/status`, which does not count in pages.
+fn memory(status: &str) -> Option<(f64, f64)> {
+    let bytes = |label: &str| {
+        let value = status.lines().find_map(|line| line.strip_prefix(label))?;
+        let kibibytes: f64 = value.strip_suffix("kB")?.trim().parse().ok()?;
+        Some(kibibytes * 1024.0)
+    };
+    Some((bytes("VmRSS:")?, bytes("VmSize:")?))
 }
 
 async fn measure(server: Option<&Channel>) {
-    if let Some((resident, all)) = tokio::fs::read_to_string("/proc/self/statm")
+    if let Some((resident, all)) = tokio::fs::read_to_string("/proc/self/status")
         .await
         .ok()
         .as_deref()
@@ -239,7 +241,8 @@ mod tests {
 
     #[test]
     fn memory_is_read() {
-        assert_eq!(memory("100 20 3 4 0 5 0\n"), Some((81_920.0, 409_600.0)));
+        let status = "VmPeak:\t 900 kB\nVmSize:\t 400 kB\nVmHWM:\t  90 kB\nVmRSS:\t  80 kB\n";
+        assert_eq!(memory(status), Some((81_920.0, 409_600.0)));
         assert_eq!(memory(""), None);
     }
 }
