@@ -28,6 +28,7 @@ mod keyring;
 mod large_catalog;
 mod large_federation;
 mod lock_exec_debug;
+mod log_files;
 mod login;
 mod lost_quorum;
 mod machine_restarts;

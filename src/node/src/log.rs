@@ -3,6 +3,7 @@
 
 pub(crate) mod audit;
 mod rotate;
+mod stream;
 mod tap;
 
 use std::io::Write;
@@ -20,6 +21,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, Registry, reload};
 
 use self::rotate::{LogFile, Rotation};
+use self::stream::Stream;
 
 /// The level of the running log could not be changed.
 #[derive(Debug, thiserror::Error)]
@@ -112,14 +114,20 @@ pub fn start(settings: &Settings) -> Result<Level, ConfigError> {
     let (filter, handle) = reload::Layer::new(filter(settings)?);
     let json = settings.bool(&t::LOG_JSON);
 
-    let file = match settings.optional_string(&t::LOG_FILE) {
+    let file: Option<Box<dyn std::io::Write + Send>> = match settings.optional_string(&t::LOG_FILE)
+    {
         None => None,
-        Some(path) => {
-            let file = LogFile::open(&path, rotation(settings)?);
-            Some(file.map_err(|e| {
-                settings.error(&t::LOG_FILE, format!("{path:?} cannot be opened: {e}"))
-            })?)
-        }
+        Some(path) => match Stream::behind(&path) {
+            // Every line goes there anyway.
+            Some(Stream::Output) => None,
+            Some(stream) => Some(stream.writer()),
+            None => {
+                let file = LogFile::open(&path, rotation(settings)?);
+                Some(Box::new(file.map_err(|e| {
+                    settings.error(&t::LOG_FILE, format!("{path:?} cannot be opened: {e}"))
+                })?))
+            }
+        },
     };
 
     let syslog = if settings.bool(&t::ENABLE_SYSLOG) {

@@ -5,7 +5,7 @@
 //! process then logs an error, counts them in a metric, and notes the gap in the file once it can.
 
 use std::collections::VecDeque;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -17,6 +17,7 @@ use parking_lot::{Condvar, Mutex};
 use serde_json::json;
 
 use super::rotate::{self, LogFile, Rotation};
+use super::stream::Stream;
 
 /// Capacity of the queue. Refusals may fill only half, since anybody can cause them.
 const MAX_QUEUED_BYTES: usize = 16 << 20;
@@ -61,31 +62,16 @@ pub(crate) fn start(settings: &Settings) -> Result<(), ConfigError> {
         )
     };
     let rotation = super::rotation(settings)?;
-    let file = match LogFile::resume(&path, rotation) {
-        Ok(file) => Some(file),
-        // A full disk must not keep a server from restarting either.
-        Err(error)
-            if matches!(
-                error.kind(),
-                ErrorKind::StorageFull | ErrorKind::QuotaExceeded
-            ) =>
-        {
-            tracing::error!(%error, path, "cannot create the audit log; retrying with each line");
-            None
-        }
-        Err(error) => return Err(failed(error)),
-    };
-    let mut output = Output {
-        path: path.clone(),
-        rotation,
-        file,
+    let mut output = match Stream::behind(&path) {
+        Some(stream) => stream.writer(),
+        None => Box::new(Files::open(&path, rotation).map_err(failed)?),
     };
     let queue = QUEUE.get_or_init(Queue::default);
     let thread = std::thread::Builder::new().name("audit-log".to_owned());
     thread
         .spawn(move || {
             loop {
-                queue.write_next(|line| output.write(line));
+                queue.write_next(|line| output.write_all(line.as_bytes()));
             }
         })
         .map_err(failed)?;
@@ -149,20 +135,49 @@ fn render(record: Record) -> String {
     format!("{line}\n")
 }
 
-/// The current file, which is replaced if somebody deletes it to free space.
-struct Output {
+/// The files of the audit log. Each write must be whole lines.
+struct Files {
     path: String,
     rotation: Rotation,
+    /// `None`: the disk has been full since the start.
     file: Option<LogFile>,
 }
 
-impl Output {
-    fn write(&mut self, line: &str) -> io::Result<()> {
-        let file = match self.file.take().filter(|file| !file.is_deleted()) {
+impl Files {
+    fn open(path: &str, rotation: Rotation) -> io::Result<Self> {
+        let file = match LogFile::resume(path, rotation) {
+            Ok(file) => Some(file),
+            // A full disk must not keep a server from restarting either.
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+                ) =>
+            {
+                tracing::error!(%error, path, "cannot create the audit log; retrying with each line");
+                None
+            }
+            Err(error) => return Err(error),
+        };
+        Ok(Self {
+            path: path.to_owned(),
+            rotation,
+            file,
+        })
+    }
+}
+
+impl Write for Files {
+    fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
+        let file = match self.file.take() {
             Some(file) => file,
             None => LogFile::open(&self.path, self.rotation)?,
         };
-        self.file.insert(file).write_line(line.as_bytes())
+        self.file.insert(file).write(lines)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

@@ -1,12 +1,13 @@
 //! The log file and its rotation, as in Consul: `log_file` is a prefix, each file name has its
 //! creation time in nanoseconds, and a new file starts when the current one exceeds its size or
-//! age.
+//! age. If another program, such as logrotate, renames or deletes the current file, the next line
+//! goes to a file of the same name again.
 #![allow(
     clippy::disallowed_methods,
     reason = "files of the log and the clock that names them"
 )]
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, Metadata, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -86,12 +87,18 @@ pub fn is_same(first: &str, second: &str) -> bool {
     Names::of(first) == Names::of(second)
 }
 
+/// Whether both describe one file.
+pub(super) fn is_same_file(first: &Metadata, second: &Metadata) -> bool {
+    (first.dev(), first.ino()) == (second.dev(), second.ino())
+}
+
 /// The log file. Each write must be one line.
 #[derive(Debug)]
 pub struct LogFile {
     names: Names,
     rotation: Rotation,
-    file: File,
+    /// `None`: the file was taken away, and no other could be created yet.
+    file: Option<File>,
     path: PathBuf,
     written: u64,
     created_at: SystemTime,
@@ -121,7 +128,7 @@ impl LogFile {
         let this = Self {
             names,
             rotation,
-            file,
+            file: Some(file),
             path,
             written: 0,
             created_at,
@@ -151,16 +158,31 @@ impl LogFile {
         (last == *b"\n" && created_at <= SystemTime::now()).then_some(Self {
             names,
             rotation,
-            file,
+            file: Some(file),
             path,
             written,
             created_at,
         })
     }
 
-    /// Whether the current file was deleted, so that nobody could read further lines.
-    pub fn is_deleted(&self) -> bool {
-        self.file.metadata().is_ok_and(|file| file.nlink() == 0)
+    /// The file that now has the current name, and its length.
+    fn current(&mut self) -> io::Result<(&mut File, u64)> {
+        // A deleted file is closed first, which frees its space on a full disk.
+        if let Some(file) = self.file.take()
+            && let (Ok(open), Ok(named)) = (file.metadata(), self.path.metadata())
+            && is_same_file(&open, &named)
+        {
+            return Ok((self.file.insert(file), open.len()));
+        }
+
+        std::fs::create_dir_all(&self.names.dir)?;
+        let file = create(&self.path).or_else(|error| {
+            // The file in its place may belong to another user.
+            self.rotate(SystemTime::now());
+            self.file.take().ok_or(error)
+        })?;
+        self.written = file.metadata()?.len();
+        Ok((self.file.insert(file), self.written))
     }
 
     /// Writes a line completely or not at all, even if the disk fills up in the middle of it.
@@ -169,11 +191,11 @@ impl LogFile {
         if self.is_due(now) {
             self.rotate(now);
         }
-        let length = self.file.metadata()?.len();
-        self.file.write_all(line).inspect_err(|_| {
-            let _ = self.file.set_len(length);
+        let (file, length) = self.current()?;
+        file.write_all(line).inspect_err(|_| {
+            let _ = file.set_len(length);
         })?;
-        self.written += line.len() as u64;
+        self.written = length + line.len() as u64;
         Ok(())
     }
 
@@ -190,7 +212,7 @@ impl LogFile {
                 .as_nanos(),
         );
         let Ok(file) = create(&path) else { return };
-        self.file = file;
+        self.file = Some(file);
         self.path = path;
         self.written = 0;
         self.created_at = now;
@@ -211,17 +233,11 @@ impl LogFile {
 
 impl Write for LogFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let now = SystemTime::now();
-        if self.is_due(now) {
-            self.rotate(now);
-        }
-        let written = self.file.write(bytes)?;
-        self.written += u64::try_from(written).unwrap_or(0);
-        Ok(written)
+        self.write_line(bytes).map(|()| bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.file.flush()
+        Ok(())
     }
 }
 
