@@ -328,8 +328,13 @@ fn the_api_lists_the_later_kinds_only_on_request() {
 }
 
 #[test]
-fn failed_logins_and_misplaced_secrets_are_logged_without_the_secret() {
-    let deployment = start("audit-secrets");
+fn failed_logins_and_deletions_are_logged_as_requested_and_without_secrets() {
+    let deployment = start("audit-requests");
+    log_failures_without_their_secrets(&deployment);
+    log_a_deletion_of_all_keys_as_requested(&deployment);
+}
+
+fn log_failures_without_their_secrets(deployment: &Deployment) {
     let (agent, root) = (deployment.agent("dc1"), &deployment.token("dc1"));
     let method =
         json!({ "Name": "ci", "Type": "jwt", "Config": { "JWTValidationPubKeys": [PUBLIC_KEY] } });
@@ -338,27 +343,25 @@ fn failed_logins_and_misplaced_secrets_are_logged_without_the_secret() {
         let login = json!({ "AuthMethod": method, "BearerToken": VALUE }).to_string();
         assert_ne!(caller.http("POST", "/v1/acl/login", "", &login).code, 200);
         await_line(
-            &deployment,
+            deployment,
             "dc1",
             &["Acl/Login", "\"denied\"", &caller.name],
         );
     }
     assert_eq!(agent.put("/v1/kv/a", VALUE, VALUE).code, 403);
-    await_line(&deployment, "dc1", &["Kv/Apply", "ACL not found"]);
+    await_line(deployment, "dc1", &["Kv/Apply", "ACL not found"]);
     agent.put(
         &format!("/v1/agent/token/{VALUE}"),
         root,
         r#"{"Token": "agent"}"#,
     );
-    await_line(&deployment, "dc1", &["/v1/agent/token/", "\"failed\""]);
-    let log = audit_log(&deployment, "dc1");
+    await_line(deployment, "dc1", &["/v1/agent/token/", "\"failed\""]);
+    let log = audit_log(deployment, "dc1");
     assert!(!log.contains(VALUE), "{log}");
 }
 
 /// The leader replaces these deletions by thousands of others, to spare the federation's state.
-#[test]
-fn a_deletion_of_all_keys_is_logged_as_it_was_requested() {
-    let deployment = start("audit-deletion");
+fn log_a_deletion_of_all_keys_as_requested(deployment: &Deployment) {
     let (agent, root) = (deployment.agent("dc1"), &deployment.token("dc1"));
     put(
         agent,
@@ -366,14 +369,14 @@ fn a_deletion_of_all_keys_is_logged_as_it_was_requested() {
         root,
         r#"[{"KV": {"Verb": "delete-tree", "Key": "c"}}]"#,
     );
-    let line = await_line(&deployment, "dc1", &["delete-tree key c"]);
+    let line = await_line(deployment, "dc1", &["delete-tree key c"]);
     assert_eq!(line["Objects"], json!(["delete-tree key c"]));
     agent
         .http("DELETE", "/v1/kv/?recurse", root, "")
         .ok()
         .unwrap();
     await_line(
-        &deployment,
+        deployment,
         "dc1",
         &["kv.delete-tree", "\"ok\"", &agent.name],
     );

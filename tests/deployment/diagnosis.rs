@@ -154,12 +154,19 @@ fn resolve_describes_shares_without_a_failover_rule() {
     );
 }
 
-#[test]
-fn the_log_has_no_rust_syntax() {
-    let deployment = Deployment::start("plain-log");
+/// Stops all machines, and checks their logs.
+pub(crate) fn the_log_has_no_rust_syntax(deployment: &Deployment) {
     let rust = Regex::new(r#"[a-z_]{5}::|end=[A-Z]|\\n|=\["|=\{"|=[A-Z]\w+(\(| \{)"#).unwrap();
+    // Each gateway of dc1 waits some seconds for its load balancer.
+    std::thread::scope(|scope| {
+        for server in deployment.servers("dc1") {
+            scope.spawn(|| server.stop_with("INT"));
+        }
+    });
     for machine in &deployment.machines {
-        machine.stop_with("INT");
+        if machine.is_running() {
+            machine.stop_with("INT");
+        }
         let log = machine.log();
         assert!(log.contains("ready"), "{log}");
         let lines: Vec<&str> = log.lines().filter(|line| rust.is_match(line)).collect();

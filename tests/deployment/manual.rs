@@ -150,7 +150,8 @@ fn web_fails_over(deployment: &Deployment) {
     let operator = deployment.server("dc1");
     std::fs::write(
         operator.home.join("web.hcl"),
-        code_block("resolver-failover"),
+        // Each round would wait for the hysteresis, which `tests/cluster/failover.rs` checks.
+        code_block("resolver-failover").replace("\"10s\"", "\"1s\""),
     )
     .unwrap();
     operator.run(&["config", "write", "web.hcl"]);
@@ -206,8 +207,10 @@ fn the_shared_deployment_connects_all_datacenters() {
 }
 
 #[test]
-fn the_fixture_fails_over() {
-    web_fails_over(&Deployment::start("failover"));
+fn the_fixture_fails_over_and_logs_plain_text() {
+    let deployment = Deployment::start("failover");
+    web_fails_over(&deployment);
+    crate::diagnosis::the_log_has_no_rust_syntax(&deployment);
 }
 
 #[test]

@@ -465,7 +465,7 @@ fn secrets_of_the_configuration_are_shown_nowhere() {
 
 #[test]
 fn a_rotation_takes_no_part_of_a_key_for_a_key() {
-    let deployment = Deployment::start("rotate-part");
+    let deployment = Deployment::shared();
     let server = deployment.server("dc1");
     let keys = || server.shell("cat dc1/*-key.pem").unwrap();
     let before = keys();
