@@ -9,7 +9,7 @@ use crate::sources::{all_sources, root};
 /// never run.
 #[test]
 fn ignored_tests_say_what_they_need_and_none_skips() {
-    const NEEDS: [&str; 10] = [
+    const NEEDS: [&str; 11] = [
         "root",
         "a browser",
         "Node",
@@ -20,6 +20,7 @@ fn ignored_tests_say_what_they_need_and_none_skips() {
         "an earlier release",
         "release 0.1.0",
         "release 0.2.0",
+        "release 0.3.0",
     ];
     // A benchmark may leave out a rival that is not installed.
     let sources = all_sources().into_iter();
