@@ -1,9 +1,9 @@
-//! Upgrades from release 0.1.0 to this one, and back. `0.1.0.tar.gz` has data stored by that
-//! release: the data directories of a server, a gateway and an agent, and a snapshot. The rolling
-//! upgrade needs its executable: `CAUSEWAY_OLD=/path/to/it`.
+//! Upgrades from earlier releases to this one, and back. Each archive in `tests/upgrade` has data
+//! stored by one release: the data directories of a server, a gateway and an agent, and a snapshot.
+//! The rolling upgrade needs the release's executable: `CAUSEWAY_OLD=/path/to/it`.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
+mod recorded;
+
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -92,7 +92,8 @@ fn fill(federation: &Federation) {
         json!({"Kind": "service-resolver", "Name": "web", "Failover": {"*": {"Datacenters": ["dc2"]}}}),
     );
     write("PUT", "/v1/agent/token/agent", json!({"Token": SECRET}));
-    let check = json!({"CheckID": "up", "TTL": "240h"});
+    // The recorded result must not expire.
+    let check = json!({"CheckID": "up", "TTL": "876000h"});
     write(
         "PUT",
         "/v1/agent/service/register",
@@ -153,113 +154,6 @@ fn is_whole(agent: &Node) {
     assert_eq!(
         read("/v1/config/service-resolver/web")["Failover"]["*"]["Datacenters"][0],
         "dc2"
-    );
-}
-
-/// Nodes whose data is archived.
-const ARCHIVED_NODES: [&str; 3] = ["dc1-server-1", "dc1-gateway", "dc1-agent"];
-
-fn archive() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/upgrade/0.1.0.tar.gz")
-}
-
-fn tar(arguments: &[&str], archive: &Path, dir: &Path) {
-    // Paths to pack; unpacking takes everything.
-    let paths = if arguments.contains(&"-c") {
-        ARCHIVED_NODES.map(|name| format!("{name}/data")).to_vec()
-    } else {
-        Vec::new()
-    };
-    let mut command = Command::new("tar");
-    command
-        .args(arguments)
-        .arg("-f")
-        .arg(archive)
-        .arg("-C")
-        .arg(dir)
-        .args(paths);
-    assert!(command.status().unwrap().success());
-}
-
-#[test]
-fn data_of_the_first_release_opens_whole() {
-    let mut federation = prepare("old-data", 1);
-    federation
-        .nodes
-        .retain(|node| ARCHIVED_NODES.contains(&node.name.as_str()));
-    tar(&["-x", "-z"], &archive(), &federation.dir.0);
-    federation.nodes.iter_mut().for_each(Node::start);
-    federation.settle();
-    let agent = federation.agent("dc1");
-    web(agent, "dc1");
-    is_whole(agent);
-    // The agent's and the gateway's own data.
-    let service = agent.get("/v1/agent/service/web").json().unwrap();
-    assert_eq!(
-        (service["Port"].as_u64(), service["Tags"][0].as_str()),
-        (Some(80), Some("v1"))
-    );
-    wait(
-        "the gateway to tell of the datacenter that is not there",
-        TEST_TIMEOUT,
-        || {
-            let known = agent.get("/v1/catalog/datacenters").json()?;
-            if known == json!(["dc1", "dc2"]) {
-                Ok(())
-            } else {
-                Err(known.to_string())
-            }
-        },
-    );
-
-    let saved = std::fs::read(federation.dir.0.join("dc1-server-1/data/saved.snap")).unwrap();
-    assert_eq!(agent.put("/v1/kv/app/42", "later").code, 200);
-    let restored = http::request_with(
-        agent.http,
-        "PUT",
-        "/v1/snapshot",
-        &[("X-Consul-Token", ROOT)],
-        &saved,
-    );
-    assert_eq!(restored.code, 200, "{}", restored.text());
-    is_whole(agent);
-}
-
-/// Writes the archive of a release to the file that `CAUSEWAY_OLD_DATA` names. Only a new release
-/// needs this, since the data of a release never changes.
-#[test]
-#[ignore = "on request: writes the archive of a release"]
-fn data_of_a_release_is_kept() {
-    let program = harness::earlier_release();
-    let to = std::env::var_os("CAUSEWAY_OLD_DATA")
-        .expect("CAUSEWAY_OLD_DATA must name the archive to write");
-    let mut federation = prepare("make-old-data", 1);
-    federation
-        .nodes
-        .iter_mut()
-        .for_each(|node| node.program = Some(program.clone()));
-    federation.nodes.iter_mut().for_each(Node::start);
-    federation.settle();
-    fill(&federation);
-    is_whole(federation.agent("dc1"));
-    let saved = federation
-        .agent("dc1")
-        .request("GET", "/v1/snapshot", ROOT, "");
-    assert_eq!(saved.code, 200);
-    let directory = federation.node("dc1-gateway").dir.join("data/wan-sites.pb");
-    wait("what the gateway keeps", TEST_TIMEOUT, || {
-        directory.exists().then_some(()).ok_or_else(String::new)
-    });
-    federation.nodes.iter_mut().for_each(Node::terminate);
-    std::fs::write(
-        federation.dir.0.join("dc1-server-1/data/saved.snap"),
-        &saved.body,
-    )
-    .unwrap();
-    tar(
-        &["-c", "-z", "--exclude=LOCK", "--exclude=spare.tmp"],
-        Path::new(&to),
-        &federation.dir.0,
     );
 }
 

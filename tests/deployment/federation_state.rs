@@ -591,7 +591,7 @@ fn replication_of_keys_leaves_the_state_of_both_datacenters_alone() {
 }
 
 #[test]
-#[ignore = "needs an earlier release"]
+#[ignore = "needs release 0.1.0 or release 0.2.0"]
 fn a_server_and_a_gateway_of_an_earlier_release_keep_their_state() {
     let old = PathBuf::from(
         std::env::var_os("CAUSEWAY_OLD").expect("needs an earlier release: CAUSEWAY_OLD"),

@@ -41,7 +41,10 @@ fn ignored_tests_say_what_they_need_and_none_skips() {
                 continue;
             };
             let is_known = match reason.strip_prefix("needs ") {
-                Some(needs) => needs.split(" and ").all(|need| NEEDS.contains(&need)),
+                Some(needs) => needs
+                    .split(" and ")
+                    .flat_map(|need| need.split(" or "))
+                    .all(|need| NEEDS.contains(&need)),
                 None => reason.starts_with("fails until ") || reason.starts_with("on request: "),
             };
             assert!(
