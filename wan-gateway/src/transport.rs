@@ -47,6 +47,8 @@ pub enum CloseCode {
     Distrusted = 17,
     /// Another datacenter holds the name of the peer's.
     NameTaken = 18,
+    /// Another process is linked as the peer's gateway.
+    Cloned = 19,
 }
 
 /// How a connection ended, as far as it matters for the next dial.
@@ -65,6 +67,8 @@ pub enum End {
     Refused,
     /// As [`End::Refused`], because another datacenter holds our name.
     NameTaken,
+    /// As [`End::Refused`], because another process is linked as this gateway.
+    Cloned,
     /// The peer rejects our certificate: dial less and less often until it is replaced.
     Distrusted,
     /// As [`End::Distrusted`], because the certificate is not valid at the time of the peer's
@@ -238,6 +242,10 @@ impl DisconnectReason {
                 End::NameTaken,
                 "refused by the peer: another datacenter uses the name of this one",
             ),
+            c if c == CloseCode::Cloned as u64 => (
+                End::Cloned,
+                "refused by the peer: another process is linked as this gateway",
+            ),
             c if c == CloseCode::Distrusted as u64 => (
                 End::Gone,
                 "refused by the peer: our certificate is no longer valid",
@@ -267,6 +275,7 @@ mod tests {
             CloseCode::Removed,
             CloseCode::Distrusted,
             CloseCode::NameTaken,
+            CloseCode::Cloned,
         ];
         for code in codes {
             let reason = DisconnectReason::by_peer(code as u64).reason;

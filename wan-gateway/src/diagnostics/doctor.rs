@@ -510,20 +510,18 @@ fn uplink(dialled: &[DialResult], linked: &BTreeSet<String>) -> Option<Finding> 
 /// Advice at the end of a conflict between two datacenters of one name.
 pub(crate) const RENAME_ADVICE: &str = "Give one of them another name, or stop it";
 const NAME_TAKEN_ADVICE: &str = "give one of the two datacenters another name, or stop it; this check passes within five minutes after that";
+/// Advice at the end of a conflict between two processes of one gateway.
+pub(crate) const CLONE_ADVICE: &str =
+    "Stop the copy before the original restarts, and delete the copy's data directory";
 
-/// Reports a datacenter whose name another one uses; `text` ends with [`RENAME_ADVICE`].
+/// Reports a conflict; `text` ends with [`RENAME_ADVICE`] or [`CLONE_ADVICE`].
 fn name_taken(datacenter: &str, text: &str) -> Finding {
-    let found = text
-        .strip_suffix(RENAME_ADVICE)
-        .unwrap_or(text)
-        .trim_end_matches([' ', '.']);
-    Finding::new(
-        CheckResult::Fail,
-        "name",
-        datacenter,
-        found.to_owned(),
-        NAME_TAKEN_ADVICE,
-    )
+    let (found, advice) = match text.strip_suffix(CLONE_ADVICE) {
+        Some(found) => (found, CLONE_ADVICE),
+        None => (text.trim_end_matches(RENAME_ADVICE), NAME_TAKEN_ADVICE),
+    };
+    let found = found.trim_end_matches([' ', '.']).to_owned();
+    Finding::new(CheckResult::Fail, "name", datacenter, found, advice)
 }
 
 /// Reports a removed datacenter. Since that was intended, it is a failure only if the datacenter

@@ -172,7 +172,7 @@ async fn receive_datagrams(link: &Link, events: &mpsc::Sender<LinkEvent>) -> Dis
         };
         let our_ms = unix_ms(SystemTime::now());
         let event = if probe.reply {
-            link.probe_answered();
+            link.probe_answered(probe.echo_ms);
             LinkEvent::Answered {
                 conn: link.id,
                 skew_ms: probe.skew_ms(our_ms),

@@ -527,7 +527,7 @@ impl Dialing {
             End::Gone | End::Silent => self.back_off(now, MIN_BACKOFF, rng),
             End::Superseded => self.back_off(now, SUPERSEDED_BACKOFF, rng),
             End::OwnSite => self.back_off(now, OWN_DATACENTER_BACKOFF, rng),
-            End::Refused | End::NameTaken => self.back_off(now, REFUSED_BACKOFF, rng),
+            End::Refused | End::NameTaken | End::Cloned => self.back_off(now, REFUSED_BACKOFF, rng),
         }
     }
 }

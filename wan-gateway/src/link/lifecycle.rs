@@ -282,6 +282,11 @@ impl Links {
             .any(|address| dialled.contains(address))
     }
 
+    /// Closes a connection to a process that another one has replaced as its gateway.
+    pub(crate) fn dismiss(&mut self, id: ConnId) {
+        self.drop_conn(id, CloseCode::Stopping);
+    }
+
     /// Drains links that have been replaced.
     pub(super) fn drain_replaced(&mut self, now: Instant) {
         if !self.conns.values().any(|c| c.renew) {

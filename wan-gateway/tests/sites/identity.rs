@@ -108,6 +108,41 @@ async fn two_datacenters_do_not_answer_to_one_name() {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restart_is_no_clone_and_a_clone_takes_no_calls() {
+    let federation = Federation::new(&["dc1", "dc2"]);
+    let mut one = federation.datacenter("dc1").start().await;
+    let mut original = cluster(&federation, "only", &one).await;
+    for _ in 0..3 {
+        answered(&one, "dc2").await;
+        original = original.kill().await.start().await;
+    }
+    answered(&one, "dc2").await;
+    answered(&original, "dc1").await;
+    for gateway in [&one, &original] {
+        assert_eq!(status(gateway, "dc2").name_taken, "");
+    }
+
+    let clone = original.plan.start().await;
+    says(&clone, "dc1 refuses this process as a clone").await;
+    says(&original, "the gateway only has a clone").await;
+    // A gateway that has forgotten both chooses the same one again.
+    for is_restarted in [false, true] {
+        if is_restarted {
+            one = one.kill().await.start().await;
+        }
+        says(&one, "a gateway of dc2 has a clone").await;
+        for _ in 0..20 {
+            answered(&one, "dc2").await;
+        }
+        assert_eq!(clone.toy.begun.load(Ordering::SeqCst), 0);
+    }
+
+    original.kill().await;
+    answered(&one, "dc2").await;
+    assert_ne!(clone.toy.begun.load(Ordering::SeqCst), 0);
+}
+
 /// A gateway may send a call right behind its greeting. If the greeting is refused, the call must
 /// have no effect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

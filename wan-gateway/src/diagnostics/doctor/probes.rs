@@ -539,7 +539,7 @@ impl Doctor {
         {
             let fault = match closed.end {
                 End::Refused => Fault::Removed,
-                End::NameTaken => Fault::NameTaken,
+                End::NameTaken | End::Cloned => Fault::NameTaken,
                 End::Distrusted => Fault::Distrusted,
                 End::Untimely => Fault::Untimely,
                 End::Gone | End::Silent => Fault::BrokenOff,

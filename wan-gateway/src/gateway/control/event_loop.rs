@@ -20,7 +20,7 @@
 //! | [`Records`] | the directory and its file, signatures, updates that wait to be sent |
 //! | [`OwnRecord`] | what our record says about our servers, catalog and neighbours |
 //! | [`NameGuard`] | the holder of each datacenter name, and disputes about names |
-//! | [`GossipReceiver`] | rate limits and checks for the frames and probes of peers |
+//! | [`GossipReceiver`] | rate limits and checks for the frames and probes of peers, and the refusal of clones |
 //! | [`PathCache`] | the graph of datacenters, and the paths through it |
 //! | [`RelayedLinks`] | the choice of relayed links to open and to retire |
 //! | [`Siblings`] | the reports of the other gateways of our datacenter |
@@ -54,6 +54,7 @@
 //! shown as linked can be called. And calls learn that a link is draining only after it has left
 //! the table of routes.
 
+mod clones;
 mod connections;
 mod context;
 mod examinations;
@@ -679,6 +680,13 @@ impl ControlLoop {
 
             if error.end == End::NameTaken {
                 self.names.record_own_refusal(now, &link.datacenter);
+            } else if error.end == End::Cloned {
+                let config = &self.context.config;
+                let found = format!(
+                    "{} refuses this process as a clone: another one was linked first as the gateway {}",
+                    link.datacenter, config.node_name
+                );
+                self.names.record_clone(now, &config.datacenter, &found);
             }
 
             let was_established = gateway.is_some();
@@ -769,6 +777,12 @@ impl ControlLoop {
             self.connections.links.review(now, &paths.reachable);
         }
         self.connections.links.handle(now, Event::Tick);
+        self.gossip.review_clones(
+            now,
+            &mut self.connections,
+            &mut self.records,
+            &mut self.names,
+        );
         self.run_effects(now);
 
         self.relays

@@ -169,6 +169,8 @@ impl Gateway {
             removed: common.removals.removed(),
             removals: Arc::clone(&common.removals),
             log_limiter: Mutex::default(),
+            process: rand::random::<u64>().max(1),
+            first_linked_at: std::sync::OnceLock::new(),
         };
 
         let initial = InitialState {

@@ -58,6 +58,8 @@ pub(crate) struct Link {
     probe_sent_us: AtomicU64,
     sample_us: AtomicU64,
     start: Instant,
+    /// When we sent the probe that was answered last, in Unix milliseconds.
+    echo_ms: AtomicU64,
     /// Bytes sent and received.
     pub(crate) traffic: Arc<Traffic>,
     /// Notified when the link becomes doubtful.
@@ -96,6 +98,7 @@ impl Link {
             probe_sent_us: AtomicU64::new(0),
             sample_us: AtomicU64::new(0),
             start: Instant::now(),
+            echo_ms: AtomicU64::new(0),
             traffic: Arc::default(),
             doubted: Notify::new(),
             doubt: AtomicU64::new(u64::MAX),
@@ -226,7 +229,13 @@ impl Link {
             .max(1)
     }
 
-    pub(super) fn probe_answered(&self) {
+    /// Whether the peer has answered a probe that we sent at this time or later.
+    pub(crate) fn has_answered_since(&self, unix_ms: u64) -> bool {
+        self.echo_ms.load(Ordering::Relaxed) >= unix_ms
+    }
+
+    pub(super) fn probe_answered(&self, echo_ms: u64) {
+        self.echo_ms.store(echo_ms, Ordering::Relaxed);
         self.conn.probe_answered();
         let sent_us = self.probe_sent_us.swap(0, Ordering::Relaxed);
         if sent_us > 0 {

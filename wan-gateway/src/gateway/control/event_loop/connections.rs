@@ -94,6 +94,17 @@ pub(super) struct GossipState {
     /// The peer's clock when it signed that proof, in Unix milliseconds, and when the proof
     /// arrived.
     pub(super) peer_clock: Option<(u64, Instant)>,
+    /// The peer's process, unless it runs a release that does not name it.
+    pub(super) process: Option<PeerProcess>,
+}
+
+/// The process at the other end of a link, as its first frame described it.
+pub(super) struct PeerProcess {
+    pub(super) id: u64,
+    pub(super) gateway: String,
+    /// The time from its first link with anybody to `seen_at`.
+    pub(super) linked_for: Duration,
+    pub(super) seen_at: Instant,
 }
 
 /// How a relayed link is used. It has no meaning for a direct link.
@@ -562,7 +573,7 @@ impl Connections {
         let is_distrust = matches!(error.end, End::Distrusted | End::Untimely);
         let will_repeat = self.links.gateway(id).is_none()
             || is_distrust
-            || matches!(error.end, End::Refused | End::NameTaken);
+            || matches!(error.end, End::Refused | End::NameTaken | End::Cloned);
         if will_repeat
             && !self
                 .context

@@ -2,7 +2,7 @@
 //! The handles and helpers that all parts of the control loop share.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
@@ -69,6 +69,10 @@ pub(crate) struct Context {
     pub(crate) tunnel: Tunnel,
     /// Limits repeated log lines to one a minute. Only the control loop locks it.
     pub(crate) log_limiter: Mutex<LogLimiter>,
+    /// A random number by which peers tell this process from a clone. It is never 0.
+    pub(crate) process: u64,
+    /// When this process established its first link.
+    pub(crate) first_linked_at: OnceLock<Instant>,
 }
 
 impl Context {
@@ -92,7 +96,13 @@ impl Context {
 
     /// A frame from this gateway with these records, without signatures.
     pub(super) fn frame(&self, records: Vec<GatewayRecord>) -> GossipFrame {
+        let linked_for = self
+            .first_linked_at
+            .get()
+            .map_or(Duration::ZERO, Instant::elapsed);
         GossipFrame {
+            process: self.process,
+            linked_for_ms: u64::try_from(linked_for.as_millis()).unwrap_or(u64::MAX),
             from_datacenter: self.config.datacenter.clone(),
             from_gateway: self.config.node_name.clone(),
             sent_unix_ms: unix_ms(SystemTime::now()),

@@ -12,6 +12,7 @@ use causeway_proto::federation::v1::GossipFrame;
 use prost::Message;
 use rustls_pki_types::UnixTime;
 
+use super::clones::{self, CloneGuard};
 use super::connections::Connections;
 use super::context::{Context, certificate_time};
 use super::names::{self, NameGuard};
@@ -40,11 +41,13 @@ pub(super) struct GossipReceiver {
     /// The rate limit of each datacenter.
     rate_limits: BTreeMap<String, TokenBucket>,
     skew_warnings: SkewWarnings,
+    clones: CloneGuard,
 }
 
 impl GossipReceiver {
     pub(super) fn new(context: Arc<Context>) -> Self {
         Self {
+            clones: CloneGuard::new(Arc::clone(&context)),
             context,
             rate_limits: BTreeMap::new(),
             skew_warnings: SkewWarnings::default(),
@@ -82,7 +85,53 @@ impl GossipReceiver {
         {
             return;
         }
+        self.apply_unless_cloned(now, id, received.frame, connections, records, names);
+    }
+
+    /// Decides about the links that may be those of clones.
+    pub(super) fn review_clones(
+        &mut self,
+        now: Instant,
+        connections: &mut Connections,
+        records: &mut Records,
+        names: &mut NameGuard,
+    ) {
+        for (id, frame) in self.clones.review(now, connections, names) {
+            self.apply_unless_cloned(now, id, frame, connections, records, names);
+        }
+    }
+
+    /// Applies the greeting and the records of a frame whose sender has been checked.
+    fn apply_unless_cloned(
+        &mut self,
+        now: Instant,
+        id: ConnId,
+        frame: GossipFrame,
+        connections: &mut Connections,
+        records: &mut Records,
+        names: &mut NameGuard,
+    ) {
+        let Some(frame) = self.clones.admit(now, id, frame, connections) else {
+            return;
+        };
+        let datacenter = frame.from_datacenter.clone();
+        if frame.has_refused_clone {
+            let config = &self.context.config;
+            let found = format!(
+                "the gateway {} has a clone, which {datacenter} refuses",
+                config.node_name
+            );
+            names.record_clone(now, &config.datacenter, &found);
+        }
+        let mut received = Received {
+            link: id,
+            datacenter,
+            frame,
+        };
         apply_greeting(now, &received, connections, records);
+        if connections.links.state(id) == State::Up {
+            self.context.first_linked_at.get_or_init(|| now);
+        }
 
         let signs = connections
             .active
@@ -324,6 +373,9 @@ fn apply_greeting(
     let id = received.link;
     let gateway = &received.frame.from_gateway;
     let was_greeting = connections.links.state(id) == State::Greeting;
+    if was_greeting && !connections.links.is_visit(id) {
+        clones::dismiss_rivals(id, connections);
+    }
     connections.links.handle(
         now,
         Event::Greeting {

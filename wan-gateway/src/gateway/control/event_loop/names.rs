@@ -25,7 +25,7 @@ use super::context::Context;
 use super::name_proof::fits_into_claim;
 use super::records::Records;
 use super::saving::SavedFile;
-use crate::diagnostics::doctor::RENAME_ADVICE;
+use crate::diagnostics::doctor::{CLONE_ADVICE, RENAME_ADVICE};
 use crate::directory::Directory;
 use crate::federation::identity::{
     self, Claim, Contests, Disputes, Holder, LastLinked, Names, Presence, UnprovenClaims,
@@ -37,6 +37,8 @@ use crate::transport::CloseCode;
 
 /// How long a refused datacenter is shown after its last attempt. It retries every few seconds.
 const REFUSAL_DISPLAY_TIME: Duration = Duration::from_secs(300);
+/// How long a clone is shown after its last attempt. It retries about every ten seconds.
+const CLONE_DISPLAY_TIME: Duration = Duration::from_secs(30);
 /// Interval at which claims of names are reviewed. The conflicts that a review finds are shown for
 /// twice as long.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(5);
@@ -175,7 +177,7 @@ impl NameGuard {
                 .all(|name| !self.disputed.contains(*name) && !self.conflicts.contains_key(*name))
     }
 
-    /// A number that grows whenever a conflict is recorded.
+    /// A number that grows whenever a conflict is recorded or ends.
     pub(super) fn conflicts_version(&self) -> u64 {
         self.conflicts_version
     }
@@ -319,6 +321,30 @@ impl NameGuard {
             proof: None,
         };
         self.record_conflict(now, own, conflict);
+    }
+
+    /// Records that two processes claim one gateway of a datacenter. A conflict between two whole
+    /// datacenters says more, so it stays.
+    pub(super) fn record_clone(&mut self, now: Instant, datacenter: &str, found: &str) {
+        let text = format!("{found}. {CLONE_ADVICE}");
+        if self.context.may_log(now, &format!("clone {datacenter}")) {
+            tracing::warn!(datacenter, conflict = %text, "two processes claim to be the same gateway");
+        }
+        let until = now + CLONE_DISPLAY_TIME;
+        if self
+            .conflicts
+            .get(datacenter)
+            .is_none_or(|known| known.until <= until)
+        {
+            let conflict = Conflict {
+                until,
+                text,
+                refused: false,
+                proof: None,
+            };
+            self.conflicts.insert(datacenter.to_owned(), conflict);
+            self.conflicts_version += 1;
+        }
     }
 
     fn record_conflict(&mut self, now: Instant, name: String, conflict: Conflict) {
@@ -612,6 +638,7 @@ impl NameGuard {
     ) {
         let before = self.conflicts.len();
         self.conflicts.retain(|_, conflict| now < conflict.until);
+        self.conflicts_version += u64::from(self.conflicts.len() != before);
         if std::mem::take(&mut self.has_new_identities) || self.conflicts.len() != before {
             self.announce(now, connections, records);
         }
@@ -653,7 +680,7 @@ impl NameGuard {
 
 /// Describes a gateway and its address. `remote` is the peer address of the connection, which for a
 /// relayed link is that of `via`.
-fn describe_gateway(gateway: &str, remote: SocketAddr, via: Option<&str>) -> String {
+pub(super) fn describe_gateway(gateway: &str, remote: SocketAddr, via: Option<&str>) -> String {
     match via {
         Some(via) => format!("{gateway}, which is reached through {via} ({remote}),"),
         None => format!("{gateway} at {remote}"),
