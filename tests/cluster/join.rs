@@ -187,7 +187,7 @@ fn a_datacenter_joins_a_federation_that_denies() {
         },
     );
 
-    let change = |gateway: &Node, flags: &[&str]| {
+    let change = |gateway: &Node, flags: &[&str], code| {
         let out = run_cli(
             &[
                 &["federation", "remove", "dc2", &addr(gateway), &as_root],
@@ -195,17 +195,17 @@ fn a_datacenter_joins_a_federation_that_denies() {
             ]
             .concat(),
         );
-        assert!(out.status.success(), "{}", printed(&out));
+        assert_eq!(out.status.code(), Some(code), "{}", printed(&out));
         printed(&out)
     };
     assert_eq!(made(gateway, "dc2-"), 3);
 
-    let response = change(gateway, &[]);
+    let response = change(gateway, &[], 0);
     assert!(
         response.contains("Deleted 3 ACL tokens") && made(gateway, "dc2-") == 0,
         "{response}"
     );
-    let response = change(gateway, &["-undo", "-old-certificates"]);
+    let response = change(gateway, &["-undo", "-old-certificates"], 0);
     assert!(
         response.contains("\"replication\": ") && made(gateway, "dc2-") == 3,
         "{response}"
@@ -224,8 +224,8 @@ fn a_datacenter_joins_a_federation_that_denies() {
     gateway.start();
     let gateway = federation.node("dc1-gateway");
     gateway.wait_until_serving(root);
-    for flags in [&[] as &[&str], &["-undo"]] {
-        let response = change(gateway, flags);
+    for (flags, code) in [(&[] as &[&str], 2), (&["-undo"], 0)] {
+        let response = change(gateway, flags, code);
         assert!(
             response.contains("at this gateway alone") && made(gateway, "dc2-") == 3,
             "{response}"

@@ -17,6 +17,7 @@ mod health;
 mod import;
 mod large_federation;
 mod manual;
+mod membership;
 mod monitoring;
 mod operating;
 mod permissions;

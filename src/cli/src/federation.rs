@@ -119,8 +119,14 @@ pub static REMOVE: Command = Command {
     about: "Remove a datacenter: reject its certificates and close its links; run it on a gateway",
     more: "With the CA key (\"gateway.ca_key_file\"), it applies to all gateways of all datacenters, and deletes the ACL tokens\n\
            that were made for the datacenter; -undo creates others. Without the key, it applies to this gateway only. It survives restarts.\n\
-           Exit code 2 if the ACL tokens could not be changed for another reason than a lack of permission.",
+           Exit code 2 if other gateways still accept the datacenter, or if the ACL tokens could not be changed for another reason\n\
+           than a lack of permission.",
     flags: &[
+        flag(
+            "force",
+            "",
+            "Remove the datacenter even if it is the current primary.",
+        ),
         flag(
             "undo",
             "",
@@ -540,7 +546,9 @@ fn describe_paths(name: &str, status: &DatacenterStatus) -> String {
 
 fn remove(input: &Input) -> ExitCode {
     let [name] = input.operands.as_slice() else {
-        return fail("Usage: causeway federation remove [-undo [-old-certificates]] DATACENTER");
+        return fail(
+            "Usage: causeway federation remove [-force | -undo [-old-certificates]] DATACENTER",
+        );
     };
     let undo = input.bool("undo");
     let old = input.bool("old-certificates");
@@ -550,7 +558,13 @@ fn remove(input: &Input) -> ExitCode {
 
     client::run(input, "Error changing the federation", |api| {
         let verb = if undo { "readmit" } else { "remove" };
-        let which = if old { "?old-certificates" } else { "" };
+        let which = if old {
+            "?old-certificates"
+        } else if !undo && input.bool("force") {
+            "?force"
+        } else {
+            ""
+        };
         let answer = api.put(
             &format!(
                 "/v1/federation/{verb}/{}{which}",
@@ -580,7 +594,13 @@ fn remove(input: &Input) -> ExitCode {
 
         let tokens = match (everywhere, undo) {
             // For the other gateways it is still a member, and needs its tokens.
-            (false, _) => Ok(()),
+            (false, false) => {
+                eprintln!(
+                    "All other gateways still accept {name}, and its ACL tokens stay valid. Run the command on a gateway that has the CA key"
+                );
+                return Ok(ExitCode::from(2));
+            }
+            (false, true) => Ok(()),
             (true, true) => readmit_tokens(api, name),
             (true, false) => remove_tokens(api, name),
         };
@@ -598,7 +618,7 @@ fn remove(input: &Input) -> ExitCode {
                 "Certificates that it got before {since} stay refused: it was removed and readmitted without them then, too. Make others: {renew}"
             ),
             Some(since) => eprintln!(
-                "Certificates that it got before {since} are refused. Make others: {renew}\nIf the removal was a mistake, accept the old ones again: causeway federation remove -undo -old-certificates {name}"
+                "Certificates that it got before {since} are refused. Make others: {renew}\nFor a new datacenter of this name instead: causeway federation token create -datacenter {name}\nIf the removal was a mistake, accept the old ones again: causeway federation remove -undo -old-certificates {name}"
             ),
         }
         Ok(match tokens {

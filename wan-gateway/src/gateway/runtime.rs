@@ -55,6 +55,7 @@ use crate::federation::join::{CreateError, CreatedToken, Purpose, Secret};
 use crate::federation::membership::persistence::RemovedDatacenters;
 use crate::federation::membership::{GatewayError, Readmission, RemoveError};
 use crate::federation::renewal::Renewal;
+use crate::federation::signed_record::RECORD_LIFETIME;
 use crate::transport::CloseCode;
 use crate::transport::happy_eyeballs::race::Dialler;
 use crate::transport::traffic::Urgency;
@@ -242,20 +243,30 @@ impl Gateway {
         self.statuses.clone()
     }
 
-    /// Whether another datacenter of this name is in the federation, linked or not.
+    /// Whether another datacenter of this name is in the federation, linked or not. One that has
+    /// signed no record since its readmission has no valid certificate, so its name is free.
     pub fn is_federated_with(&self, datacenter: &str) -> bool {
-        let named = |record: &GatewayRecord| record.datacenter.eq_ignore_ascii_case(datacenter);
+        let readmitted_at = self.readmitted_at(datacenter);
+        let holds_name = |status: &GatewayStatus, record: &GatewayRecord| {
+            let signed_at = record.until.saturating_sub(RECORD_LIFETIME.as_secs());
+            record.datacenter.eq_ignore_ascii_case(datacenter)
+                && (status.state() == GatewayState::Linked
+                    || readmitted_at.is_none_or(|at| signed_at > at))
+        };
         let is_member =
             |status: &GatewayStatus| !status.local && status.state() != GatewayState::Left;
         let statuses = self.statuses.borrow();
-        statuses
-            .iter()
-            .any(|status| is_member(status) && status.record.as_ref().is_some_and(named))
-            && !self
-                .removals
-                .removed()
-                .load()
-                .contains(&datacenter.to_ascii_lowercase())
+        statuses.iter().any(|status| {
+            is_member(status)
+                && status
+                    .record
+                    .as_ref()
+                    .is_some_and(|record| holds_name(status, record))
+        }) && !self
+            .removals
+            .removed()
+            .load()
+            .contains(&datacenter.to_ascii_lowercase())
     }
 
     /// Whether there is or was a datacenter of this name, as far as this gateway remembers: from

@@ -23,7 +23,7 @@ use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{
     Candidate, DirectoryReply, DirectoryRequest, ExamineRequest, GatewayState, GatewayStatus,
 };
-use causeway_proto::meta::Meta;
+use causeway_proto::meta::{Consistency, Meta};
 use causeway_proto::rejection::Reason;
 use causeway_util::{duration, uuid};
 use http::Method;
@@ -200,9 +200,41 @@ pub(crate) async fn token(call: &Call<'_>) -> Result<Reply, Failure> {
     })
 }
 
+/// Whether this datacenter follows that other one as its primary. A removal may be urgent, so it
+/// does not depend on an answer of the servers.
+async fn is_primary(call: &Call<'_>, datacenter: &str) -> bool {
+    let meta = Meta {
+        consistency: Consistency::Stale,
+        ..Meta::default()
+    };
+    // The standing names the primary also without access control.
+    let request = ReplicationRequest {
+        standing: true,
+        ..ReplicationRequest::default()
+    };
+    let mut client = AclClient::new(call.channel());
+    let pending = client.replication(meta.request(request));
+    let Ok(Ok(reply)) = tokio::time::timeout(SERVERS_TIMEOUT, pending).await else {
+        tracing::warn!(
+            datacenter,
+            "no server says whether the datacenter to remove is the primary"
+        );
+        return false;
+    };
+    let reply = reply.into_inner();
+    let record = reply.standing.and_then(|standing| standing.primary_record);
+    let primary = record.map_or(reply.primary, |record| record.datacenter);
+    primary != call.ctx.info.datacenter && primary.eq_ignore_ascii_case(datacenter)
+}
+
 pub(crate) async fn remove(call: &Call<'_>) -> Result<Reply, Failure> {
     let port = gateway(call)?;
     let datacenter = call.named("Missing the name of the datacenter")?.to_owned();
+    if !call.params.has("force") && is_primary(call, &datacenter).await {
+        return Err(Failure::bad(format!(
+            "{datacenter} is the primary: without it, no token, policy or config entry can be written. Promote another datacenter first (`causeway federation promote`), or add -force to cut it off at once"
+        )));
+    }
     let everywhere = port.remove(datacenter).await?;
     call.json(&MembershipChange {
         everywhere,

@@ -211,19 +211,53 @@ fn update_token_file(input: &Input, successors: &Successors) -> Result<(), ApiEr
     }
 }
 
-/// The primary datacenter, which must be the agent's own.
-fn primary(api: &Api) -> Result<String, ApiError> {
+/// The datacenters with a special part in a rotation.
+struct Roles {
+    /// The current primary, which stores the tokens.
+    primary: String,
+    /// The first primary. Its configuration has the initial management token and all tokens of
+    /// `federation create`. Once it has been removed, this is the current primary.
+    founder: String,
+}
+
+/// Asks for the roles. The agent's own datacenter must have one of them.
+fn roles(api: &Api) -> Result<Roles, ApiError> {
     let AgentConfig {
         datacenter: own,
-        primary_datacenter: primary,
+        primary_datacenter: configured,
         ..
     } = api.agent_config()?;
-    if primary.is_empty() || primary == own {
-        return Ok(own);
+    let replication = api.get("/v1/acl/replication?dc=")?;
+    let named = ["PrimaryDatacenter", "SourceDatacenter"].map(|key| text(&replication, key));
+    let primary = named
+        .into_iter()
+        .find(|name| !name.is_empty())
+        .unwrap_or_else(|| own.clone());
+
+    let founder = if replication["PrimaryTerm"].is_null() {
+        None
+    } else {
+        let tokens: Vec<Value> = api.read("/v1/acl/tokens?dc=")?;
+        founder(&tokens, api.datacenters()?, &configured)
+    };
+    let founder = founder.unwrap_or_else(|| primary.clone());
+    if own != primary && own != founder {
+        return Err(ApiError::Settings(format!(
+            "{primary} keeps the tokens: run this there, with a token that may write ACLs in all datacenters"
+        )));
     }
-    Err(ApiError::Settings(format!(
-        "{primary} keeps the tokens: run this there, with the token of its operators"
-    )))
+    Ok(Roles { primary, founder })
+}
+
+/// Finds the first primary, whose operators got no token of their own. A datacenter that joined
+/// after a promotion has a later primary in its configuration.
+fn founder(tokens: &[Value], datacenters: Vec<String>, configured: &str) -> Option<String> {
+    let has =
+        |name: &str, of: &str| matching(tokens, &format!("{name}-{of}")) != Matches::default();
+    datacenters
+        .into_iter()
+        .filter(|name| name == configured || has(name, "servers") && !has(name, "operators"))
+        .min_by_key(|name| (has(name, "operators"), name != configured))
 }
 
 /// Replaces the tokens of a datacenter, continuing an earlier attempt.
@@ -231,14 +265,14 @@ fn replace(
     api: &Api,
     input: &Input,
     retries: &Retries<'_>,
-    primary: &str,
+    Roles { primary, founder }: &Roles,
     datacenter: &str,
 ) -> Result<String, RotationError> {
     let mut names: Vec<String> = ["operators", "servers", "replication"]
         .iter()
         .map(|of| format!("{datacenter}-{of}"))
         .collect();
-    if datacenter == primary {
+    if datacenter == founder {
         names.push(FIRST.to_owned());
     }
 
@@ -259,13 +293,21 @@ fn replace(
         reason.with(|reason| format!("{reason}\n  Its old tokens stay valid"))
     };
     let servers = request_rotation(api, "secrets", datacenter, body.clone()).map_err(valid)?;
-    // The configuration of the primary datacenter contains all tokens (`acl.initial_tokens`).
-    if datacenter != primary {
-        let there = |reason: RotationError| {
-            valid(reason.with(|reason| format!("{primary} keeps them, too: {reason}")))
-        };
-        request_rotation(api, "secrets", primary, body).map_err(there)?;
-    } else {
+    let mut note = String::new();
+    if datacenter != founder
+        && let Err(reason) = request_rotation(api, "secrets", founder, body)
+    {
+        if founder == primary {
+            return Err(valid(
+                reason.with(|reason| format!("{founder} keeps them, too: {reason}")),
+            ));
+        }
+        // A former primary that is down must not keep leaked tokens valid.
+        note = format!(
+            ". Delete them from acl.initial_tokens in {founder}, which failed to: {reason}"
+        );
+    }
+    if datacenter == founder || datacenter == primary {
         update_token_file(input, &found)?;
     }
 
@@ -274,11 +316,11 @@ fn replace(
         reason.with(|reason| format!("the old tokens are still valid: {reason}"))
     })?;
     Ok(format!(
-        "{servers} servers and gateways use new tokens; the old ones are deleted"
+        "{servers} servers and gateways use new tokens; the old ones are deleted{note}"
     ))
 }
 
-/// Rotates the tokens; see the module. The primary datacenter is last, since this command uses a
+/// Rotates the tokens; see the module. The first primary is last, since this command uses a
 /// token of its operators.
 pub(super) fn rotate(
     api: &Api,
@@ -286,12 +328,12 @@ pub(super) fn rotate(
     datacenters: &[String],
     retries: &Retries<'_>,
 ) -> Result<bool, ApiError> {
-    let primary = retries.retry("the primary datacenter", is_transient, || primary(api))?;
+    let roles = retries.retry("the primary datacenter", is_transient, || roles(api))?;
     let (first, others): (Vec<_>, Vec<_>) = datacenters
         .iter()
         .cloned()
-        .partition(|datacenter| *datacenter == primary);
-    let part = |datacenter: &str| replace(api, input, retries, &primary, datacenter);
+        .partition(|datacenter| *datacenter == roles.founder);
+    let part = |datacenter: &str| replace(api, input, retries, &roles, datacenter);
     let failed = [others, first].map(|datacenters| retries.everywhere(&datacenters, &part));
     Ok(failed.iter().all(Vec::is_empty))
 }
@@ -299,6 +341,20 @@ pub(super) fn rotate(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_first_primary_is_found_from_every_datacenter() {
+        let tokens = ["dc1-servers", "dc2-servers", "dc2-operators"]
+            .map(|name| json!({ "Description": name }));
+        for (members, configured, expected) in [
+            ("dc2 dc1", "dc1", Some("dc1")),
+            ("dc2 dc1 dc3", "dc2", Some("dc1")),
+            ("dc2 dc3", "dc1", None),
+        ] {
+            let members = members.split(' ').map(str::to_owned).collect();
+            assert_eq!(founder(&tokens, members, configured).as_deref(), expected);
+        }
+    }
 
     /// Two tokens may have the same description: neither is mistaken for the other's successor.
     #[test]
