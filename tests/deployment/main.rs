@@ -16,6 +16,7 @@ mod gateways;
 mod health;
 mod import;
 mod large_federation;
+mod machine_tokens;
 mod manual;
 mod membership;
 mod monitoring;

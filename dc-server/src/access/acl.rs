@@ -8,6 +8,7 @@
 
 pub mod authorize;
 pub mod clock;
+pub(crate) mod confinement;
 pub mod copies;
 pub mod copy_plan;
 pub mod credential;
@@ -105,6 +106,8 @@ pub struct Identity {
     pub expires_ms: u64,
     /// Its permissions.
     pub authorizer: Arc<Authorizer>,
+    /// Its permissions in the calls of replication, if it has more there.
+    pub replicator: Option<Arc<Authorizer>>,
     /// The primary's answer; `None`: the token is in this store.
     pub primary_reply: Option<Arc<ResolveReply>>,
 }
@@ -112,7 +115,9 @@ pub struct Identity {
 impl Identity {
     /// Whether this is the same token with the same permissions.
     pub fn is(&self, other: &Self) -> bool {
-        self.accessor == other.accessor && self.authorizer == other.authorizer
+        self.accessor == other.accessor
+            && self.authorizer == other.authorizer
+            && self.replicator == other.replicator
     }
 }
 
@@ -172,6 +177,21 @@ pub fn find<'a>(
     (found.expiration_time_ms == 0 || found.expiration_time_ms > now_ms).then_some(found)
 }
 
+/// Compiles [`Identity::authorizer`] and [`Identity::replicator`].
+fn authorizers<'a>(
+    all: Vec<&'a Policy>,
+    accessor: &str,
+    compile: impl Fn(Vec<&'a Policy>) -> Result<Authorizer, RuleError>,
+) -> Result<(Arc<Authorizer>, Option<Arc<Authorizer>>), RuleError> {
+    let build = |policies| compile(policies).map(|rules| Arc::new(rules.with_accessor(accessor)));
+    let mut general = all.clone();
+    general.retain(|policy| !confinement::is_confined(policy));
+    let replicator = (general.len() < all.len())
+        .then(|| build(all))
+        .transpose()?;
+    Ok((build(general)?, replicator))
+}
+
 /// The identity of a token in this store.
 pub fn identify(
     state: &State,
@@ -180,18 +200,22 @@ pub fn identify(
     default: DefaultPolicy,
 ) -> Result<Identity, RuleError> {
     let grants = holdings(state, token);
-    let authorizer = compile(
-        datacenter,
-        grants.policies.iter().map(AsRef::as_ref),
-        &grants.services,
-        &grants.nodes,
-        default,
-    )?;
+    let policies = grants.policies.iter().map(AsRef::as_ref).collect();
+    let (authorizer, replicator) = authorizers(policies, &token.accessor_id, |policies| {
+        compile(
+            datacenter,
+            policies,
+            &grants.services,
+            &grants.nodes,
+            default,
+        )
+    })?;
     Ok(Identity {
         accessor: token.accessor_id.clone(),
         local: token.local,
         expires_ms: token.expiration_time_ms,
-        authorizer: Arc::new(authorizer.with_accessor(&token.accessor_id)),
+        authorizer,
+        replicator,
         primary_reply: None,
     })
 }
@@ -203,13 +227,16 @@ pub fn identify_remote(
     datacenter: &str,
     default: DefaultPolicy,
 ) -> Result<Identity, RuleError> {
-    let authorizer = compile(
-        datacenter,
-        &reply.policies,
-        &reply.service_identities,
-        &reply.node_identities,
-        default,
-    )?;
+    let policies = reply.policies.iter().collect();
+    let (authorizer, replicator) = authorizers(policies, &reply.accessor_id, |policies| {
+        compile(
+            datacenter,
+            policies,
+            &reply.service_identities,
+            &reply.node_identities,
+            default,
+        )
+    })?;
     let expires_ms = if reply.expires_in_ms == 0 {
         0
     } else {
@@ -219,7 +246,8 @@ pub fn identify_remote(
         accessor: reply.accessor_id.clone(),
         local: reply.local,
         expires_ms,
-        authorizer: Arc::new(authorizer.with_accessor(&reply.accessor_id)),
+        authorizer,
+        replicator,
         primary_reply: Some(Arc::new(reply)),
     })
 }

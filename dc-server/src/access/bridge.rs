@@ -165,7 +165,7 @@ impl Bridge {
             &self.store.state(),
             false,
         )?;
-        match acl::authorize::refine(path, decision) {
+        match decision {
             AccessDecision::Whole => Ok((Some(identity), None)),
             AccessDecision::Part(filter) => Ok((Some(identity), Some(filter))),
             AccessDecision::Answer(_) => Err(Reason::Denied.status(DENIED)),

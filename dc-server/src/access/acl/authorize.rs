@@ -39,6 +39,7 @@ use tonic::Status;
 
 use crate::access::frame::{body, message};
 use crate::access::journal::hide_authors;
+use crate::access::login::config::hide_credential;
 use crate::store::State;
 use crate::store::query::is_template;
 
@@ -96,6 +97,8 @@ pub enum Need {
     Snapshot,
     /// Access to access control.
     Acl(Access),
+    /// Read access control; without write access, this filter hides the secrets.
+    AclItems(ReplyFilter),
 }
 
 /// How a response is filtered.
@@ -141,8 +144,14 @@ pub const TABLE: &[(&str, Need)] = &[
         "/causeway.acl.v1.Acl/DescribePrimary",
         Need::Acl(Access::Read),
     ),
-    ("/causeway.acl.v1.Acl/Get", Need::Acl(Access::Read)),
-    ("/causeway.acl.v1.Acl/List", Need::Acl(Access::Read)),
+    (
+        "/causeway.acl.v1.Acl/Get",
+        Need::AclItems(ReplyFilter::Token),
+    ),
+    (
+        "/causeway.acl.v1.Acl/List",
+        Need::AclItems(ReplyFilter::Tokens),
+    ),
     // Login is authorised by the JWT and the auth method. Logout ends the call's own token, if a
     // login created it.
     ("/causeway.acl.v1.Acl/Login", Need::Open),
@@ -596,25 +605,16 @@ pub fn authorize(
         }
         Need::Operator(access) => require(authorizer, Permission::Operator(access)),
         Need::Snapshot => require(authorizer, Permission::Acl(Write)),
-        Need::Acl(access) => {
-            require(authorizer, Permission::Acl(access))?;
+        Need::Acl(access) => require(authorizer, Permission::Acl(access)),
+        Need::AclItems(filter) => {
+            require(authorizer, Permission::Acl(Read))?;
             // The handler checks the items; this only protects secrets.
             Ok(if authorizer.acl(Write) {
                 AccessDecision::Whole
             } else {
-                AccessDecision::Part(ReplyFilter::Tokens)
+                AccessDecision::Part(filter)
             })
         }
-    }
-}
-
-/// Adapts the filter of `Acl/Get`, whose response differs from that of `Acl/List`.
-pub fn refine(path: &str, entry: AccessDecision) -> AccessDecision {
-    match (path.rsplit('/').next(), entry) {
-        (Some("Get"), AccessDecision::Part(ReplyFilter::Tokens)) => {
-            AccessDecision::Part(ReplyFilter::Token)
-        }
-        (_, entry) => entry,
     }
 }
 
@@ -1063,7 +1063,7 @@ pub fn filter_reply(
     })
 }
 
-/// Hides a token's secret, and returns whether there was one. A copy for another datacenter carries
+/// Hides an item's secret, and returns whether there was one. A copy for another datacenter carries
 /// a derived key; whether it includes the secret was decided before.
 fn hide_secret(item: &mut causeway_proto::acl::Item) -> bool {
     match &mut item.item {
@@ -1071,6 +1071,7 @@ fn hide_secret(item: &mut causeway_proto::acl::Item) -> bool {
             HIDDEN.clone_into(&mut token.secret_id);
             true
         }
+        Some(Of::AuthMethod(method)) => hide_credential(&mut method.config),
         _ => false,
     }
 }

@@ -420,6 +420,7 @@ impl Acls {
             local: false,
             expires_ms: 0,
             authorizer,
+            replicator: None,
             primary_reply: None,
         })
     }

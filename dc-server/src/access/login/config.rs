@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use causeway_proto::access::Secret;
+use causeway_proto::access::{HIDDEN, Secret};
 use causeway_proto::acl::AuthMethod;
 use causeway_util::duration;
 use causeway_util::filter::Shape;
@@ -451,4 +451,21 @@ fn source(json_fields: &JsonFields<'_>) -> Result<Source, ConfigError> {
         keys.extend(key::from_pem(pem).map_err(|error| ConfigError::Key(at, error))?);
     }
     Ok(Source::Static(keys))
+}
+
+/// Hides the credential in the configuration of an auth method, and returns whether there was one.
+pub(crate) fn hide_credential(config: &mut String) -> bool {
+    let mut fields: serde_json::Map<String, Value> =
+        serde_json::from_str(config).unwrap_or_default();
+    let mut is_hidden = false;
+    for (key, value) in &mut fields {
+        if key.eq_ignore_ascii_case("ServiceAccountJWT") {
+            *value = HIDDEN.into();
+            is_hidden = true;
+        }
+    }
+    if is_hidden {
+        *config = Value::Object(fields).to_string();
+    }
+    is_hidden
 }

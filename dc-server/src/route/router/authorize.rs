@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use causeway_proto::access::{Access, DENIED};
+use causeway_proto::access::{Access, Authorizer, DENIED};
 use causeway_proto::catalog::{RegisterRequest, ServiceHealth};
 use causeway_proto::kv;
 use causeway_proto::meta::{Meta, direct_caller};
@@ -16,7 +16,7 @@ use super::Router;
 use super::body::hold_until_sent;
 use super::call::{Attempt, Call, classify, refusal, timed_out};
 use crate::access::acl::authorize::{AccessDecision, Need, ReplyFilter};
-use crate::access::acl::{self, Acls, Credential, Identity};
+use crate::access::acl::{self, Acls, Credential, Identity, confinement};
 use crate::access::exports::authorize;
 use crate::access::exports::enforcer::{filtered, follow};
 use crate::route::decide::{Proof, is_long};
@@ -196,6 +196,26 @@ impl Router {
         }
     }
 
+    /// The permissions that a token has in this call.
+    fn rights_for<'a>(
+        &self,
+        call: &Call,
+        acls: &Acls,
+        identity: &'a Identity,
+    ) -> &'a Arc<Authorizer> {
+        let is_source = || {
+            let state = self.store.state();
+            acls.primary().is_none()
+                || state
+                    .acl_primary()
+                    .is_some_and(|record| confinement::was_primary(record, &self.datacenter))
+        };
+        let replicator = identity.replicator.as_ref();
+        replicator
+            .filter(|_| confinement::is_replication(call.method.path, &call.body, is_source))
+            .unwrap_or(&identity.authorizer)
+    }
+
     /// Answers a call as far as its token allows.
     pub(super) async fn with_token(&self, call: &Call, proof: Proof) -> Result<Attempt, Status> {
         let Some(acls) = &self.acls else {
@@ -215,7 +235,7 @@ impl Router {
                 None => resolve(acls, call, credential).await?,
             };
 
-            let rights = &identity.authorizer;
+            let rights = self.rights_for(call, acls, &identity);
             let entry = if rights.allows_everything() {
                 AccessDecision::Whole
             } else {
@@ -227,18 +247,15 @@ impl Router {
                     &state,
                     acls.settings().key_list,
                 );
-                acl::authorize::refine(
-                    path,
-                    entry.inspect_err(|status| {
-                        metrics::counter!("causeway_acl_refused_total").increment(1);
-                        tracing::debug!(
-                            accessor = identity.accessor,
-                            path,
-                            why = status.message(),
-                            "refused"
-                        );
-                    })?,
-                )
+                entry.inspect_err(|status| {
+                    metrics::counter!("causeway_acl_refused_total").increment(1);
+                    tracing::debug!(
+                        accessor = identity.accessor,
+                        path,
+                        why = status.message(),
+                        "refused"
+                    );
+                })?
             };
             if let AccessDecision::Answer(message) = entry {
                 self.audit_denied_txn(call, &message);

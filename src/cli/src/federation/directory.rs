@@ -7,7 +7,7 @@ use std::path::Path;
 use causeway_config::options::load::CONFIG_DIR;
 use causeway_config::plan::sockaddr::is_private;
 use causeway_gateway::Access;
-use causeway_proto::access::GLOBAL_MANAGEMENT;
+use causeway_proto::access::{GLOBAL_MANAGEMENT, REPLICATION_RULES};
 use causeway_proto::name;
 use causeway_util::{files, uuid};
 use serde_json::{Value, json};
@@ -402,9 +402,6 @@ pub(super) struct TokenSpec<'a> {
 /// Rules of [`Tokens::agent`]: register the nodes of this datacenter, and store the shared state of
 /// its gateways.
 pub(super) const AGENT: &str = r#"node_prefix "" { policy = "write" } service_prefix "" { policy = "read" } key_prefix "causeway/federation/" { policy = "write" }"#;
-/// Rules of [`Tokens::replication`]. Read access suffices, since replicated tokens contain no
-/// secrets.
-pub(super) const REPLICATION: &str = r#"acl = "read" operator = "read" service_prefix "" { policy = "read" } query_prefix "" { policy = "read" }"#;
 
 impl Tokens {
     pub(super) fn new() -> Self {
@@ -429,7 +426,12 @@ impl Tokens {
             token("operators", &self.operators, GLOBAL_MANAGEMENT, own()),
             token("servers", &self.agent, AGENT, own()),
             // Valid in all, since any datacenter may become the primary.
-            token("replication", &self.replication, REPLICATION, Vec::new()),
+            token(
+                "replication",
+                &self.replication,
+                REPLICATION_RULES,
+                Vec::new(),
+            ),
         ]
     }
 }

@@ -798,15 +798,11 @@ fn secrets_are_for_who_may_write() {
         ..ItemsReply::default()
     };
     let entry = enter_with(
-        Need::Acl(Access::Read),
+        need("/causeway.acl.v1.Acl/List").unwrap(),
         "acl = \"read\"",
         &kv::GetRequest::default(),
     );
     assert_eq!(entry, Ok(AccessDecision::Part(ReplyFilter::Tokens)));
-    assert_eq!(
-        refine("/causeway.acl.v1.Acl/Get", entry.unwrap()),
-        AccessDecision::Part(ReplyFilter::Token)
-    );
     let (seen, _) = filter_reply(
         ReplyFilter::Tokens,
         &authorizer_of("acl = \"read\""),

@@ -121,23 +121,23 @@ fn token_instructions(name: &str, access: &Access) -> String {
         primary,
         default_policy,
     } = access;
-    let token = |of: &str, rules: &str| {
+    let token = |of: &str, scope: &str, rules: &str| {
         format!(
-            "  causeway acl policy create -name {name}-{of} -rules '{rules}'\n\
+            "  causeway acl policy create -name {name}-{of}{scope} -rules '{rules}'\n\
              \x20 causeway acl token create -description {name}-{of} -policy-name {name}-{of}\n"
         )
     };
-    let servers = token("servers", directory::AGENT);
-    // Older releases replicate tokens with their secrets.
-    let copies = token(
-        "replication",
-        &directory::REPLICATION.replace("acl = \"read\"", "acl = \"write\""),
+    let servers = token(
+        "servers",
+        &format!(" -valid-datacenter {name}"),
+        directory::AGENT,
     );
+    let copies = token("replication", "", causeway_proto::access::REPLICATION_RULES);
     format!(
         "\nAccess control is on, here too (default policy {default_policy}); {primary} keeps the tokens, and made none for {name}. There:\n\n\
          {servers}{copies}\n\
          Their SecretIDs go into the configuration of {name}: \"acl\": {{ \"tokens\": {{ \"agent\": \"...\", \"replication\": \"...\" }} }}.\n\
-         acl = \"read\" is enough for the second one once {primary} runs this release.\n"
+         The second one needs acl = \"write\" for as long as {primary} runs release 0.1.0.\n"
     )
 }
 

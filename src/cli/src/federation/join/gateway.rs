@@ -173,6 +173,7 @@ fn config(datacenter: &Datacenter, neighbour: &Neighbour, token: &str) -> Value 
     }) = &datacenter.access
     {
         config["primary_datacenter"] = json!(primary);
+        config["gateway"]["connect_without_token"] = json!(false);
         config["acl"] = json!({ "enabled": true, "default_policy": default_policy, "tokens": { "agent": token } });
     }
     if datacenter.public.is_some() {
@@ -190,7 +191,7 @@ fn token_instructions(name: &str, file: &Path) -> String {
         "\nIt needs an ACL token, and none came with the join token. Where you may write ACLs:\n\n\
          \x20 causeway acl token create -description {name}-servers -policy-name {name}-servers\n\n\
          Its SecretID goes into {}: \"acl\": {{ \"tokens\": {{ \"agent\": \"...\" }} }}. If there is no such policy, create it first:\n\n\
-         \x20 causeway acl policy create -name {name}-servers -rules '{}'\n\n",
+         \x20 causeway acl policy create -name {name}-servers -valid-datacenter {name} -rules '{}'\n\n",
         file.display(),
         directory::AGENT
     )
