@@ -93,6 +93,24 @@ fn health(at: &Node, code: u16, tolerance: u64) -> Value {
 }
 
 #[test]
+fn a_renamed_server_counts_as_healthy() {
+    let mut federation = Federation::start("renamed", 1, 3);
+    health(federation.agent("dc1"), 200, 1);
+    let server = federation.node_mut("dc1-server-3");
+    server.kill();
+    std::fs::remove_file(server.dir.join("data/identity")).unwrap();
+    server.edit_config(|config| config["node_name"] = json!("a-new-name"));
+    server.start();
+
+    let agent = federation.agent("dc1");
+    voters(agent, &["a-new-name", "dc1-server-1", "dc1-server-2"]);
+    wait("the new name to be healthy", TEST_TIMEOUT, || {
+        let shown = health(agent, 200, 1).to_string();
+        shown.contains("a-new-name").then_some(()).ok_or(shown)
+    });
+}
+
+#[test]
 fn servers_come_go_and_hand_over() {
     let mut federation = Federation::prepare("operator", 1, 4);
     federation.configure(|node| {

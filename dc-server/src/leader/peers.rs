@@ -55,7 +55,7 @@ pub struct Candidate {
 
 /// Finds the servers among the members.
 pub fn servers(members: &[Member], datacenter: &str) -> Vec<Candidate> {
-    members
+    let mut servers: Vec<Candidate> = members
         .iter()
         .filter(|m| m.is_server() && (m.tag(tag::DC).is_empty() || m.tag(tag::DC) == datacenter))
         .filter_map(|m| {
@@ -71,7 +71,16 @@ pub fn servers(members: &[Member], datacenter: &str) -> Vec<Candidate> {
                 feature_level: feature::of_tag(m.tag(tag::FEATURE_LEVEL)),
             })
         })
-        .collect()
+        .collect();
+    // A server that was renamed is also listed under its old name, as failed or left.
+    let is_alive = |server: &Candidate| server.status == MemberStatus::Alive;
+    let alive: BTreeSet<u64> = servers
+        .iter()
+        .filter(|s| is_alive(s))
+        .map(|s| s.id)
+        .collect();
+    servers.retain(|server| is_alive(server) || !alive.contains(&server.id));
+    servers
 }
 
 /// A server's answer about its Raft configuration.
