@@ -43,6 +43,7 @@ pub(crate) fn private(network: u8, count: u8) -> Vec<Ipv4Addr> {
 }
 
 /// The situations of the table, each of which has a test below.
+const RECOMMENDED: &str = "**recommended:** two hubs and a standby";
 const ROUTED: &str = "the datacenters reach each other";
 const ONE_PUBLIC: &str = "only dc1 has a public address";
 const FORWARDED_TO_ONLY: &str = "the public address forwards port 443 to the only server";
@@ -58,6 +59,7 @@ fn every_row_has_a_test() {
     assert_eq!(
         situations,
         [
+            RECOMMENDED,
             ROUTED,
             ONE_PUBLIC,
             FORWARDED_TO_ONLY,
@@ -211,6 +213,37 @@ fn the_fixture_fails_over_and_logs_plain_text() {
     let deployment = Deployment::start("failover");
     web_fails_over(&deployment);
     crate::diagnosis::the_log_has_no_rust_syntax(&deployment);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_recommended_layout_survives_the_loss_of_its_primary() {
+    let hub = |network| (private(network, 3), Uplink::Forwarded(private(network, 3)));
+    let deployment = created(
+        RECOMMENDED,
+        &[hub(1), hub(2), (private(3, 3), Uplink::DialsOut)],
+    );
+    for (situation, expected) in [(RECOMMENDED, 0), (ONE_PUBLIC, 3)] {
+        let script = format!("mkdir {expected}; cd {expected}; {}", command(situation));
+        let text = deployment.agent("dc1").shell(&script).unwrap();
+        assert_eq!(
+            text.matches("Single point of failure").count(),
+            expected,
+            "{text}"
+        );
+    }
+    deployment.start_agents(&Options::default());
+    let branch = deployment.server("dc3");
+    wait("the doctor to find no single point", TEST_TIMEOUT, || {
+        let text = branch.shell("causeway federation doctor dc3")?;
+        (!text.contains("single-")).then_some(()).ok_or(text)
+    });
+
+    deployment
+        .servers("dc1")
+        .into_iter()
+        .for_each(Machine::kill);
+    reaches(branch, "web.service.dc2.consul", &["dc2"]);
 }
 
 #[test]

@@ -99,6 +99,36 @@ fn describe_hubs(datacenters: &[Datacenter]) -> Option<String> {
     Some(text)
 }
 
+/// Names what this layout does not survive, each with its remedy.
+fn describe_single_points(datacenters: &[Datacenter]) -> String {
+    let names = |is_it: fn(&Datacenter) -> bool| {
+        Vec::from_iter(
+            datacenters
+                .iter()
+                .filter(|dc| is_it(dc))
+                .map(|dc| dc.name.as_str()),
+        )
+    };
+    let mut points = Vec::new();
+    if let ([hub], 3..) = (
+        &names(Datacenter::has_public_address)[..],
+        datacenters.len(),
+    ) {
+        points.push(format!("only {hub} has a public address. Without it, datacenters that cannot dial each other's private addresses are cut off. Give a second one an address with -public"));
+    }
+    if let ([holder], 2..) = (&names(|dc| dc.authority)[..], datacenters.len()) {
+        points.push(format!("only {holder} has the CA key. Without it, no certificate is renewed. Name a second datacenter with -standby"));
+    }
+    let small = names(|dc| dc.machines.len() < 3).join(", ");
+    if !small.is_empty() {
+        points.push(format!("every server of {small}. A datacenter needs three servers to survive the loss of one, so list three addresses"));
+    }
+    let lines = points
+        .iter()
+        .flat_map(|point| ["==> Single point of failure: ", point.as_str(), "\n"]);
+    lines.collect()
+}
+
 /// Makes each datacenter dial the others or the [`hubs`], and the first one the primary. It also
 /// gets the authority's key, unless that is `offline`.
 fn federate(datacenters: &mut [Datacenter], offline: bool) {
@@ -343,7 +373,7 @@ pub(crate) fn created(input: &Input) -> Result<String, FederationError> {
             "==> Keep {CA_KEY} and a copy of {first}/token outside all datacenters: you need them if {first} is lost\n"
         ));
     }
-    Ok(text)
+    Ok(text + &describe_single_points(&datacenters))
 }
 
 #[cfg(test)]
@@ -393,6 +423,40 @@ mod tests {
             json!(["none", null, [hub]]),
         ];
         assert_eq!(settings, expected);
+    }
+
+    #[test]
+    fn single_points_of_failure_are_named() {
+        let points = [
+            "only a has a public",
+            "only a has the CA key",
+            "every server of",
+        ];
+        for (layout, standbys, expected) in [
+            ("a=x b=10.2.0.1 c=10.3.0.1", 0, [true, true, true]),
+            ("a=x b=10.2.0.1", 1, [false, false, true]),
+            (
+                "a=u,v,w b=x,y,z c=10.3.0.1,10.3.0.2",
+                1,
+                [false, false, true],
+            ),
+            ("a=u,v,w b=x,y,z", 0, [false, true, false]),
+            ("a=u,v,w", 0, [false; 3]),
+        ] {
+            let mut all = Vec::from_iter(
+                layout
+                    .split(' ')
+                    .map(|text| Datacenter::parse(text).unwrap()),
+            );
+            federate(&mut all, false);
+            add_standbys(&mut all, &["b".to_owned()][..standbys], false).unwrap();
+            let text = describe_single_points(&all);
+            assert_eq!(
+                points.map(|point| text.contains(point)),
+                expected,
+                "{layout}: {text}"
+            );
+        }
     }
 
     #[test]
