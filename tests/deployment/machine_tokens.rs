@@ -74,3 +74,40 @@ fn a_read_only_token_sees_the_primary_and_no_credential() {
         assert_eq!(shown["Config"]["Host"], host);
     }
 }
+
+#[test]
+fn a_slip_in_a_file_does_not_print_its_token() {
+    let deployment = Deployment::shared();
+    let server = deployment.server("dc2");
+    for slip in [
+        "= abc98765-1",
+        "= 98765abc-1",
+        r#"= ["abc98765"]"#,
+        r#"= ["a" "abc98765"]"#,
+    ] {
+        fs::write(
+            server.home.join("slip.hcl"),
+            format!("acl {{ tokens {{ agent {slip} }} }}"),
+        )
+        .unwrap();
+        let error = server.shell("causeway validate slip.hcl").unwrap_err();
+        assert!(
+            error.contains("slip.hcl") && !error.contains("98765"),
+            "{error}"
+        );
+    }
+}
+
+#[test]
+fn a_description_forges_no_line() {
+    let deployment = Deployment::shared();
+    let create = [
+        "acl",
+        "policy",
+        "create",
+        "-name=two-lines",
+        "-description=a\nID: b",
+    ];
+    let shown = deployment.server("dc1").run(&create);
+    assert!(shown.contains("a\\x0aID: b"), "{shown}");
+}

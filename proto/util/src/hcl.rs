@@ -109,11 +109,12 @@ enum Token {
 }
 
 impl Token {
+    /// Names the token without its content, which may be a secret.
     fn describe(&self) -> String {
         match self {
-            Self::Word(word) => format!("the word {word}"),
-            Self::Text(text) => format!("the text {text:?}"),
-            Self::Number(number) => number.clone(),
+            Self::Word(_) => "a word".to_owned(),
+            Self::Text(_) => "a text".to_owned(),
+            Self::Number(_) => "a number".to_owned(),
             Self::Assign => "=".to_owned(),
             Self::Colon => "a colon".to_owned(),
             Self::Comma => "a comma".to_owned(),
@@ -552,15 +553,15 @@ impl<'a> Parser<'a> {
             Token::Word(_) | Token::Number(_) if self.lexer.dialect == Dialect::Rules => {
                 Ok(Node::Plain(Value::Null))
             }
-            Token::Word(word) => Err(self.lexer.error(
+            Token::Word(_) => Err(self.lexer.error(
                 offset,
-                format!("{word} is no value; text is written in double quotes"),
+                "this word is no value; text is written in double quotes",
             )),
             Token::Number(text) => match number(&text) {
                 Some(number) => Ok(Node::Plain(number)),
                 None => Err(self.lexer.error(
                     offset,
-                    format!("{text} is not a number; text is written in double quotes"),
+                    "this is not a number; text is written in double quotes",
                 )),
             },
             token => Err(self.lexer.error(

@@ -148,7 +148,7 @@ fn rules_are_read_as_they_were() {
     for (wrong, says) in [
         (
             "{\"a\": 1} b",
-            "line 1, column 10: the rules end before the word b",
+            "line 1, column 10: the rules end before a word",
         ),
         (
             "key \u{201c}a\u{201d}",
@@ -171,11 +171,11 @@ fn errors_say_where() {
         ),
         (
             "a = 1\nb = foo",
-            "line 2, column 5: foo is no value; text is written in double quotes",
+            "line 2, column 5: this word is no value; text is written in double quotes",
         ),
         (
             "a = null",
-            "line 1, column 5: null is no value; text is written in double quotes",
+            "line 1, column 5: this word is no value; text is written in double quotes",
         ),
         (
             "a: 1",
@@ -183,7 +183,7 @@ fn errors_say_where() {
         ),
         (
             "a 1",
-            "line 1, column 3: = or { is expected after a key, not 1",
+            "line 1, column 3: = or { is expected after a key, not a number",
         ),
         (
             "a b = 1",
@@ -198,7 +198,7 @@ fn errors_say_where() {
         ("a = [1", "line 1, column 5: this [ has no ]"),
         (
             "a = [1 2]",
-            "line 1, column 8: a comma or ] is expected here, not 2",
+            "line 1, column 8: a comma or ] is expected here, not a number",
         ),
         ("}", "line 1, column 1: a key is expected here, not }"),
         (
@@ -227,15 +227,15 @@ fn errors_say_where() {
         ),
         (
             "a = 08",
-            "line 1, column 5: 08 is not a number; text is written in double quotes",
+            "line 1, column 5: this is not a number; text is written in double quotes",
         ),
         (
             "a = 10s",
-            "line 1, column 5: 10s is not a number; text is written in double quotes",
+            "line 1, column 5: this is not a number; text is written in double quotes",
         ),
         (
             "a = 99999999999999999999",
-            "line 1, column 5: 99999999999999999999 is not a number; text is written in double quotes",
+            "line 1, column 5: this is not a number; text is written in double quotes",
         ),
         (
             "a = <<E\nx\n",

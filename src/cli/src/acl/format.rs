@@ -5,6 +5,7 @@ use causeway_api::documents::acl::{
     Token,
 };
 
+use crate::args::printable::cell;
 use crate::client::Document;
 
 /// A kind of ACL object, for the code that all kinds share.
@@ -65,6 +66,7 @@ impl Lines {
     }
 
     fn field(&mut self, title: &str, value: &str) {
+        let value = cell(value);
         self.text.push_str(&format!(
             "{}{title:width$}{value}\n",
             self.indent,

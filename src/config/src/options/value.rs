@@ -118,13 +118,14 @@ fn holds_several(text: &str) -> bool {
         .contains(|c: char| c == ',' || c.is_whitespace())
 }
 
+/// Names a value without any text in it, which may be a secret.
 fn describe(v: &Value) -> String {
-    let mut text = v.to_string();
-    if text.len() > 40 {
-        text.truncate(text.char_indices().take(40).last().map_or(0, |(i, _)| i));
-        text.push('…');
+    match v {
+        Value::String(_) => "text".to_owned(),
+        Value::Array(_) => "this list".to_owned(),
+        Value::Object(_) => "a block".to_owned(),
+        plain => plain.to_string(),
     }
-    text
 }
 
 /// Parses the text of a flag or default.
