@@ -1,10 +1,11 @@
 //! Locks outlive a datacenter in a quorum that is set up as `docs/quorum.md` says.
 
 mod patroni;
+mod upkeep;
 
 use std::fs;
 use std::net::Ipv4Addr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
@@ -32,6 +33,21 @@ impl Drop for Quorum {
     fn drop(&mut self) {
         self.members.iter().for_each(Machine::kill);
     }
+}
+
+/// Copies the files of one member to where the manual says, and returns that member.
+fn install(deployment: &Deployment, directory: &Path, host: &Machine) -> Machine {
+    let own = directory.join(&host.datacenter);
+    for server in deployment.servers(&host.datacenter) {
+        copy_directory(&own.join("for-servers"), &server.config_dir);
+        server.signal("HUP");
+    }
+    copy_directory(&own.join("for-agent"), &host.config_dir);
+    host.signal("HUP");
+
+    let member = host.beside("member", PORT);
+    copy_directory(&own, &member.config_dir);
+    member
 }
 
 impl Quorum {
@@ -66,17 +82,7 @@ impl Quorum {
         let members = hosts.map(|host| {
             let host = deployment.machine(host);
             prepare_host(host);
-            let own = directory.join(&host.datacenter);
-            for server in deployment.servers(&host.datacenter) {
-                copy_directory(&own.join("for-servers"), &server.config_dir);
-                server.signal("HUP");
-            }
-            copy_directory(&own.join("for-agent"), &host.config_dir);
-            host.signal("HUP");
-
-            let member = host.beside("member", PORT);
-            copy_directory(&own, &member.config_dir);
-            member
+            install(&deployment, &directory, host)
         });
         let token = fs::read_to_string(directory.join("client.d/token"))
             .unwrap()

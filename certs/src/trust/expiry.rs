@@ -41,7 +41,7 @@ impl Validity {
     /// Notice for operators; `None`: nothing to do.
     pub(crate) fn notice(&self, now: SystemTime) -> Option<String> {
         let (what, remedy) = if self.ends_with_authority() {
-            let remedy = "run `causeway federation rotate authority`, which replaces it and all certificates; its key is needed";
+            let remedy = "run `causeway federation rotate authority`, which replaces it and all certificates; its key is needed. For a member of a quorum, follow \"Renew the certificates\" in docs/quorum.md instead";
             ("the CA, and all certificates with it,", remedy)
         } else {
             let remedy = "issue another with `causeway tls cert create` and put it in its place, no restart is needed; or give a gateway the CA key (gateway.ca_key_file), which renews all";

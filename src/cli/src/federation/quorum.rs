@@ -26,12 +26,18 @@ use crate::client::{self, Api, ApiError};
 /// The command.
 pub static QUORUM: Command = Command {
     name: "federation quorum",
-    operands: "create DATACENTER...",
+    operands: "create DATACENTER... | replace OLD NEW",
     rest: Rest::Flags,
     about: "Create the configuration of a Raft cluster across three to seven datacenters, for locks that outlive one",
     more: "It writes a directory with one member for each datacenter, and prints the steps that start them. It is refused if the loss\n\
-           of one datacenter would end the quorum. It needs operator:read and, with access control, acl:write in the primary.",
+           of one datacenter would end the quorum. It needs operator:read and, with access control, acl:write in the primary.\n\
+           `replace` writes that directory for a running quorum in which the datacenter NEW takes the place of OLD.",
     flags: &[
+        flag(
+            "from",
+            "dir",
+            "With replace: the configuration directory of a member. Default: /etc/causeway/NAME.",
+        ),
         flag(
             "name",
             "name",
@@ -53,13 +59,15 @@ pub static QUORUM: Command = Command {
 };
 
 fn parse(input: &Input) -> Result<Quorum, Box<str>> {
-    let Some((_, members)) = input
-        .operands
-        .split_first()
-        .filter(|(word, _)| *word == "create")
-    else {
-        return Err("Usage: causeway federation quorum create [options] dc1 dc2 dc3".into());
+    let (is_new, members) = match input.operands.split_first() {
+        Some((word, members)) if word == "create" => (true, members),
+        Some((word, pair @ [_, _])) if word == "replace" => (false, pair),
+        _ => return Err("Usage: causeway federation quorum create [options] dc1 dc2 dc3\n       causeway federation quorum replace [options] OLD NEW".into()),
     };
+    let misplaced = if is_new { "from" } else { "port" };
+    if input.value(misplaced).is_some() {
+        return Err("-port goes with create, and -from with replace".into());
+    }
     if input.value("datacenter").is_some() {
         return Err(
             "-datacenter has no meaning here: name the datacenters after \"create\"".into(),
@@ -70,7 +78,6 @@ fn parse(input: &Input) -> Result<Quorum, Box<str>> {
         .iter()
         .map(|text| checked(text))
         .collect::<Result<Vec<_>, _>>()?;
-    layout::check_members(&members).map_err(|error| error.to_string())?;
 
     // The name becomes part of a service's name.
     let name = checked(input.value("name").unwrap_or("global"))?;
@@ -79,19 +86,40 @@ fn parse(input: &Input) -> Result<Quorum, Box<str>> {
             format!("-name {name:?}: use up to 32 letters, digits and inner hyphens").into(),
         );
     }
+    let domain = input
+        .value("domain")
+        .unwrap_or("consul")
+        .trim_end_matches('.')
+        .to_owned();
+    if let (false, [old, new]) = (is_new, members.as_slice()) {
+        let installed = format!("/etc/causeway/{name}");
+        let from = Path::new(input.value("from").unwrap_or(&installed));
+        let quorum = Quorum::read(from, domain).map_err(|error| {
+            format!("Cannot read the quorum: {error}. Name a member's directory with -from")
+        })?;
+        return replace(quorum, old, new);
+    }
+
+    layout::check_members(&members).map_err(|error| error.to_string())?;
     let highest = i64::from(u16::MAX) - 2 * members.len() as i64;
     let port = Some(input.integer("port", 8510)?).filter(|port| (1024..=highest).contains(port));
     let port = port.and_then(|port| u16::try_from(port).ok());
     Ok(Quorum {
         port: port.ok_or_else(|| format!("-port: choose a number from 1024 to {highest}"))?,
-        domain: input
-            .value("domain")
-            .unwrap_or("consul")
-            .trim_end_matches('.')
-            .to_owned(),
+        domain,
+        existing: None,
         name,
         members,
     })
+}
+
+/// Gives the place of one member to another datacenter. The others keep their addresses and ports.
+fn replace(mut quorum: Quorum, old: &str, new: &str) -> Result<Quorum, Box<str>> {
+    let all = quorum.members.join(", ");
+    let place = quorum.members.iter_mut().find(|member| *member == old);
+    new.clone_into(place.ok_or_else(|| format!("{old} has no member; the members are in {all}"))?);
+    layout::check_members(&quorum.members).map_err(|error| error.to_string())?;
+    Ok(quorum)
 }
 
 /// Creates the tokens with which the members' machines register their services, and the policy
@@ -142,6 +170,10 @@ fn steps(quorum: &Quorum, has_access_control: bool) -> String {
              3. Copy {name}/DATACENTER to that machine as /etc/causeway/{name}, and run `causeway agent -config-dir /etc/causeway/{name}` there.\n    \
              Only their owner may read these files: give each copy to the user that runs the agent.\n"
     );
+    if quorum.existing.is_some() {
+        return text
+            + "==> Where a member runs already, copy over its files and leave it running. The replaced member loses its vote once the new one has joined.\n";
+    }
     if has_access_control {
         text += &format!(
             "==> The DNS tokens of these agents and of the gateways need the policy {service}, unless they may read all services. A local token counts as the anonymous one, for which you run:\n    \
@@ -210,6 +242,13 @@ mod tests {
             (&[], &three[..3], "3 to 7"),
             (&[], &["create", "dc1", "dc2", "DC1"], "dc1 is named twice"),
             (&[], &["create", "dc1", "dc2", "../x"], "../x"),
+            (&[], &["replace", "dc1"], "Usage"),
+            (
+                &[("from", "absent")],
+                &["replace", "dc1", "dc4"],
+                "absent/server.json",
+            ),
+            (&[("from", "absent")], &three, "-from"),
             (&[("name", "../x")], &three, "../x"),
             (&[("name", "a_b")], &three, "-name"),
             (&[("port", "65530")], &three, "-port"),

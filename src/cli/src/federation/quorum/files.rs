@@ -4,13 +4,14 @@
 //! primary datacenter once it exists.
 
 use std::net::Ipv4Addr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use causeway_agent::tunnel::address;
 use causeway_agent::tunnel::host::{Host, Kind as HostKind};
 use causeway_certs::tls_command::{CaOptions, CertOptions, Kind, TlsError, create_ca, create_cert};
 use causeway_proto::selector::PEERS_KEY;
 use causeway_util::{files, uuid};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::federation::directory::{Datacenter, Secrets, beside};
@@ -33,6 +34,14 @@ pub(super) struct Quorum {
     pub(super) port: u16,
     /// The datacenters that run a member. Each member is named after its datacenter.
     pub(super) members: Vec<String>,
+    /// What its files are made from, if it runs already.
+    pub(super) existing: Option<Existing>,
+}
+
+/// The directory of one member of a running quorum. Its certificates suit every member.
+pub(super) struct Existing {
+    directory: PathBuf,
+    shared: Shared,
 }
 
 /// Where the other members reach one. Each has ports of its own, so that none of them is taken on
@@ -45,6 +54,7 @@ struct Member<'a> {
 }
 
 /// The secrets that all members share.
+#[derive(Clone)]
 struct Shared {
     gossip_key: String,
     management_token: String,
@@ -56,11 +66,52 @@ fn write_json(path: &Path, value: &Value) -> Result<(), FederationError> {
     write(path, &format!("{value:#}\n"))
 }
 
+fn copy(from: &Path, to: &Path) -> Result<(), FederationError> {
+    write(to, &std::fs::read_to_string(from).map_err(disk(from))?)
+}
+
+/// Reads one value of a generated file.
+fn read_value<T: DeserializeOwned>(path: &Path, pointer: &str) -> Result<T, FederationError> {
+    let text = std::fs::read_to_string(path).map_err(disk(path))?;
+    let all = serde_json::from_str::<Value>(&text).ok();
+    all.and_then(|all| T::deserialize(all.pointer(pointer)?).ok())
+        .ok_or_else(|| {
+            FederationError::Usage(format!(
+                "{} has no {pointer}, so `federation quorum` did not write it",
+                path.display()
+            ))
+        })
+}
+
 fn tls_error(error: TlsError) -> FederationError {
     FederationError::Usage(error.to_string())
 }
 
 impl Quorum {
+    /// Reads a running quorum from the directory of one of its members.
+    pub(super) fn read(directory: &Path, domain: String) -> Result<Self, FederationError> {
+        let server = directory.join("server.json");
+        let name: String = read_value(&server, "/datacenter")?;
+        let agent = directory.join(format!("for-agent/quorum-{name}-agent.json"));
+        let members: String = read_value(&agent, &format!("/services/1/meta/{PEERS_KEY}"))?;
+        let shared = Shared {
+            gossip_key: read_value(&server, "/encrypt")?,
+            management_token: read_value(&server, "/acl/tokens/initial_management")?,
+            member_token: read_value(&server, "/acl/tokens/agent")?,
+            client_token: read_value(&server, "/acl/initial_tokens/1/secret")?,
+        };
+        Ok(Self {
+            name,
+            domain,
+            port: read_value(&server, "/ports/https")?,
+            members: members.split(',').map(str::to_owned).collect(),
+            existing: Some(Existing {
+                directory: directory.to_owned(),
+                shared,
+            }),
+        })
+    }
+
     /// The service under which programs find the member of their datacenter.
     pub(super) fn service(&self) -> String {
         format!("quorum-{}", self.name)
@@ -154,11 +205,22 @@ impl Quorum {
         token: &str,
     ) -> Result<(), FederationError> {
         let datacenter = self.datacenter();
+        write(&directory.join("token"), &format!("{token}\n"))?;
+        write(&directory.join("env"), &datacenter.env_at(self.port))?;
+        if let Some(existing) = &self.existing {
+            let pairs = ["server", "cli"]
+                .into_iter()
+                .flat_map(|kind| datacenter.pair(kind));
+            let mut files = pairs.chain([datacenter.ca()]);
+            return files.try_for_each(|file| {
+                copy(&existing.directory.join(&file), &directory.join(&file))
+            });
+        }
+
         let parent = Path::new("..");
-        let ca = directory.with_file_name(datacenter.ca());
-        write(
+        copy(
+            &directory.with_file_name(datacenter.ca()),
             &directory.join(datacenter.ca()),
-            &std::fs::read_to_string(&ca).map_err(disk(&ca))?,
         )?;
         for kind in kinds {
             let service = format!("{}.service.{}", self.service(), self.domain);
@@ -173,16 +235,11 @@ impl Quorum {
             };
             create_cert(directory, &options).map_err(tls_error)?;
         }
-        write(&directory.join("token"), &format!("{token}\n"))?;
-        write(&directory.join("env"), &datacenter.env_at(self.port))
+        Ok(())
     }
 
-    /// Writes all files. `service_tokens` has one for each member, or none without access control.
-    pub(super) fn write(
-        &self,
-        directory: &Path,
-        service_tokens: &[String],
-    ) -> Result<(), FederationError> {
+    /// Creates the CA, the secrets and the files for programs.
+    fn create_secrets(&self, directory: &Path) -> Result<Shared, FederationError> {
         let [management_token, member_token, client_token] =
             [(); 3].map(|()| uuid::v4_from_bits(rand::random()));
         let shared = Shared {
@@ -191,13 +248,26 @@ impl Quorum {
             member_token,
             client_token,
         };
-        std::fs::create_dir(directory).map_err(disk(directory))?;
         create_ca(directory, &CaOptions::default()).map_err(tls_error)?;
         self.write_credentials(
             &directory.join(CLIENT_DIRECTORY),
             &[Kind::Cli],
             &shared.client_token,
         )?;
+        Ok(shared)
+    }
+
+    /// Writes all files. `service_tokens` has one for each member, or none without access control.
+    pub(super) fn write(
+        &self,
+        directory: &Path,
+        service_tokens: &[String],
+    ) -> Result<(), FederationError> {
+        std::fs::create_dir(directory).map_err(disk(directory))?;
+        let shared = match &self.existing {
+            Some(existing) => existing.shared.clone(),
+            None => self.create_secrets(directory)?,
+        };
 
         for (at, member) in self.members().enumerate() {
             let own = directory.join(member.name);
@@ -231,6 +301,7 @@ mod tests {
             name: "global".to_owned(),
             domain: "consul".to_owned(),
             port: 8510,
+            existing: None,
             members: ["dc1", "dc2", "dc3"].map(str::to_owned).to_vec(),
         };
         let root = tempfile::tempdir().unwrap();
