@@ -1,4 +1,4 @@
-//! consul-esm runs the checks of a machine without an agent, as `docs/containers.md` says.
+//! Checks of a machine without an agent, which consul-esm runs as `docs/containers.md` says.
 
 use std::fs;
 
@@ -70,4 +70,53 @@ fn consul_esm_checks_an_external_service() {
     drop(first);
     host.set_healthy("billing", true);
     await_remote_dns(ResponseCode::NoError);
+}
+
+#[test]
+fn the_definition_of_a_check_stays_in_its_datacenter() {
+    let deployment = Deployment::start("definitions");
+    let (home, token) = (deployment.server("dc2"), &deployment.token("dc1"));
+    let definition = json!({ "Header": { "Authorization": ["hunter2"] } });
+    let registration = json!({
+        "Node": "billing-1", "Address": home.address, "Service": { "Service": "billing" },
+        "Check": { "Name": "external", "Status": "passing", "ServiceID": "billing", "Definition": definition },
+    });
+    home.put("/v1/catalog/register", token, &registration.to_string())
+        .ok()
+        .unwrap();
+    let query = r#"{"Name": "billing", "Service": {"Service": "billing"}}"#;
+    home.http("POST", "/v1/query", token, query).ok().unwrap();
+
+    let get =
+        r#"[{"Check": {"Verb": "get", "Check": {"Node": "billing-1", "CheckID": "external"}}}]"#;
+    for (method, path, body) in [
+        ("GET", "health/service/billing?", ""),
+        ("GET", "health/service/billing?cached&", ""),
+        ("GET", "health/checks/billing?", ""),
+        ("GET", "health/node/billing-1?", ""),
+        ("GET", "health/state/any?", ""),
+        ("GET", "internal/ui/node/billing-1?", ""),
+        ("GET", "query/billing/execute?", ""),
+        ("PUT", "txn?", get),
+    ] {
+        for from in ["dc2", "dc1"] {
+            let text = wait(path, TEST_TIMEOUT, || {
+                let text = deployment
+                    .agent(from)
+                    .http(method, &format!("/v1/{path}dc=dc2"), token, body)
+                    .ok()?
+                    .text();
+                if text.contains("external") {
+                    Ok(text)
+                } else {
+                    Err(text)
+                }
+            });
+            assert_eq!(
+                text.contains("hunter2"),
+                from == "dc2",
+                "{path} from {from}: {text}"
+            );
+        }
+    }
 }

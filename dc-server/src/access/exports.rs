@@ -7,6 +7,7 @@ pub mod authorize;
 #[cfg(test)]
 mod authorize_tests;
 mod connectable;
+pub mod definitions;
 pub mod enforcer;
 pub mod policy;
 pub(crate) mod readers;

@@ -32,6 +32,7 @@ use causeway_proto::view::{SubscribeRequest, TopicKind, ViewEvent};
 use prost::Message;
 use tonic::Status;
 
+use super::definitions::WithChecks;
 use super::policy::{Family, Op, Rights};
 use crate::access::frame::{body, message};
 use crate::access::journal::hide_authors;
@@ -224,6 +225,15 @@ pub struct Admission {
     pub family: Family,
     /// For a view of a node: its name, since it may become exported or unexported meanwhile.
     pub node: Option<String>,
+    /// The kind of the response, if the filter leaves definitions of checks in it.
+    pub checks: Option<WithChecks>,
+}
+
+impl Admission {
+    /// Whether the response is passed on as it is.
+    pub fn is_whole(&self) -> bool {
+        self.filter == Filter::Whole && self.checks.is_none()
+    }
 }
 
 /// Requests the rows of an inventory instead of its counts, which would include hidden items.
@@ -404,6 +414,7 @@ pub fn authorize(
         filter,
         family,
         node,
+        checks: WithChecks::of(path).filter(|_| all || filter == Filter::Whole),
     })
 }
 
@@ -580,6 +591,10 @@ pub fn filter_reply(
     let family = admitted.family;
     let sees = |name: &str| rights.service(family, Op::Read, name);
     let all = rights.services(family, Op::Read);
+    let answer = match admitted.checks {
+        Some(kind) => kind.without_definitions(answer).map_err(unreadable)?,
+        None => answer,
+    };
     Ok(match admitted.filter {
         Filter::Whole => answer,
         Filter::Nodes => {

@@ -963,6 +963,7 @@ fn left<M: Message + Default>(
         filter,
         family,
         node: None,
+        checks: None,
     };
     let bytes = filter_reply(
         &admitted,

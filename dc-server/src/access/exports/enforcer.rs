@@ -164,7 +164,7 @@ pub async fn filtered(
     rights: &Rights,
     store: &Store,
 ) -> Result<Response, Status> {
-    if admitted.filter == Filter::Whole {
+    if admitted.is_whole() {
         return Ok(response);
     }
     let (mut parts, body) = response.into_parts();
@@ -254,7 +254,7 @@ impl FilteredStream {
             if is_visible(&self.admitted, &self.rights, &self.store) != self.saw {
                 return Some(self.end("the exports of the node changed; retry"));
             }
-            if self.admitted.filter == Filter::Whole {
+            if self.admitted.is_whole() {
                 return Some(Ok(Frame::data(data)));
             }
 

@@ -455,8 +455,7 @@ fn source(json_fields: &JsonFields<'_>) -> Result<Source, ConfigError> {
 
 /// Hides the credential in the configuration of an auth method, and returns whether there was one.
 pub(crate) fn hide_credential(config: &mut String) -> bool {
-    let mut fields: serde_json::Map<String, Value> =
-        serde_json::from_str(config).unwrap_or_default();
+    let mut fields: Map<String, Value> = serde_json::from_str(config).unwrap_or_default();
     let mut is_hidden = false;
     for (key, value) in &mut fields {
         if key.eq_ignore_ascii_case("ServiceAccountJWT") {

@@ -258,6 +258,7 @@ mod tests {
             (&config["encrypt"], &config["acl"]["tokens"]["agent"]),
             (&json!(gossip), &json!(token))
         );
+        assert_eq!(config["gateway"]["connect_without_token"], false);
         for pair in [["cert_file", "key_file"], ["ca_file", "data_dir"]] {
             pair.iter()
                 .for_each(|key| config[*key] = json!(format!("/x/{key}")));
