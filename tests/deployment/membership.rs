@@ -127,6 +127,9 @@ fn commands_follow_a_promoted_primary() {
     }
 
     // dc3 lacks the CA key.
-    let output = three.cli(&["federation", "remove", "-force", "dc2"]);
+    let output = three.cli_as(
+        &deployment.token("dc3"),
+        &["federation", "remove", "-force", "dc2"],
+    );
     assert_eq!(output.status.code(), Some(2), "{}", printed(&output));
 }

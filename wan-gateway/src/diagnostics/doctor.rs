@@ -511,8 +511,7 @@ fn uplink(dialled: &[DialResult], linked: &BTreeSet<String>) -> Option<Finding> 
 pub(crate) const RENAME_ADVICE: &str = "Give one of them another name, or stop it";
 const NAME_TAKEN_ADVICE: &str = "give one of the two datacenters another name, or stop it; this check passes within five minutes after that";
 /// Advice at the end of a conflict between two processes of one gateway.
-pub(crate) const CLONE_ADVICE: &str =
-    "Stop the copy before the original restarts, and delete the copy's data directory";
+pub(crate) const CLONE_ADVICE: &str = "Stop the copy, and delete its data directory";
 
 /// Reports a conflict; `text` ends with [`RENAME_ADVICE`] or [`CLONE_ADVICE`].
 fn name_taken(datacenter: &str, text: &str) -> Finding {

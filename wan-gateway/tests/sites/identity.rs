@@ -112,7 +112,8 @@ async fn two_datacenters_do_not_answer_to_one_name() {
 async fn a_restart_is_no_clone_and_a_clone_takes_no_calls() {
     let federation = Federation::new(&["dc1", "dc2"]);
     let mut one = federation.datacenter("dc1").start().await;
-    let mut original = cluster(&federation, "only", &one).await;
+    let plan = federation.datacenter("dc2").outbound_only();
+    let mut original = plan.dials(&[one.addr()]).start().await;
     for _ in 0..3 {
         answered(&one, "dc2").await;
         original = original.kill().await.start().await;
@@ -125,17 +126,18 @@ async fn a_restart_is_no_clone_and_a_clone_takes_no_calls() {
 
     let clone = original.plan.start().await;
     says(&clone, "dc1 refuses this process as a clone").await;
-    says(&original, "the gateway only has a clone").await;
-    // A gateway that has forgotten both chooses the same one again.
-    for is_restarted in [false, true] {
-        if is_restarted {
-            one = one.kill().await.start().await;
+    for restarted in ["nobody", "dc1", "the original"] {
+        match restarted {
+            "dc1" => one = one.kill().await.start().await,
+            "the original" => original = original.kill().await.start().await,
+            _ => {}
         }
+        says(&original, "the gateway gw-dc2 has a clone").await;
         says(&one, "a gateway of dc2 has a clone").await;
         for _ in 0..20 {
             answered(&one, "dc2").await;
         }
-        assert_eq!(clone.toy.begun.load(Ordering::SeqCst), 0);
+        assert_eq!(clone.toy.begun.load(Ordering::SeqCst), 0, "{restarted}");
     }
 
     original.kill().await;

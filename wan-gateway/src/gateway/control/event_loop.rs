@@ -681,6 +681,7 @@ impl ControlLoop {
             if error.end == End::NameTaken {
                 self.names.record_own_refusal(now, &link.datacenter);
             } else if error.end == End::Cloned {
+                *self.context.first_linked_at.lock() = None;
                 let config = &self.context.config;
                 let found = format!(
                     "{} refuses this process as a clone: another one was linked first as the gateway {}",

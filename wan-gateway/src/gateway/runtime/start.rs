@@ -170,7 +170,7 @@ impl Gateway {
             removals: Arc::clone(&common.removals),
             log_limiter: Mutex::default(),
             process: rand::random::<u64>().max(1),
-            first_linked_at: std::sync::OnceLock::new(),
+            first_linked_at: Mutex::default(),
         };
 
         let initial = InitialState {

@@ -9,6 +9,8 @@
 //!
 //! Each process says how long ago it had its first link, and that decides which is the earlier one.
 //! So all gateways choose the same, whatever their clocks say, and also after their own restart.
+//! A refused process starts that count anew, and stays refused for a while, so that it does not take
+//! over when the original restarts or misses some probes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,6 +28,8 @@ use crate::transport::CloseCode;
 
 /// Bytes of gossip that are kept for a waiting link. The digests of probes reveal what is dropped.
 const MAX_WAITING_BYTES: usize = 256 << 10;
+/// How long a clone stays refused after it last answered together with the original.
+const REFUSAL_TIME: Duration = Duration::from_secs(30);
 
 /// A link whose process may be a clone. It ends with the timeout for a greeting at the latest.
 struct Waiting {
@@ -33,6 +37,7 @@ struct Waiting {
     since_ms: u64,
     frames: Vec<GossipFrame>,
     bytes: usize,
+    is_known_clone: bool,
     is_refused: bool,
 }
 
@@ -40,6 +45,8 @@ struct Waiting {
 pub(super) struct CloneGuard {
     context: Arc<Context>,
     waiting: BTreeMap<ConnId, Waiting>,
+    /// The latest clone of each datacenter: its process, and until when it is refused.
+    refused: BTreeMap<String, (u64, Instant)>,
 }
 
 /// The links to other processes that claim the same gateway as the link `id`.
@@ -86,6 +93,7 @@ impl CloneGuard {
         Self {
             context,
             waiting: BTreeMap::new(),
+            refused: BTreeMap::new(),
         }
     }
 
@@ -105,11 +113,16 @@ impl CloneGuard {
                 linked_for: Duration::from_millis(frame.linked_for_ms),
                 seen_at: now,
             });
-            if !seniors(now, id, connections).is_empty() {
+            let is_known_clone = self
+                .refused
+                .get(&frame.from_datacenter)
+                .is_some_and(|(process, until)| *process == frame.process && now < *until);
+            if is_known_clone || !seniors(now, id, connections).is_empty() {
                 self.waiting.entry(id).or_insert_with(|| Waiting {
                     since_ms: unix_ms(SystemTime::now()),
                     frames: Vec::new(),
                     bytes: 0,
+                    is_known_clone,
                     is_refused: false,
                 });
             }
@@ -144,6 +157,11 @@ impl CloneGuard {
                 return true;
             }
             let seniors = seniors(now, *id, connections);
+            if seniors.is_empty() && waiting.is_known_clone {
+                waiting.is_refused = true;
+                newcomer.link.close(CloseCode::Cloned);
+                return true;
+            }
             if seniors.is_empty() {
                 released.extend(waiting.frames.drain(..).map(|frame| (*id, frame)));
                 return false;
@@ -156,6 +174,12 @@ impl CloneGuard {
             {
                 Some(original) if newcomer.link.has_answered_since(since_ms) => {
                     waiting.is_refused = true;
+                    if let Some(process) = &newcomer.gossip.process {
+                        self.refused.insert(
+                            newcomer.link.datacenter.clone(),
+                            (process.id, now + REFUSAL_TIME),
+                        );
+                    }
                     refuse(now, newcomer, original, &self.context, names);
                 }
                 Some(_) => {}

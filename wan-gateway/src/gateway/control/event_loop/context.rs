@@ -2,7 +2,7 @@
 //! The handles and helpers that all parts of the control loop share.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
@@ -71,8 +71,8 @@ pub(crate) struct Context {
     pub(crate) log_limiter: Mutex<LogLimiter>,
     /// A random number by which peers tell this process from a clone. It is never 0.
     pub(crate) process: u64,
-    /// When this process established its first link.
-    pub(crate) first_linked_at: OnceLock<Instant>,
+    /// When this process established its first link since it started or was refused as a clone.
+    pub(crate) first_linked_at: Mutex<Option<Instant>>,
 }
 
 impl Context {
@@ -98,8 +98,8 @@ impl Context {
     pub(super) fn frame(&self, records: Vec<GatewayRecord>) -> GossipFrame {
         let linked_for = self
             .first_linked_at
-            .get()
-            .map_or(Duration::ZERO, Instant::elapsed);
+            .lock()
+            .map_or(Duration::ZERO, |at| at.elapsed());
         GossipFrame {
             process: self.process,
             linked_for_ms: u64::try_from(linked_for.as_millis()).unwrap_or(u64::MAX),

@@ -130,7 +130,7 @@ impl GossipReceiver {
         };
         apply_greeting(now, &received, connections, records);
         if connections.links.state(id) == State::Up {
-            self.context.first_linked_at.get_or_init(|| now);
+            self.context.first_linked_at.lock().get_or_insert(now);
         }
 
         let signs = connections
