@@ -236,7 +236,7 @@ mod tests {
             "{text}"
         );
         assert!(
-            rules("replication").contains("acl = \"write\"")
+            rules("replication").contains(causeway_proto::access::REPLICATION_RULES)
                 && !rules("replication").contains("node"),
             "{text}"
         );
