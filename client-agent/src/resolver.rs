@@ -90,6 +90,14 @@ impl Request {
             matcher: Matcher::default(),
         }
     }
+
+    /// Whether a new lookup joins this one's wait for the hysteresis: it asks for the same
+    /// instances or for some of them, whatever it makes of warnings.
+    pub(crate) fn stands_for(&self, new: &Self) -> bool {
+        let strict = |request: &Self| request.matcher.clone().with_only_passing(true);
+        (&self.service, &self.subset, &self.place) == (&new.service, &new.subset, &new.place)
+            && (!self.matcher.selector().is_narrow() || strict(self) == strict(new))
+    }
 }
 
 /// Identifies a target among those of one request.

@@ -483,6 +483,15 @@ async fn a_drain_moves_a_service_at_once_and_leaves_the_hysteresis_of_others_alo
     };
     s.views.wait_for_service("dc1", "web", is_healthy).await;
 
+    assert_eq!(at(&s.decide(plain("web")).await), "dc2");
+    let passing = Request {
+        matcher: Matcher::of_dns(None, true),
+        ..plain("web")
+    };
+    assert_eq!(at(&s.decide(passing).await), "dc2", "a new way of asking");
+    s.failover.define(&[entries[0].clone(), redirect("a", "b")]);
+    assert_eq!(at(&s.decide(plain("web")).await), "dc2", "another entry");
+
     let drain = async |datacenter: &str| {
         let drain = Drain {
             datacenter: datacenter.into(),

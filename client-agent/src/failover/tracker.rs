@@ -20,7 +20,7 @@
 //!    and the resolver runs only if one has changed, a timer is due, or a view had no content.
 //! 3. **Moved** when the resolver picks another target. That invalidates the [`Guard`]s of cached
 //!    answers, and wakes the blocking queries in [`Failover::wait_for_change`].
-//! 4. **Dropped**, with the same effects, when the rules change or nobody has used it for a while.
+//! 4. **Dropped**, with the same effects, when its rule changes or nobody has used it for a while.
 //!
 //! # Invariants
 //!
@@ -245,6 +245,8 @@ impl Decision {
 struct Choice {
     plan: Arc<Plan>,
     machine: Mutex<Machine<TargetId>>,
+    /// The machine of a similar lookup, from which the first decision starts.
+    inherited: Mutex<Option<Machine<TargetId>>>,
     /// The last fallback that a choice of this service moved to, shared by all of them.
     shared: Arc<Mutex<Option<TargetId>>>,
     decided: ArcSwap<Decision>,
@@ -269,6 +271,7 @@ impl Choice {
         Self {
             plan,
             machine: Mutex::default(),
+            inherited: Mutex::default(),
             shared,
             decided: ArcSwap::from_pointee(undecided),
             view_version: Arc::new(ViewVersion::new(started)),
@@ -277,11 +280,11 @@ impl Choice {
         }
     }
 
-    /// The same choice under new rules, if they only change drains that do not concern it. A drain
-    /// elsewhere must not cut its hysteresis short.
+    /// The same choice under new rules, if the change does not concern it. Another service's entry
+    /// or a drain elsewhere must not cut its hysteresis short.
     fn successor(&self, rules: &Arc<Rules>, started: Instant) -> Option<Self> {
-        let is_same = self.plan.has_entries_of(rules);
-        let plan = Arc::new(is_same.then(|| rules.plan(&self.plan.request).ok())??);
+        let plan = rules.plan(&self.plan.request).ok();
+        let plan = Arc::new(plan.filter(|plan| plan.fails_over_like(&self.plan))?);
         let machine = self.machine.lock();
         let decided = self.decided.load();
         let is_affected =
@@ -757,6 +760,14 @@ impl Inner {
             .find(|(other, _)| other.service == request.service);
         let shared = same.map(|(_, other)| other.shared.clone());
         let choice = Arc::new(Choice::new(plan, shared.unwrap_or_default(), self.started));
+        let waiting = choices
+            .values()
+            .filter(|other| other.plan.request.stands_for(&request))
+            .map(|other| other.machine.lock().clone())
+            .find(Machine::awaits_return);
+        if let Some(machine) = waiting {
+            choice.inherited.lock().replace(machine);
+        }
         let is_kept = make_room(&mut choices, &request, now);
         if is_kept {
             choice.view_version.touch(now);
@@ -857,6 +868,9 @@ impl Inner {
         }
 
         let mut machine = choice.machine.lock();
+        if let Some(inherited) = choice.inherited.lock().take() {
+            *machine = inherited;
+        }
         machine.share(choice.shared.lock().clone());
         let mut from = Vec::new();
         let view = |target: &Target| {

@@ -136,6 +136,11 @@ impl<T: Clone + Ord + Debug> Machine<T> {
         self.current.as_ref()
     }
 
+    /// Whether the first target has recovered, and waits for the hysteresis.
+    pub fn awaits_return(&self) -> bool {
+        self.better_since.contains_key(&None)
+    }
+
     /// Sets the target that serves other lookups of the service. It wins over one at a similar
     /// distance, so that DNS and HTTP agree.
     pub fn share(&mut self, target: Option<T>) {

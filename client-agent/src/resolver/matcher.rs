@@ -8,6 +8,7 @@ use causeway_api::render::{Rendering, ServiceHealthJson, ServiceNodeJson};
 use causeway_proto::catalog::ServiceHealth;
 use causeway_proto::selector::{Exclusion, Selector};
 use causeway_util::filter::{Filter, FilterError};
+use causeway_util::pattern::Budget;
 use rand::RngExt;
 
 use super::area::Area;
@@ -50,8 +51,8 @@ impl Hash for Matcher {
     }
 }
 
-fn compile(text: &str, shape: &Shape) -> Result<Arc<Filter>, FilterError> {
-    let filter = Filter::parse(text)?;
+fn compile(text: &str, shape: &Shape, budget: &mut Budget) -> Result<Arc<Filter>, FilterError> {
+    let filter = Filter::parse_within(text, budget)?;
     filter.check(shape)?;
     Ok(Arc::new(filter))
 }
@@ -62,15 +63,24 @@ impl Matcher {
     /// # Errors
     /// One of its expressions is invalid.
     pub fn new(selector: Selector) -> Result<Self, FilterError> {
+        Self::with_budget(selector, &mut Budget::default())
+    }
+
+    /// Compiles one of several selectors whose patterns share a budget.
+    pub(super) fn with_budget(
+        selector: Selector,
+        budget: &mut Budget,
+    ) -> Result<Self, FilterError> {
         let filters = selector
             .filters
             .iter()
-            .map(|text| compile(text, &SERVICE_HEALTH));
+            .map(|text| compile(text, &SERVICE_HEALTH, budget))
+            .collect::<Result<_, _>>()?;
         let catalog_filter = Some(&selector.catalog_filter).filter(|text| !text.is_empty());
         Ok(Self {
-            filters: filters.collect::<Result<_, _>>()?,
+            filters,
             catalog_filter: catalog_filter
-                .map(|text| compile(text, &SERVICE_NODE))
+                .map(|text| compile(text, &SERVICE_NODE, budget))
                 .transpose()?,
             is_last_resort: false,
             area: None,

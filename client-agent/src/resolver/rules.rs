@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use causeway_api::config_entry::routing::{ANY_SUBSET, FailoverRule, Reference, Routing};
@@ -13,6 +13,8 @@ use causeway_proto::imports::is_imported;
 use causeway_proto::kinds::SERVICE_RESOLVER;
 use causeway_proto::selector::Selector;
 use causeway_util::duration;
+use causeway_util::filter::FilterError;
+use causeway_util::pattern::Budget;
 
 use super::{Area, KnownDatacenter, Matcher, Place, Request, Target, TargetId, UNRESOLVED};
 use crate::views::ServiceView;
@@ -46,6 +48,16 @@ pub enum RuleError {
         /// The subset.
         subset: Arc<str>,
     },
+    /// The subset's filter cannot be compiled. Another release has accepted it.
+    #[error("correct the subset {subset:?} in the service-resolver {entry:?}: {reason}")]
+    InvalidSubset {
+        /// The name of the entry.
+        entry: String,
+        /// The subset.
+        subset: Arc<str>,
+        /// The error of its filter.
+        reason: Box<FilterError>,
+    },
     /// The redirects from this service do not end.
     #[error("the redirects of service {0:?} form a loop; correct their service-resolver entries")]
     RedirectLoop(Arc<str>),
@@ -71,11 +83,12 @@ pub enum RuleError {
 }
 
 /// One entry.
-#[derive(Debug, PartialEq)]
+#[derive(Debug)]
 struct Rule {
     name: String,
     routing: Routing,
-    subsets: BTreeMap<String, Matcher>,
+    /// Compiled when a lookup first needs one, so that other agents pay nothing for them.
+    subsets: OnceLock<BTreeMap<String, Result<Matcher, FilterError>>>,
     hysteresis: Duration,
     only_passing: bool,
 }
@@ -87,20 +100,6 @@ impl Rule {
             reason,
         };
         let routing = Routing::of(entry).map_err(|error| unreadable(error.to_string()))?;
-        let mut subsets = BTreeMap::new();
-        for (name, subset) in &routing.subsets {
-            let filters = [subset.filter.clone()]
-                .into_iter()
-                .filter(|text| !text.is_empty());
-            let selector = Selector {
-                filters: filters.collect(),
-                only_passing: subset.only_passing,
-                ..Selector::default()
-            };
-            let matcher = Matcher::new(selector).map_err(|error| unreadable(error.to_string()))?;
-            subsets.insert(name.clone(), matcher);
-        }
-
         let resolver = entry.resolver.clone().unwrap_or_default();
         let hysteresis = Some(&resolver.hysteresis).filter(|text| !text.is_empty());
         Ok(Self {
@@ -111,8 +110,35 @@ impl Rule {
                 .unwrap_or(DEFAULT_HYSTERESIS),
             only_passing: resolver.only_passing,
             routing,
-            subsets,
+            subsets: OnceLock::new(),
         })
+    }
+
+    fn subset(&self, name: &str) -> Option<&Result<Matcher, FilterError>> {
+        let compile = || {
+            let mut budget = Budget::default();
+            let mut subsets = BTreeMap::new();
+            for (name, subset) in &self.routing.subsets {
+                let filter = Some(subset.filter.clone()).filter(|text| !text.is_empty());
+                let selector = Selector {
+                    filters: filter.into_iter().collect(),
+                    only_passing: subset.only_passing,
+                    ..Selector::default()
+                };
+                subsets.insert(name.clone(), Matcher::with_budget(selector, &mut budget));
+            }
+            subsets
+        };
+        self.subsets.get_or_init(compile).get(name)
+    }
+}
+
+impl PartialEq for Rule {
+    fn eq(&self, other: &Self) -> bool {
+        self.name == other.name
+            && self.routing == other.routing
+            && self.hysteresis == other.hysteresis
+            && self.only_passing == other.only_passing
     }
 }
 
@@ -121,14 +147,12 @@ impl Rule {
 pub struct Rules {
     own: Arc<str>,
     /// By the name of the entry, in lower case.
-    by_name: HashMap<Box<str>, Result<Rule, RuleError>>,
+    by_name: HashMap<Box<str>, Result<Arc<Rule>, RuleError>>,
     imports: Option<Imports>,
     /// The drains that are in effect. Their times do not count.
     pub drains: Vec<Drain>,
     /// The locality of the agent that applies them.
     pub locality: Option<Locality>,
-    /// Rises when the entries or the imports change.
-    entries_version: u64,
     /// The turn at which lookups start under these rules. A turn numbers a period in which one
     /// target answers a lookup, and later rules start at a higher one.
     pub first_turn: u64,
@@ -198,14 +222,18 @@ impl Rules {
         let resolvers = entries
             .iter()
             .filter(|entry| entry.kind == SERVICE_RESOLVER);
-        let by_name = resolvers.map(|entry| (entry.name.to_lowercase().into(), Rule::of(entry)));
+        let by_name = resolvers.map(|entry| {
+            (
+                entry.name.to_lowercase().into(),
+                Rule::of(entry).map(Arc::new),
+            )
+        });
         Self {
             own: own.into(),
             by_name: by_name.collect(),
             imports,
             drains: Vec::new(),
             locality: None,
-            entries_version: 0,
             first_turn: 0,
         }
     }
@@ -216,10 +244,13 @@ impl Rules {
     }
 
     /// Makes these rules the successors of `old`, after which they are equal unless they differ in
-    /// content.
+    /// content. Unchanged entries keep their compiled subsets.
     pub fn succeed(&mut self, old: &Self) {
-        let has_changed = self.by_name != old.by_name || self.imports != old.imports;
-        self.entries_version = old.entries_version + u64::from(has_changed);
+        for (name, rule) in &mut self.by_name {
+            if let Some(same) = old.by_name.get(name).filter(|old| **old == *rule) {
+                rule.clone_from(same);
+            }
+        }
         self.first_turn = old.first_turn;
         self.locality.clone_from(&old.locality);
     }
@@ -232,7 +263,7 @@ impl Rules {
         };
         let found = self.by_name.get(service).or_else(for_all);
         found
-            .map(|rule| rule.as_ref().map_err(Clone::clone))
+            .map(|rule| rule.as_deref().map_err(Clone::clone))
             .transpose()
     }
 
@@ -245,7 +276,7 @@ impl Rules {
         let rules = self
             .by_name
             .iter()
-            .filter(move |(_, rule)| rule.as_ref().is_ok_and(leads));
+            .filter(move |(_, rule)| rule.as_deref().is_ok_and(leads));
         rules.map(|(name, _)| &**name)
     }
 
@@ -259,7 +290,7 @@ impl Rules {
         let mut rules = self.by_name.values().flatten();
         rules.any(|rule| {
             rule.routing.redirect.is_some()
-                || !rule.subsets.is_empty()
+                || !rule.routing.subsets.is_empty()
                 || rule.routing.prioritizes_by_locality
         })
     }
@@ -275,7 +306,12 @@ impl Rules {
             subset: subset.into(),
             ..Request::plain(service)
         };
-        subset != UNRESOLVED && !subset.is_empty() && self.route_of(&request).is_ok()
+        subset != UNRESOLVED
+            && !subset.is_empty()
+            && matches!(
+                self.route_of(&request),
+                Ok(_) | Err(RuleError::InvalidSubset { .. })
+            )
     }
 
     /// The subset that names all of a service's instances. It is empty where the plain name does,
@@ -312,12 +348,18 @@ impl Rules {
             id.subset = rule.routing.default_subset.as_str().into();
         }
         if !id.subset.is_empty() {
-            let Some(subset) = rule.and_then(|rule| rule.subsets.get(&*id.subset)) else {
+            let Some((rule, subset)) = rule.and_then(|rule| Some((rule, rule.subset(&id.subset)?)))
+            else {
                 return Err(RuleError::UnknownSubset {
                     service: id.service,
                     subset: id.subset,
                 });
             };
+            let subset = subset.as_ref().map_err(|error| RuleError::InvalidSubset {
+                entry: rule.name.clone(),
+                subset: id.subset.clone(),
+                reason: Box::new(error.clone()),
+            })?;
             matcher = matcher.within(subset);
         }
         Ok(Target {
@@ -606,9 +648,12 @@ impl Plan {
         self.rules.first_turn
     }
 
-    /// Whether it was made from rules that differ from these in their drains at most.
-    pub fn has_entries_of(&self, rules: &Rules) -> bool {
-        self.rules.entries_version == rules.entries_version
+    /// Whether both have the same first target, and the same rule for leaving it.
+    pub fn fails_over_like(&self, other: &Self) -> bool {
+        self.first == other.first
+            && self.failover == other.failover
+            && self.shares == other.shares
+            && self.hysteresis == other.hysteresis
     }
 
     /// Whether it was made from these very rules.
@@ -722,5 +767,51 @@ impl Plan {
         };
         self.rules.check_imported(&target.id)?;
         Ok(target)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use causeway_api::config_entry::config_entry;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_entry_has_one_budget_and_is_compiled_once_on_demand() {
+        let filter = [r"Node.Node matches `\w{20}`"; 32].join(" or ");
+        let mut fields = json!({"Subsets": {"tagged": {"Filter": "a in Service.Tags"}}});
+        for n in 0..63 {
+            fields["Subsets"][format!("s{n:02}")] = json!({"Filter": filter});
+        }
+        let stored = [Entry {
+            kind: SERVICE_RESOLVER.into(),
+            name: "web".into(),
+            other: fields.to_string(),
+            ..Entry::default()
+        }];
+        fields["Kind"] = SERVICE_RESOLVER.into();
+        fields["Name"] = "web".into();
+        let refusal = config_entry(&fields).unwrap_err().to_string();
+        assert!(refusal.contains("4 MiB together"), "{refusal}");
+
+        // Release 0.3.0 has stored such entries.
+        let rules = Arc::new(Rules::new("dc1", &stored, None));
+        let is_compiled =
+            |rules: &Rules| rules.find("web").unwrap().unwrap().subsets.get().is_some();
+        let plan = |subset: &str| {
+            rules.plan(&Request {
+                subset: subset.into(),
+                ..Request::plain("web")
+            })
+        };
+        assert!(plan("").is_ok() && !is_compiled(&rules));
+        assert!(plan("s00").is_ok() && plan("tagged").is_ok());
+        assert!(matches!(plan("s62"), Err(RuleError::InvalidSubset { .. })));
+        assert!(rules.has_subset("web", "s62"), "it is not taken for a tag");
+
+        let mut next = Rules::new("dc1", &stored, None);
+        next.succeed(&rules);
+        assert!(is_compiled(&next));
     }
 }

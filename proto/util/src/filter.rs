@@ -1,18 +1,19 @@
 //! Consul's filter language (`?filter=Node.Meta.env == "prod" and "web" in Service.Tags`): parsing,
 //! validation of selectors, and evaluation on rendered JSON. Errors are worded like go-bexpr's.
 
-use regex::{Regex, RegexBuilder};
+use regex::Regex;
 use serde_json::Value;
 
 use self::Shape::{Bool, Fields, Int, List, Map, Text};
 use crate::boolean;
+use crate::pattern::Budget;
 
 /// Maximum length of an expression, in bytes.
 const MAX_EXPRESSION_BYTES: usize = 8 * 1024;
 /// Maximum nesting of `not` and parentheses.
 const MAX_DEPTH: u32 = 64;
 
-/// Maximum number of regular expressions: each may take a megabyte, and milliseconds to compile.
+/// Maximum number of regular expressions in one expression.
 pub const MAX_PATTERNS: usize = 32;
 
 /// Type of a field that selectors may refer to.
@@ -121,6 +122,11 @@ pub struct Filter(Expr);
 impl Filter {
     /// Parses an expression.
     pub fn parse(text: &str) -> Result<Self, FilterError> {
+        Self::parse_within(text, &mut Budget::default())
+    }
+
+    /// Parses one of several expressions whose patterns share a budget.
+    pub fn parse_within(text: &str, budget: &mut Budget) -> Result<Self, FilterError> {
         if text.len() > MAX_EXPRESSION_BYTES {
             return Err(FilterError::TooLong);
         }
@@ -128,6 +134,7 @@ impl Filter {
             text,
             offset: 0,
             patterns: 0,
+            budget,
         };
         parser.skip_space();
         let expr = parser.or(0)?;
@@ -273,6 +280,7 @@ struct Parser<'a> {
     offset: usize,
     /// Regular expressions so far.
     patterns: usize,
+    budget: &'a mut Budget,
 }
 
 impl<'a> Parser<'a> {
@@ -281,13 +289,24 @@ impl<'a> Parser<'a> {
     }
 
     fn build(&mut self, path: Vec<String>, op: Op, value: String) -> Result<Match, FilterError> {
+        let mut regex = None;
         if matches!(op, Op::Matches | Op::NotMatches) {
             self.patterns += 1;
             if self.patterns > MAX_PATTERNS {
                 return Err(FilterError::TooManyPatterns);
             }
+            let compiled = self.budget.compile(&value);
+            regex = Some(compiled.map_err(|error| FilterError::Regex {
+                text: value.clone(),
+                reason: error.to_string(),
+            })?);
         }
-        build(path, op, value)
+        Ok(Match {
+            path,
+            op,
+            value,
+            regex,
+        })
     }
 
     fn syntax_error(&self, expected: &'static str) -> FilterError {
@@ -403,10 +422,10 @@ impl<'a> Parser<'a> {
                 return self.build(path, op, value);
             }
             if self.take_words(&["is", "empty"]) {
-                return build(path, Op::Empty, String::new());
+                return self.build(path, Op::Empty, String::new());
             }
             if self.take_words(&["is", "not", "empty"]) {
-                return build(path, Op::NotEmpty, String::new());
+                return self.build(path, Op::NotEmpty, String::new());
             }
             self.offset = start;
         }
@@ -548,28 +567,6 @@ impl<'a> Parser<'a> {
         self.offset += len;
         Ok(number.to_owned())
     }
-}
-
-fn build(path: Vec<String>, op: Op, value: String) -> Result<Match, FilterError> {
-    let regex = match op {
-        // At most a megabyte of memory for each expression.
-        Op::Matches | Op::NotMatches => Some(
-            RegexBuilder::new(&value)
-                .size_limit(1 << 20)
-                .build()
-                .map_err(|e| FilterError::Regex {
-                    text: value.clone(),
-                    reason: e.to_string().lines().last().unwrap_or_default().to_owned(),
-                })?,
-        ),
-        _ => None,
-    };
-    Ok(Match {
-        path,
-        op,
-        value,
-        regex,
-    })
 }
 
 #[cfg(test)]

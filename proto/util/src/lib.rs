@@ -24,6 +24,7 @@ pub mod filter;
 pub mod hash;
 pub mod hcl;
 pub mod network;
+pub mod pattern;
 pub mod percent;
 pub mod quota;
 pub mod rate;

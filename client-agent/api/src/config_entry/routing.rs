@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use causeway_proto::config::{Entry, Failover};
 use causeway_proto::name;
 use causeway_util::filter::Filter;
+use causeway_util::pattern::Budget;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -22,7 +23,7 @@ use crate::filter_fields::SERVICE_HEALTH;
 pub const ANY_SUBSET: &str = "*";
 /// Maximum length of a subset's filter, in bytes. Every connection carries it.
 const MAX_FILTER_BYTES: usize = 1024;
-/// Maximum number of subsets. Every agent compiles their filters.
+/// Maximum number of subsets. The patterns in their filters share one [`Budget`].
 const MAX_SUBSETS: usize = 64;
 /// Maximum number of targets of one failover rule.
 const MAX_TARGETS: usize = 64;
@@ -168,7 +169,7 @@ impl Subset {
         })
     }
 
-    fn validate(&self, name: &str) -> Result<(), DecodeError> {
+    fn validate(&self, name: &str, budget: &mut Budget) -> Result<(), DecodeError> {
         let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
         let is_label = (1..=63).contains(&name.len()) && name.trim_matches('-') == name;
         let problem = if !is_label || !name.chars().all(is_allowed) {
@@ -178,7 +179,9 @@ impl Subset {
         } else if self.filter.is_empty() {
             return Ok(());
         } else {
-            match Filter::parse(&self.filter).and_then(|filter| filter.check(&SERVICE_HEALTH)) {
+            match Filter::parse_within(&self.filter, budget)
+                .and_then(|filter| filter.check(&SERVICE_HEALTH))
+            {
                 Ok(()) => return Ok(()),
                 Err(error) => format!("its filter is not valid: {error}"),
             }
@@ -342,8 +345,9 @@ impl Routing {
         if self.subsets.len() > MAX_SUBSETS {
             return refuse(format!("Subsets has more than {MAX_SUBSETS} entries"));
         }
+        let mut budget = Budget::default();
         for (name, subset) in &self.subsets {
-            subset.validate(name)?;
+            subset.validate(name, &mut budget)?;
         }
         if !self.has_subset(&self.default_subset) {
             return refuse(format!(

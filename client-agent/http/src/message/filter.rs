@@ -199,7 +199,8 @@ mod tests {
         }
         for bomb in [
             "(a{1000}){1000}",
-            r"\w{5000}",
+            r"\pL{5000}",
+            &"(a)".repeat(500),
             "((((a{30}){30}){30}){30}){30}",
         ] {
             let refused = Filter::parse(&format!("Node.Node matches `{bomb}`"));
@@ -224,6 +225,26 @@ mod tests {
                 let _ = filter.check(&NODE);
                 filter.matches(&entry());
             }
+        }
+    }
+
+    #[test]
+    fn classes_are_ascii_as_in_consul() {
+        for (pattern, name, is_match) in [
+            (r"^\w+-\d\s\S\W\D$", "a_1-2 é.x", true),
+            (r"^[\w.-]+$", "a-b.c", true),
+            (r"^[^\d]$", "1", false),
+            (r"^\\w$", r"\w", true),
+            (r"\w", "é", false),
+            (r"\d", "٣", false),
+            (r"\ba\Bb", "éab", true),
+        ] {
+            let filter = Filter::parse(&format!("Name matches `{pattern}`")).unwrap();
+            assert_eq!(
+                filter.matches(&json!({"Name": name})),
+                is_match,
+                "{pattern}"
+            );
         }
     }
 }

@@ -2,13 +2,12 @@
 //! in the texts of a query's service.
 
 use causeway_proto::query::{PreparedQuery, ServiceQuery};
-use regex::{Regex, RegexBuilder};
+use causeway_util::pattern::Budget;
+use regex::Regex;
 
 use crate::store::query::is_template;
 
-/// Upper bound on the size of a compiled regular expression, bytes.
-const MAX_REGEX_BYTES: usize = 1 << 20;
-/// Longest text after the replacement, bytes.
+/// Maximum length of all texts with variables after the replacement, in bytes.
 const MAX_RENDERED_BYTES: usize = 64 << 10;
 
 /// Why a template is invalid.
@@ -52,24 +51,16 @@ fn compile(pattern: &str) -> Result<Option<Regex>, TemplateError> {
     if pattern.is_empty() {
         return Ok(None);
     }
-    let built = RegexBuilder::new(pattern)
-        .size_limit(MAX_REGEX_BYTES)
-        .build();
-    // The last line has the reason; those before it mark the position.
-    let reason = |e: regex::Error| {
-        e.to_string()
-            .lines()
-            .last()
-            .unwrap_or_default()
-            .trim()
-            .to_owned()
-    };
-    built.map(Some).map_err(|e| {
-        TemplateError::Regexp(format!(
-            "{}: `{pattern}`",
-            reason(e).trim_start_matches("error: ")
-        ))
-    })
+    Budget::default()
+        .compile(pattern)
+        .map(Some)
+        .map_err(|error| {
+            let reason = error.to_string();
+            TemplateError::Regexp(format!(
+                "{}: `{pattern}`",
+                reason.trim_start_matches("error: ")
+            ))
+        })
 }
 
 /// Validates a query's template, if it has one.
@@ -120,10 +111,12 @@ pub(crate) fn render(query: &PreparedQuery, name: &str) -> Result<PreparedQuery,
 }
 
 fn fill_service(service: &mut ServiceQuery, values: &Values<'_>) -> Result<(), TemplateError> {
-    let put = |text: &mut String, place: &str| -> Result<(), TemplateError> {
+    let mut room = MAX_RENDERED_BYTES;
+    let mut put = |text: &mut String, place: &str| -> Result<(), TemplateError> {
         // Most texts have no variables.
         if text.contains("${") {
-            *text = fill(text, place, values)?;
+            *text = fill(text, place, values, room)?;
+            room = room.saturating_sub(text.len());
         }
         Ok(())
     };
@@ -169,7 +162,12 @@ fn fill_service(service: &mut ServiceQuery, values: &Values<'_>) -> Result<(), T
     Ok(())
 }
 
-fn fill(text: &str, place: &str, values: &Values<'_>) -> Result<String, TemplateError> {
+fn fill(
+    text: &str,
+    place: &str,
+    values: &Values<'_>,
+    room: usize,
+) -> Result<String, TemplateError> {
     let bad = |reason: String| TemplateError::Evaluation {
         text: text.to_owned(),
         place: place.to_owned(),
@@ -220,9 +218,9 @@ fn fill(text: &str, place: &str, values: &Values<'_>) -> Result<String, Template
             },
         }
 
-        if out.len() > MAX_RENDERED_BYTES {
+        if out.len() > room {
             return Err(bad(format!(
-                "it is longer than {MAX_RENDERED_BYTES} bytes once filled in"
+                "the query is longer than {MAX_RENDERED_BYTES} bytes once filled in"
             )));
         }
         rest = tail;
