@@ -38,7 +38,7 @@ answered in the letters they were asked in. Answers over UDP are cut to what the
 `udp_answer_limit` without EDNS; `enable_truncate` sets TC then. A client subnet (EDNS) is given back. Other zones are asked of
 `recursors`, over TCP where an answer was cut, over TLS or HTTPS where their address says so.
 
-The address of a client outside `udp_trusted` (loopback) can be forged. Such a client gets over UDP `udp_max_size` bytes at most, ten times
+The address of a client outside `udp_trusted` (loopback and private networks) can be forged. Such a client gets over UDP `udp_max_size` bytes at most, ten times
 its question (`udp_amplification_limit`), and 500 answers a second for its network (`udp_rate_limit`); beyond that, and for ANY, it is sent
 to TCP (TC). A DNS cookie (RFC 7873), which every client gets that asks for one, lifts all but the first limit.
 

@@ -6,7 +6,8 @@
 //! truncated (TC) and no longer than the query: a real client retries over TCP and loses only a
 //! round trip. A cookie ([`cookie`]) proves the address and lifts these limits.
 //!
-//! Trusted networks (by default loopback) have no limits.
+//! Trusted networks have no limits. By default, these are the networks that the Internet does not
+//! route, since a response to them cannot reach a victim there.
 
 pub mod cookie;
 pub mod rate;
@@ -28,6 +29,19 @@ const ANY: u16 = 255;
 /// exchange packets with this agent forever.
 const ECHO_PORTS: [u16; 6] = [0, 7, 13, 17, 19, 37];
 
+/// Loopback, private, shared (RFC 6598) and link-local addresses.
+const PRIVATE_NETWORKS: [&str; 9] = [
+    "127.0.0.0/8",
+    "10.0.0.0/8",
+    "172.16.0.0/12",
+    "192.168.0.0/16",
+    "100.64.0.0/10",
+    "169.254.0.0/16",
+    "::1/128",
+    "fc00::/7",
+    "fe80::/10",
+];
+
 /// Limits for untrusted sources. A reload may change them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
@@ -46,7 +60,7 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        let trusted = ["127.0.0.0/8", "::1/128"]
+        let trusted = PRIVATE_NETWORKS
             .into_iter()
             .filter_map(network::parse)
             .collect();
@@ -459,6 +473,7 @@ mod tests {
         assert_eq!(entry, Admission::Truncate(LimitReason::Rate));
         let mut out = Vec::new();
         client_limit.truncate(&begun, &mut out);
+        assert!(Message::from_vec(&out).unwrap().metadata.authoritative);
         let proven = question(RecordType::A, Some(&cookie_of(&out).unwrap()));
         assert!(
             (0..100).all(|_| enter(&proven).0 == Admission::Answer(1232)),
@@ -510,7 +525,12 @@ mod tests {
             ("127.9.9.9", true),
             ("::1", true),
             ("::ffff:127.0.0.1", true),
-            ("10.0.0.1", false),
+            ("10.0.0.1", true),
+            ("172.17.0.2", true),
+            ("fd12::1", true),
+            ("172.32.0.1", false),
+            ("192.0.2.1", false),
+            ("2001:db8::1", false),
             ("::2", false),
         ] {
             assert_eq!(limits.trusts(ip.parse().unwrap()), trusted, "{ip}");

@@ -74,7 +74,6 @@ fn await_refusal(host: &Machine, container: &Space, token: &str, reason: &str) {
     });
 }
 
-/// Above 500 queries a second, a container would get truncated responses without records.
 #[test]
 #[ignore = "needs root"]
 fn a_wait_pauses_between_its_probes_in_a_namespace() {
@@ -136,6 +135,11 @@ fn a_listener_serves_the_networks_that_both_datacenters_allow() {
     assert_eq!(
         dig(&allowed, NAME, RecordType::SRV).unwrap().ports(),
         [15432]
+    );
+    // A client with a public address would be sent to TCP for this type.
+    assert_eq!(
+        dig(&allowed, NAME, RecordType::ANY).unwrap().answers.len(),
+        1
     );
     // Each listener learns of the export by itself.
     let tagged_name = format!("primary.{NAME}");

@@ -97,8 +97,9 @@ pub fn truncated(question: &[u8], layout: &Layout, size: u16, out: &mut Vec<u8>)
     out.clear();
     out.extend_from_slice(question.get(..layout.question_end).unwrap_or_default());
     if let Some(header) = out.get_mut(2..HEADER_BYTES) {
-        // Keeps the opcode and RD, and CD; sets QR and TC.
-        header[0] = 0x80 | header[0] & 0x79 | 0x02;
+        // Keeps the opcode and RD, and CD; sets QR, AA and TC. Without AA or RA, glibc gives the
+        // server up before it looks at TC.
+        header[0] = 0x80 | header[0] & 0x79 | 0x06;
         header[1] &= 0x10;
         header[4..].fill(0);
         header[9] = u8::from(layout.opt.is_some());

@@ -3,6 +3,8 @@
 //! A worker counts a batch of packets on its stack and then updates the shared metrics, whose
 //! handles are cached. So each response costs one addition.
 
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use metrics::{Counter, Histogram, counter, histogram};
@@ -40,6 +42,8 @@ pub struct DnsMetrics {
     memory: Histogram,
     waited: Histogram,
     limited: [Counter; LimitReason::ALL.len()],
+    /// The minute since 1970 in which each limit was last logged.
+    logged_in: [AtomicU64; LimitReason::ALL.len()],
 }
 
 impl std::fmt::Debug for DnsMetrics {
@@ -54,6 +58,7 @@ impl Default for DnsMetrics {
             codes: CODES.map(|code| counter!("consul_dns_queries", "rcode" => code)),
             memory: histogram!("consul_dns_query_seconds", "from" => "memory"),
             waited: histogram!("consul_dns_query_seconds", "from" => "waited"),
+            logged_in: Default::default(),
             limited: LimitReason::ALL
                 .map(|(_, reason)| counter!("causeway_dns_udp_limited_total", "why" => reason)),
         }
@@ -88,11 +93,19 @@ impl DnsMetrics {
         }
     }
 
-    /// Counts a truncated response over UDP.
-    pub fn limited(&self, reason: LimitReason) {
-        let at = LimitReason::ALL.iter().position(|(of, _)| *of == reason);
-        if let Some(counter) = at.and_then(|at| self.limited.get(at)) {
-            counter.increment(1);
+    /// Counts a truncated response over UDP, and logs each limit once a minute. `unix`: Unix time
+    /// in seconds.
+    pub fn limited(&self, reason: LimitReason, client: IpAddr, unix: u64) {
+        let Some(at) = LimitReason::ALL.iter().position(|(of, _)| *of == reason) else {
+            return;
+        };
+        self.limited[at].increment(1);
+        let minute = unix / 60;
+        if self.logged_in[at].swap(minute, Ordering::Relaxed) != minute {
+            tracing::warn!(
+                %client, limit = LimitReason::ALL[at].1,
+                "truncated a DNS response at a limit; add your own networks to dns_config.udp_trusted; this is logged once a minute"
+            );
         }
     }
 

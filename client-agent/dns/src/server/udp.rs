@@ -78,7 +78,7 @@ pub(crate) async fn work(
                 )
             };
             if let Outcome::Limited(reason) = outcome {
-                shared.metrics.limited(reason);
+                shared.metrics.limited(reason, from.ip(), unix);
             }
 
             match outcome {
@@ -106,7 +106,7 @@ pub(crate) async fn work(
             if let Some(reason) =
                 client_limit.and_then(|client_limit| worker.limit(&client_limit, packet))
             {
-                shared.metrics.limited(reason);
+                shared.metrics.limited(reason, from.ip(), unix);
             }
             responses.push(worker.answer(), addresses);
             codes.add(worker.answer());
@@ -143,7 +143,9 @@ async fn wait(
         if let Some(reason) = client_limit
             .and_then(|(client_limit, packet)| client_limit.apply(&packet, &mut message))
         {
-            shared.metrics.limited(reason);
+            shared
+                .metrics
+                .limited(reason, addresses.client.ip(), shared.clock.seconds());
         }
         let _ = socket.send(&message, addresses).await;
     }
