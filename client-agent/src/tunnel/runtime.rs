@@ -500,7 +500,8 @@ impl Tunnel {
         state.captured.keys().copied().collect()
     }
 
-    /// All remote names with listeners.
+    /// All remote names with listeners. A subset that was deleted is no fault, unless the
+    /// configuration offers it. Its address works again if it is defined before it expires.
     pub fn list(&self) -> Vec<ListenerStatus> {
         let state = self.0.state.lock();
         let listed = |(host, of): (&Host, &RemoteHost)| ListenerStatus {
@@ -516,7 +517,24 @@ impl Tunnel {
             udp_ports: of.udp.listeners.keys().copied().collect(),
             counts: of.metrics.read(),
         };
-        state.hosts.iter().map(listed).collect()
+        let unless_retired = |(host, of): (&Host, &RemoteHost)| {
+            let mut status = listed((host, of));
+            let evaluated = of
+                .selected
+                .as_ref()
+                .and_then(|selected| selected.evaluated());
+            let is_retired = host
+                .scope
+                .as_ref()
+                .is_some_and(|scope| !scope.subset.is_empty())
+                && evaluated.is_some_and(|evaluated| evaluated.meaning.is_retired())
+                && !self.is_offered(host);
+            if is_retired {
+                status.failed.clear();
+            }
+            (!is_retired || status.counts.open > 0).then_some(status)
+        };
+        state.hosts.iter().filter_map(unless_retired).collect()
     }
 
     /// Saves the names that programs have learnt since the last call.

@@ -117,7 +117,14 @@ fn a_listener_serves_the_networks_that_both_datacenters_allow() {
         &deployment,
         json!({ "Name": "old", "Redirect": { "Service": "db" } }),
     );
-    host.write_config("more.json", &json!({ "listeners": [tagged, redirected] }));
+    // At this address, the port of the replicas leads to another service.
+    let [replicas, rival] = [("replica.db", 15432), ("web", 5432)].map(|(name, port)| {
+        json!({ "service": format!("{name}.service.dc2"), "address": format!("172.18.0.1:{port}"), "allow_from": ["172.17.0.0/24"] })
+});
+    host.write_config(
+        "more.json",
+        &json!({ "listeners": [tagged, redirected, replicas, rival] }),
+    );
     host.terminate();
     host.start();
 
@@ -150,6 +157,14 @@ fn a_listener_serves_the_networks_that_both_datacenters_allow() {
             .ports(),
         [25432]
     );
+    let shadowed = |kind| dig(&allowed, &format!("replica.{NAME}"), kind);
+    wait("the listener of the replicas", TEST_TIMEOUT, || {
+        let ports = shadowed(RecordType::SRV)?.ports();
+        (ports == [15432])
+            .then_some(())
+            .ok_or_else(|| format!("{ports:?}"))
+    });
+    assert_eq!(shadowed(RecordType::A).unwrap().answers, []);
     let local = host
         .within(|| dns::query_at(host.local(53), NAME, RecordType::A, TEST_TIMEOUT))
         .unwrap();

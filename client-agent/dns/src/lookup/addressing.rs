@@ -2,7 +2,6 @@
 //! an answer needs.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -14,6 +13,7 @@ use causeway_agent::views::{LiveValue, NodeView, ServiceView, ViewVersion};
 use causeway_proto::name::ANY;
 use causeway_proto::query::ExecuteReply;
 use causeway_proto::selector::{Selector, has_tag, named_port};
+use hickory_proto::rr::RecordType;
 
 use super::answer::{QueryContext, Setup};
 
@@ -142,11 +142,7 @@ impl<'a> Remote<'a> {
     ) -> Option<Self> {
         let target = &selection.target;
         let Some(tunnel) = tunnel_to(setup, context, &target.id.datacenter) else {
-            return Self::offered(
-                setup.tunnel.as_ref()?,
-                context.from.filter(|_| !context.local)?,
-                selection,
-            );
+            return Self::offered(setup.tunnel.as_ref()?, context, selection, &live.value);
         };
         let selected = target.select(&live.value).map(|one| &**one.instance);
         let demand = Demand::of(selected, live.age(now).is_none());
@@ -169,7 +165,13 @@ impl<'a> Remote<'a> {
     }
 
     /// The answer for a client to which a listener offers the target, or the name that leads to it.
-    fn offered(tunnel: &'a Tunnel, client: IpAddr, selection: &Selection) -> Option<Self> {
+    fn offered(
+        tunnel: &'a Tunnel,
+        context: &QueryContext,
+        selection: &Selection,
+        view: &ServiceView,
+    ) -> Option<Self> {
+        let client = context.from.filter(|_| !context.local)?;
         if !tunnel.has_offer_for(client) {
             return None;
         }
@@ -178,6 +180,14 @@ impl<'a> Remote<'a> {
             only_passing: false,
             ..request.matcher.selector().clone()
         };
+        let assumed_ports: BTreeSet<u16> = target
+            .select(view)
+            .take_while(|_| matches!(context.qtype, RecordType::A | RecordType::ANY))
+            .filter_map(|one| {
+                let service = one.instance.service.as_ref()?;
+                u16::try_from(named_port(service, &selector.port_name).unwrap_or(service.port)).ok()
+            })
+            .collect();
         let named = matches!(request.place, Place::Datacenter(_)).then(|| {
             Host::selection(
                 &target.id.datacenter,
@@ -191,7 +201,7 @@ impl<'a> Remote<'a> {
             .chain([Host::of_target(target, selector)])
             .find_map(|host| {
                 Some(Self {
-                    offered: Some(tunnel.offered_addressing(&host, client)?),
+                    offered: Some(tunnel.offered_addressing(&host, client, &assumed_ports)?),
                     tunnel,
                     host,
                     demand: Demand::default(),

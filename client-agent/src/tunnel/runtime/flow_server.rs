@@ -656,6 +656,11 @@ impl FlowServer {
         known.unwrap_or_else(|| self.metrics_of(from, ""))
     }
 
+    /// Whether any flow ends here.
+    pub(super) fn has_flows(&self) -> bool {
+        self.flows.lock().values().any(|flows| !flows.is_empty())
+    }
+
     /// Ends flows to services that are no longer exported.
     async fn enforce_exports(self: Arc<Self>) {
         let mut tick = interval(EXPORTS_MAX_AGE);

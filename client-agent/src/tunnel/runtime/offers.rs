@@ -4,6 +4,7 @@
 //! A connection to an offer becomes a flow like one to the service's virtual address, with the same
 //! limits, metrics and token.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -58,11 +59,42 @@ impl Tunnel {
         self.0.parts.offers.iter().any(|offer| offer.admits(client))
     }
 
+    /// Whether the configuration offers this selection to anybody.
+    pub(super) fn is_offered(&self, host: &Host) -> bool {
+        self.0.parts.offers.iter().any(|offer| offer.host == *host)
+    }
+
     /// How a client on another machine addresses a selection; `None`: it is not offered to it.
-    pub fn offered_addressing(&self, host: &Host, client: IpAddr) -> Option<Addressing> {
-        let mut offers = self.0.parts.offers.iter();
-        let offer = offers.find(|offer| offer.host == *host && offer.admits(client))?;
-        Some(Addressing::clone(&offer.addressing.load()))
+    /// `assumed_ports`: those that the client may connect to, because its answer names no port.
+    pub fn offered_addressing(
+        &self,
+        host: &Host,
+        client: IpAddr,
+        assumed_ports: &BTreeSet<u16>,
+    ) -> Option<Addressing> {
+        let offers = || {
+            self.0
+                .parts
+                .offers
+                .iter()
+                .filter(|offer| offer.admits(client))
+        };
+        let offer = offers().find(|offer| offer.host == *host)?;
+        let rival = offers().find(|other| {
+            other.host != *host
+                && other.address.ip() == offer.address.ip()
+                && assumed_ports.contains(&other.address.port())
+        });
+        Some(match rival {
+            Some(other) => {
+                let reason = format!(
+                    "its port at {} leads to {}; give one of the two listeners another address, or use SRV",
+                    other.address, other.host
+                );
+                Addressing::Unavailable(reason.into())
+            }
+            None => Addressing::clone(&offer.addressing.load()),
+        })
     }
 
     /// Serves the offers until the tunnel stops.

@@ -59,7 +59,8 @@ impl FlowServer {
         {
             registrations.retain(|_, task| !task.is_finished());
             let names = local();
-            if !self.exports_any(names.as_deref()).await {
+            // A flow outlives the registration of its service, and resumes through a gateway.
+            if !self.has_flows() && !self.exports_any(names.as_deref()).await {
                 registrations.drain().for_each(|(_, task)| task.abort());
                 continue;
             }

@@ -66,6 +66,14 @@ impl Meaning {
         Ok(selector)
     }
 
+    /// Whether the name has a subset that the rules no longer define.
+    pub(super) fn is_retired(&self) -> bool {
+        matches!(
+            self.target,
+            Err(SelectionError::Rule(RuleError::UnknownSubset { .. }))
+        )
+    }
+
     /// The ports of the instances that it selects from a view.
     pub(super) fn ports(&self, view: &ServiceView) -> BTreeSet<u16> {
         let selected = self.target.iter().flat_map(|target| target.select(view));

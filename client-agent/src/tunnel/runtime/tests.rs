@@ -617,11 +617,26 @@ async fn a_flow_that_is_opened_twice_connects_once() {
     let _both = timeout(TEST_TIMEOUT, async { tokio::join!(open(), open()) })
         .await
         .unwrap();
-    listener.accept().await.unwrap();
+    let _open = listener.accept().await.unwrap();
     assert!(
         listener.accept().now_or_never().is_none(),
         "a second connection to the service"
     );
+
+    // The node has no service any more, but the gateways must still find its flow.
+    let (registered, mut is_registered) = watch::channel(false);
+    let gateway = Channel::from_fn(move |_| {
+        registered.send_replace(true);
+        async { Ok(Reason::Draining.status("it restarts").into_http()) }
+    });
+    services.register_with_gateways(
+        Arc::new(|| Some(Vec::new())),
+        Arc::new(move || vec![("gw-1".to_owned(), gateway.clone())]),
+    );
+    timeout(TEST_TIMEOUT, is_registered.changed())
+        .await
+        .unwrap()
+        .unwrap();
     stop.cancel();
 }
 
@@ -695,4 +710,16 @@ async fn whoever_may_not_connect_learns_nothing_and_makes_no_metrics() {
     );
     assert_eq!(services.counted(), [("dc1".to_owned(), String::new())]);
     stop.cancel();
+}
+
+#[tokio::test]
+async fn a_refused_stream_repeats_its_error() {
+    let gateway =
+        Channel::from_fn(|_| async { Ok(Reason::NoPath.status("it was removed").into_http()) });
+    let first = Frame::Open(FlowId([3; 16]), Target::default(), Position::default());
+    let mut stream = TunnelStream::open(&gateway, "dc2", "db", &first);
+    for _ in 0..2 {
+        let error = stream.incoming.next().await.unwrap_err();
+        assert!(format!("{error:?}").contains("it was removed"));
+    }
 }

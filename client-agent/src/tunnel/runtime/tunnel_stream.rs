@@ -35,6 +35,8 @@ enum Source {
     /// The response has not arrived yet.
     Answer(BoxFuture<'static, Result<Response, TransportError>>),
     Body(Body),
+    /// The request has failed or was refused.
+    Failed(ChannelError),
 }
 
 /// Received frames.
@@ -83,14 +85,15 @@ impl Incoming {
 
             let body = match &mut self.source {
                 Source::Body(body) => body,
+                Source::Failed(error) => return Err(error.clone()),
                 Source::Answer(answer) => {
-                    let response = answer
-                        .await
-                        .map_err(|broken| ChannelError::NoGateway(broken.text))?;
-                    if let Some(status) = refusal(response.headers()) {
-                        return Err(lost(&status));
-                    }
-                    self.source = Source::Body(response.into_body());
+                    self.source = match answer.await {
+                        Ok(response) => match refusal(response.headers()) {
+                            Some(status) => Source::Failed(lost(&status)),
+                            None => Source::Body(response.into_body()),
+                        },
+                        Err(broken) => Source::Failed(ChannelError::NoGateway(broken.text)),
+                    };
                     continue;
                 }
             };

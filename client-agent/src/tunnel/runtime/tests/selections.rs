@@ -353,3 +353,15 @@ async fn a_flow_waits_for_the_rules_and_never_goes_without_them() {
     let reason = target(&subset, false).await.unwrap_err();
     assert!(reason.contains("has no subset"), "{reason}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_retired_subset_is_no_fault() {
+    let failover = no_rules();
+    define(&failover, with_default_subset("db", "a"));
+    let caller = Caller::start(failover.clone(), 1000, Arc::new(Vec::new)).await;
+    let host = Host::selection("dc2", "db", "b", Selector::default());
+    caller.listen(&host).await;
+    failover.define(&[]);
+    until(&caller.tunnel, async || caller.names().is_empty()).await;
+    caller.until_closed(&host).await;
+}
