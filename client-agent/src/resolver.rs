@@ -6,7 +6,8 @@
 //!    and chooses the subset, which gives the first [`Target`] and its failover rule.
 //! 2. [`resolve`] chooses between that target and its fallbacks, from their views and from the
 //!    earlier choices that a [`machine::Machine`] remembers. Drains, `MinHealthy` and `Shares` can
-//!    divide the lookups between several of them ([`Split`]).
+//!    divide the lookups between several of them ([`Split`]). A caller follows such a move only if
+//!    it can use the new target ([`Steering`]).
 //! 3. [`Target::select`] returns the target's instances with their weights, and [`Matcher::check`]
 //!    says why another one is left out. In the agent's own datacenter, `PrioritizeByLocality` can
 //!    confine them to an [`Area`].
@@ -23,6 +24,7 @@ mod rules;
 mod split;
 #[cfg(test)]
 mod split_tests;
+mod steering;
 #[cfg(test)]
 mod tests;
 
@@ -37,6 +39,7 @@ use self::machine::{Availability, Candidate, Machine};
 pub use self::matcher::{Matcher, Weighted, order_by_weight};
 pub use self::rules::{Fallback, Plan, RuleError, Rules};
 pub use self::split::Split;
+pub use self::steering::{Steering, Way};
 use crate::views::ServiceView;
 
 /// The subset that stands for a service's own instances, whatever its entry says.
@@ -174,6 +177,8 @@ pub struct Resolution {
     pub is_fallback: bool,
     /// The division of the lookups. Unless it is empty, it applies in place of `target`.
     pub split: Split,
+    /// Set while lookups leave a healthy target.
+    pub steering: Option<Steering>,
     /// The targets that were considered, the first one first.
     pub considered: Vec<Assessment>,
     /// When to resolve again even without a change.
@@ -191,13 +196,19 @@ pub fn resolve(
     now: Instant,
     mut view: impl FnMut(&Target) -> Option<Snapshot>,
 ) -> Resolution {
-    let mut assess = |target: Arc<Target>| {
+    let first_view = view(&plan.first);
+    let stays_local = first_view
+        .as_ref()
+        .is_some_and(|first| plan.stays_local(&first.view));
+    let has_last_resort = first_view
+        .as_ref()
+        .is_some_and(|first| plan.has_last_resort_in(&first.view));
+    let assess = |target: Arc<Target>, snapshot: Option<Snapshot>| {
         let datacenter = &target.id.datacenter;
         let mut known = datacenters
             .iter()
             .filter(|known| known.datacenter == *datacenter);
         let is_linked = known.all(|known| known.linked);
-        let snapshot = view(&target);
         let strength = snapshot
             .as_ref()
             .map_or(0.0, |snapshot| plan.strength(&target, &snapshot.view));
@@ -208,6 +219,8 @@ pub fn resolve(
                 plan.is_own(datacenter),
             ) {
                 Availability::Yes if plan.kept_percent(&target).is_some() => Availability::Drained,
+                // A failing instance here is a better guess than one that cannot be reached.
+                Availability::Old if has_last_resort => Availability::No,
                 availability => availability,
             }
         });
@@ -218,7 +231,7 @@ pub fn resolve(
         }
     };
 
-    let first = assess(plan.first.clone());
+    let first = assess(plan.first.clone(), first_view);
     let mut candidates = vec![Candidate {
         target: None,
         availability: first.availability.unwrap_or(Availability::No),
@@ -228,7 +241,9 @@ pub fn resolve(
         && first.availability == Some(Availability::Yes)
         && first.strength >= 1.0
         && plan.total_shares() == 0.0;
-    let limit = if is_served {
+    let limit = if stays_local {
+        0
+    } else if is_served {
         STANDBY_TARGETS
     } else {
         usize::MAX
@@ -236,7 +251,8 @@ pub fn resolve(
     let mut considered = vec![first];
     let (fallbacks, _) = plan.fallbacks_including(machine.current(), datacenters);
     for Fallback { target, cost } in fallbacks.into_iter().take(limit) {
-        let one = assess(target);
+        let snapshot = view(&target);
+        let one = assess(target, snapshot);
         candidates.push(Candidate {
             target: Some(one.target.id.clone()),
             availability: one.availability.unwrap_or(Availability::No),
@@ -258,10 +274,12 @@ pub fn resolve(
         .map(|(candidate, _)| candidate);
     let spill = machine.spill_over(plan.is_by_distance(), strong);
     let spill = spill.and_then(|spill| candidates.iter().position(|one| one == spill));
+    let split = Split::of(plan, &considered, serving, spill);
     Resolution {
         target: considered[serving].target.clone(),
         is_fallback: serving > 0,
-        split: Split::of(plan, &considered, serving, spill),
+        steering: Steering::of(&considered, serving, &split),
+        split,
         considered,
         wakeup,
     }

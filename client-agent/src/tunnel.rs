@@ -62,7 +62,7 @@ mod simulation;
 pub mod window;
 
 pub use runtime::{
-    Addressing, AdmissionParts, Counts, Demand, FileBudget, Gateways, GatewaysByName,
-    ListenerStatus, LocalPorts, LocalServices, Offer, RegisteredService, Tunnel, TunnelParts,
-    TunnelServer, TunnelServerParts, admitting, naming_caller, vouching,
+    Addressing, AdmissionParts, Asker, Counts, Demand, Family, FileBudget, Gateways,
+    GatewaysByName, ListenerStatus, LocalPorts, LocalServices, Offer, Prospect, RegisteredService,
+    Tunnel, TunnelParts, TunnelServer, TunnelServerParts, admitting, naming_caller, vouching,
 };

@@ -14,6 +14,7 @@
 //! | [`view`] | the sans-I/O state machine of one view: its content, and how old that is |
 //! | [`table`] | the published states, and the versions by which caches notice a change |
 //! | [`subscriptions`] | [`Views`], and the task that drives the machine of each view |
+//! | [`observations`] | the agent's own knowledge, which corrects stale views of its datacenter |
 //! | [`saved`] | copies of other datacenters' views in a file, for a restart during an outage |
 //!
 //! # The life of a view
@@ -57,6 +58,7 @@
 
 pub mod expiring_cache;
 mod node_services;
+mod observations;
 mod prepared;
 mod reverse;
 mod saved;
@@ -78,6 +80,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_proto::rejection::Reason;
+pub use observations::Observer;
 pub use reverse::Owners;
 pub use subscriptions::{Limits, Lookup, Views};
 pub use table::{LiveValue, ViewVersion};

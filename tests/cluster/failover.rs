@@ -356,10 +356,11 @@ fn a_datacenter_that_is_cut_off_is_left_and_taken_up_again() {
     register(federation.agent("dc3"), 83);
     let file = federation.dir.0.join("web.json");
     let definition = json!({"Kind": "service-resolver", "Name": "web", "Hysteresis": "1s",
-        "Failover": {"*": {"Datacenters": ["dc2", "dc3"]}}});
+        "Failover": {"*": {"Datacenters": ["dc2", "dc3", "dc-4"]}}});
     std::fs::write(&file, definition.to_string()).unwrap();
     let written = here.try_cli(&["config", "write", file.to_str().unwrap()]);
     assert!(written.0, "{written:?}");
+    assert!(written.1.contains("no datacenter \"dc-4\""), "{written:?}");
 
     answers(here, "web.service.consul.", &[82]);
     cables[0].blackout(true);

@@ -1,6 +1,7 @@
 //! Every way of asking leads to the same instances, and connections behave like the network that
 //! they replace. This file has the instances and the clients that the tests share.
 
+mod callers;
 mod from_nodes;
 mod listeners;
 mod locality;

@@ -1,10 +1,10 @@
 //! Tests that answers follow failover.
 #![allow(clippy::disallowed_methods, reason = "a test's clock")]
 
-use std::sync::Arc;
 use std::time::Instant;
 
 use causeway_agent::failover::fake::{entry, plain, stage};
+use causeway_agent::views::fake::instance;
 use hickory_proto::rr::{Name, RData, RecordType};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -16,6 +16,8 @@ use crate::{Config, TEST_TIMEOUT};
 #[tokio::test]
 async fn answers_name_the_datacenter_that_failover_selects() {
     let s = stage();
+    s.fake.put("dc1", instance("n2", "fd00::1", "db", "db", 1));
+    s.fake.put("dc2", instance("n2", "10.0.0.2", "db", "db", 1));
     s.failover.define(&[entry("web", &[], true, "0s")]);
     let zones = crate::zone_tests::zones(&[("corp.example", "web CNAME web.service.consul.")]);
     let setup = Setup::new(Config {
@@ -100,5 +102,33 @@ async fn answers_name_the_datacenter_that_failover_selects() {
         !source.is_current(),
         "although the view that it was made from is the same"
     );
-    let _ = Arc::strong_count(&source.view_version);
+
+    // Only a datacenter with records of the requested type is drawn.
+    let mut divided = entry("db", &["dc2"], false, "0s");
+    divided.other = r#"{"Shares": {"dc1": 50, "dc2": 50}}"#.into();
+    s.failover.define(&[divided]);
+    let end = Instant::now() + TEST_TIMEOUT;
+    while s
+        .decide(plain("db"))
+        .await
+        .split
+        .is_none_or(|split| split.parts().len() < 2)
+    {
+        assert!(Instant::now() < end, "the lookups are not divided");
+        tokio::task::yield_now().await;
+    }
+    for qtype in [RecordType::A, RecordType::AAAA].repeat(20) {
+        assert_eq!(answer("db.service.consul.", qtype).await.answers.len(), 1);
+        let query = context("db.service.consul.", qtype);
+        let ready = resolve::cached(
+            &setup,
+            &s.views,
+            Some(&s.failover),
+            &query,
+            Instant::now(),
+            None,
+            &mut rng,
+        );
+        assert_eq!(ready.unwrap().reply.answers.len(), 1);
+    }
 }

@@ -7,3 +7,4 @@ mod chain;
 pub mod question;
 pub mod recursor;
 pub mod resolve;
+mod steering;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use causeway_agent::acl::{AclError, TokenIdentity};
 use causeway_agent::tunnel::host::Host;
-use causeway_agent::tunnel::{Demand, Tunnel};
+use causeway_agent::tunnel::{Asker, Demand, Family, Tunnel};
 use causeway_api::filter_fields::Shape;
 use causeway_api::render::{Rendering, Seq};
 use causeway_proto::access::{self, Access, Authorizer, Permission, TokenKind};
@@ -375,6 +375,16 @@ impl Call<'_> {
             .from
             .is_none_or(|from| from.to_canonical().is_loopback());
         self.ctx.tunnel.as_ref().filter(|_| is_here)
+    }
+
+    /// The circumstances that decide which targets the client can use.
+    pub(crate) fn asker(&self) -> Asker<'_> {
+        Asker {
+            tunnel: self.ctx.tunnel.as_ref(),
+            own: &self.ctx.info.datacenter,
+            family: Family::Any,
+            translates: self.ctx.translate_wan_addrs,
+        }
     }
 
     /// As [`Self::tunnel`], if this is another datacenter than the agent's.

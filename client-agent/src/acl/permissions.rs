@@ -18,6 +18,12 @@ pub struct Permissions {
 }
 
 impl Permissions {
+    /// Whether the token reads every instance of a service in every datacenter. `own` is this one.
+    pub fn reads_everywhere(&self, own: &str, service: &str) -> bool {
+        Authorizers::new(self, own)
+            .is_ok_and(|all| TokenState::Valid(Arc::new(all)).reads_everywhere(Some(service)))
+    }
+
     /// Whether both allow the same in every datacenter.
     pub fn are_same(&self, other: &Self) -> bool {
         self.here.has_same_permissions(&other.here)

@@ -61,7 +61,7 @@ mod rules;
 mod rules_file;
 mod takeover;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -84,8 +84,8 @@ use self::clients::Clients;
 pub use self::report::{Explanation, RemoteServices};
 use crate::resolver::machine::Machine;
 use crate::resolver::{
-    self, KnownDatacenter, Place, Plan, Request, RuleError, Rules, Snapshot, Split, Target,
-    TargetId,
+    self, KnownDatacenter, Place, Plan, Request, RuleError, Rules, Snapshot, Split, Steering,
+    Target, TargetId, Way,
 };
 use crate::views::{LiveValue, Lookup, ServiceView, ViewError, ViewVersion, Views};
 
@@ -150,6 +150,8 @@ pub struct Selection {
     pub change_count: Option<u64>,
     /// Set if the lookups are divided. `target` is then the one at this agent's point.
     pub split: Option<Arc<Split>>,
+    /// Set if the target depends on the caller; see [`Selection::for_caller`].
+    pub steering: Option<Arc<Steering>>,
     changes: Option<watch::Receiver<u64>>,
 }
 
@@ -163,6 +165,7 @@ impl Selection {
             plan,
             guard,
             split: None,
+            steering: None,
             changes: None,
         }
     }
@@ -174,14 +177,46 @@ impl Selection {
         Ok(Self::first(Arc::new(plan), Some(guard)))
     }
 
-    /// The first target in place of this one, for a single answer.
+    /// The same selection with this target. If that is another one, the answer is not cached.
     #[must_use]
-    pub fn back_to_first(&self) -> Self {
+    pub fn with_target(&self, target: &Arc<Target>) -> Self {
         Self {
-            target: self.plan.first.clone(),
-            is_fallback: false,
-            guard: None,
+            target: target.clone(),
+            is_fallback: target.id != self.plan.first.id,
+            guard: self.guard.clone().filter(|_| target.id == self.target.id),
             ..self.clone()
+        }
+    }
+
+    /// Applies the [`Steering`] for a caller whose ways are in memory; `None`: one of them is not.
+    pub fn for_known_caller(self, mut way: impl FnMut(&Self) -> Option<Way>) -> Option<Self> {
+        let Some(steering) = &self.steering else {
+            return Some(self);
+        };
+        let chosen = steering.choose(&self.target, |target| {
+            way(&self.with_target(target)).ok_or(())
+        });
+        Some(self.with_target(chosen.ok()?))
+    }
+
+    /// Applies the [`Steering`] for a caller, and waits for the ways that matter.
+    pub async fn for_caller<F: Future<Output = Way>>(self, way: impl Fn(Self) -> F) -> Self {
+        let Some(steering) = &self.steering else {
+            return self;
+        };
+        let mut known = BTreeMap::<TargetId, Way>::new();
+        loop {
+            let chosen = steering.choose(&self.target, |target| {
+                known.get(&target.id).copied().ok_or_else(|| target.clone())
+            });
+            match chosen {
+                Ok(target) => return self.with_target(target),
+                Err(target) => {
+                    // Boxed to keep the future small: few lookups are steered.
+                    let found = Box::pin(way(self.with_target(&target))).await;
+                    known.insert(target.id.clone(), found);
+                }
+            }
         }
     }
 
@@ -219,6 +254,7 @@ struct Decision {
     target: Arc<Target>,
     is_fallback: bool,
     split: Option<Arc<Split>>,
+    steering: Option<Arc<Steering>>,
     change_count: u64,
     /// The views and their versions.
     from: Vec<(Arc<ViewVersion>, u64)>,
@@ -245,8 +281,6 @@ impl Decision {
 struct Choice {
     plan: Arc<Plan>,
     machine: Mutex<Machine<TargetId>>,
-    /// The machine of a similar lookup, from which the first decision starts.
-    inherited: Mutex<Option<Machine<TargetId>>>,
     /// The last fallback that a choice of this service moved to, shared by all of them.
     shared: Arc<Mutex<Option<TargetId>>>,
     decided: ArcSwap<Decision>,
@@ -262,6 +296,7 @@ impl Choice {
             target: plan.first.clone(),
             is_fallback: false,
             split: None,
+            steering: None,
             change_count,
             from: Vec::new(),
             inputs_version: None,
@@ -271,7 +306,6 @@ impl Choice {
         Self {
             plan,
             machine: Mutex::default(),
-            inherited: Mutex::default(),
             shared,
             decided: ArcSwap::from_pointee(undecided),
             view_version: Arc::new(ViewVersion::new(started)),
@@ -299,6 +333,7 @@ impl Choice {
             target: decided.target.clone(),
             is_fallback: decided.is_fallback,
             split: decided.split.clone(),
+            steering: decided.steering.clone(),
             change_count: next.plan.first_turn(),
             from: Vec::new(),
             inputs_version: None,
@@ -447,6 +482,11 @@ impl Failover {
     /// The agent's own datacenter.
     pub fn datacenter(&self) -> &str {
         &self.0.own
+    }
+
+    /// The views that the decisions rest on.
+    pub fn views(&self) -> &Views {
+        &self.0.views
     }
 
     /// The current rules.
@@ -637,7 +677,9 @@ impl Failover {
             let name = &request.service;
             let fallback = decision.is_fallback.then_some(&decision.target.id);
             assert!(
-                decision.split.is_some() || fallback == machine.current(),
+                decision.inputs_version.is_none()
+                    || decision.split.is_some()
+                    || fallback == machine.current(),
                 "the decision for {name} is not its machine's"
             );
             assert_eq!(
@@ -766,7 +808,7 @@ impl Inner {
             .map(|other| other.machine.lock().clone())
             .find(Machine::awaits_return);
         if let Some(machine) = waiting {
-            choice.inherited.lock().replace(machine);
+            *choice.machine.lock() = machine;
         }
         let is_kept = make_room(&mut choices, &request, now);
         if is_kept {
@@ -834,11 +876,13 @@ impl Inner {
             .iter()
             .map(|fallback| self.live_view(&fallback.target, deadline));
         let views = join_all(views).await;
+        let first = self.cached_view(&plan.first);
+        let accepts_old = !first.is_some_and(|live| plan.has_last_resort_in(&live.value));
         fallbacks
             .iter()
             .zip(views)
             .any(|(fallback, view)| match view {
-                Ok(live) => has_instance(&fallback.target, &live),
+                Ok(live) => (live.up || accepts_old) && has_instance(&fallback.target, &live),
                 Err(error) => error.is_transient(),
             })
     }
@@ -856,6 +900,7 @@ impl Inner {
             guard: Some(guard),
             change_count: Some(decided.change_count),
             split: decided.split.clone(),
+            steering: decided.steering.clone(),
             changes: Some(choice.changes.subscribe()),
         }
     }
@@ -868,13 +913,14 @@ impl Inner {
         }
 
         let mut machine = choice.machine.lock();
-        if let Some(inherited) = choice.inherited.lock().take() {
-            *machine = inherited;
-        }
         machine.share(choice.shared.lock().clone());
         let mut from = Vec::new();
+        let mut recheck = None;
         let view = |target: &Target| {
             let live = self.cached_view(target)?;
+            if self.views.is_frozen(&target.id.datacenter, &live) {
+                recheck = Some(now + REEVALUATE_INTERVAL);
+            }
             from.push((live.view_version, live.version));
             Some(Snapshot {
                 view: live.value,
@@ -897,9 +943,19 @@ impl Inner {
         let split = at_point.is_some().then(|| Arc::new(resolution.split));
         let target = at_point.unwrap_or(resolution.target);
         let is_fallback = target.id != choice.plan.first.id;
-        let begins_split = split.is_some() && last.split.is_none();
+        let steering = resolution.steering.map(Arc::new);
+        let is_steered_anew = match (&steering, &last.steering) {
+            (Some(new), Some(old)) => !new.is_like(old),
+            (new, old) => new.is_some() != old.is_some(),
+        };
+        // Callers that cannot follow a move may get another target, although the decision keeps its own.
+        let moves_some = is_steered_anew
+            && steering
+                .iter()
+                .chain(&last.steering)
+                .any(|one| one.is_voluntary);
         let has_moved = last.target.id != target.id;
-        let change_count = last.change_count + u64::from(has_moved);
+        let change_count = last.change_count + u64::from(has_moved || moves_some);
         let unknown = resolution
             .considered
             .into_iter()
@@ -908,24 +964,25 @@ impl Inner {
             target: target.clone(),
             is_fallback,
             split,
+            steering,
             change_count,
             from,
             inputs_version: Some(inputs_version),
             unknown: unknown.map(|one| one.target).collect(),
-            wakeup: resolution.wakeup,
+            wakeup: resolution.wakeup.into_iter().chain(recheck).min(),
         }));
 
-        if begins_split {
+        if has_moved && is_fallback {
+            *choice.shared.lock() = Some(target.id.clone());
+        }
+        if has_moved || is_steered_anew {
             choice.view_version.invalidate();
         }
-        if has_moved {
+        if has_moved || moves_some {
             self.last_turn.fetch_max(change_count, Ordering::AcqRel);
-            if is_fallback {
-                *choice.shared.lock() = Some(target.id.clone());
-            }
-            choice.view_version.invalidate();
             choice.changes.send_replace(change_count);
-
+        }
+        if has_moved {
             let service = &choice.plan.request.service;
             let datacenter = &*target.id.datacenter;
             if datacenter == &*last.target.id.datacenter {

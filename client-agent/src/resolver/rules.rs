@@ -8,7 +8,7 @@ use std::time::Duration;
 use causeway_api::config_entry::routing::{ANY_SUBSET, FailoverRule, Reference, Routing};
 use causeway_proto::catalog::{Locality, ServiceHealth};
 use causeway_proto::config::{Drain, Entry, Imports};
-use causeway_proto::drain::kept_percent;
+use causeway_proto::drain::{kept_percent, stays_local};
 use causeway_proto::imports::is_imported;
 use causeway_proto::kinds::SERVICE_RESOLVER;
 use causeway_proto::selector::Selector;
@@ -475,11 +475,10 @@ impl Rules {
         };
 
         let routing = last.map(|rule| &rule.routing);
-        let mut shares = routing
+        let shares = routing
             .filter(|_| request.place == Place::Default)
             .map(|routing| routing.shares.clone())
             .unwrap_or_default();
-        shares.retain(|_, share| *share > 0);
         // A failed instance may still have the tag of a role that it has lost.
         let has_last_resort = routing.is_some_and(|routing| routing.last_resort)
             && !target.matcher.selector().is_narrow();
@@ -614,11 +613,35 @@ impl Plan {
         }
     }
 
+    /// Whether `LastResort` finds an instance in this view of the first target.
+    pub fn has_last_resort_in(&self, view: &ServiceView) -> bool {
+        let datacenter = &self.first.id.datacenter;
+        self.has_last_resort
+            && self.is_own(datacenter)
+            && self
+                .first
+                .matcher
+                .as_last_resort()
+                .select(datacenter, view)
+                .next()
+                .is_some()
+    }
+
+    /// Whether a healthy instance in this view of the first target keeps all lookups there.
+    pub fn stays_local(&self, view: &ServiceView) -> bool {
+        self.is_own(&self.first.id.datacenter)
+            && view
+                .instances
+                .iter()
+                .any(|one| stays_local(one) && self.first.admits(one))
+    }
+
     /// Whether the first target takes all lookups with this view, so that no other view matters.
     pub fn is_served_by_first(&self, view: &ServiceView) -> bool {
         self.shares.is_empty()
             && self.kept_percent(&self.first).is_none()
             && self.strength(&self.first, view) >= 1.0
+            || self.stays_local(view)
     }
 
     /// Whether the round-trip time orders the fallbacks.
@@ -690,7 +713,10 @@ impl Plan {
             references.extend(everywhere.filter(|_| rule.nearest));
         }
 
-        let with_share = self.shares.keys().map(|name| Reference {
+        // A datacenter with the share 0 is a standby.
+        let mut shares: Vec<_> = self.shares.iter().collect();
+        shares.sort_by_key(|(_, share)| **share == 0);
+        let with_share = shares.into_iter().map(|(name, _)| Reference {
             datacenter: name.clone(),
             ..Reference::default()
         });

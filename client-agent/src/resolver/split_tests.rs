@@ -108,6 +108,14 @@ fn shares_hold_and_fail_over() {
         [12, 66, 22]
     );
 
+    let standby = || json!({"Shares": {"dc1": 100, "dc2": 0}});
+    assert_eq!(percentages(standby(), [10; 3], [None; 3]), [100, 0, 0]);
+    assert_eq!(percentages(standby(), [0, 1, 1], [None; 3]), [0, 100, 0]);
+    assert_eq!(
+        percentages(standby(), [10; 3], [Some(0), None, None]),
+        [0, 100, 0]
+    );
+
     let elsewhere = || json!({"Shares": {"dc2": 1}, "Failover": {"*": {"Datacenters": ["dc3"]}}});
     assert_eq!(percentages(elsewhere(), [10; 3], [None; 3]), [0, 100, 0]);
     assert_eq!(

@@ -3,7 +3,7 @@
 //!
 //! | role | modules |
 //! |---|---|
-//! | calling agent | [`names`], [`selected`], [`eviction`], [`reconcile`], [`redirect`], [`names_file`], [`peers`], [`offers`], [`accept_loop`], [`dial`] |
+//! | calling agent | [`names`], [`selected`], [`eviction`], [`reconcile`], [`redirect`], [`names_file`], [`peers`], [`offers`], [`accept_loop`], [`dial`], [`ways`] |
 //! | calling gateway | [`admission`], [`permits`] |
 //! | receiving gateway | [`flow_server`], [`registered_agents`], [`tickets`] |
 //! | receiving agent | [`flow_server`], [`register_with_gateways`], [`connector`], [`picker`], [`sockets`], [`exports`] |
@@ -47,6 +47,7 @@ mod tests;
 mod tickets;
 mod tunnel_stream;
 mod vouching;
+mod ways;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
@@ -87,6 +88,7 @@ use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, interval, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 pub use vouching::{naming_caller, vouching};
+pub use ways::{Asker, Family, Prospect};
 
 use self::exports_file::{Exports, ExportsFile};
 pub use self::metrics::Counts;

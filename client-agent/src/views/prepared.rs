@@ -1,6 +1,5 @@
 //! Prepared queries for DNS. No view follows them, so each request asks a server.
 
-use std::net::IpAddr;
 use std::time::Instant;
 
 use causeway_proto::meta::Meta;
@@ -12,13 +11,11 @@ use tokio::time::timeout_at;
 use super::{MAX_MESSAGE_BYTES, ViewError, Views};
 
 impl Views {
-    /// Executes a prepared query in a datacenter; `None` if there is none of that name. `agent` and
-    /// `ip`: this node and the client, for queries that sort by distance to one of them.
+    /// Executes a prepared query in a datacenter; `None` if there is none of that name.
     pub async fn prepared(
         &self,
         dc: Option<&str>,
-        name: &str,
-        (agent, ip): (&str, Option<IpAddr>),
+        request: ExecuteRequest,
         now: Instant,
         deadline: Instant,
     ) -> Result<Option<ExecuteReply>, ViewError> {
@@ -28,12 +25,7 @@ impl Views {
             ..meta
         };
         let mut client = QueriesClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
-        let mut request = meta.request(ExecuteRequest {
-            id_or_name: name.to_owned(),
-            agent: agent.to_owned(),
-            ip: ip.map(|ip| ip.to_string()).unwrap_or_default(),
-            ..ExecuteRequest::default()
-        });
+        let mut request = meta.request(request);
         // The server gets less time, so that its response arrives before the deadline even if it is
         // an error.
         request.set_timeout(deadline.saturating_duration_since(now).mul_f64(0.9));

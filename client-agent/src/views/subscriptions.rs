@@ -12,11 +12,12 @@ mod written;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
+use causeway_proto::catalog::ServiceHealth;
 use causeway_proto::channel::Channel;
 use causeway_proto::jobs;
 use causeway_proto::meta::{Consistency, Meta};
@@ -32,6 +33,7 @@ use tokio_util::sync::CancellationToken;
 use self::follow::{Subject, run_view};
 use self::outage::Outages;
 use super::expiring_cache::ExpiringCache;
+use super::observations::{self, Observer};
 use super::reverse::{Catalog, Owners, Reverse};
 use super::saved::file::{SAVE_INTERVAL, SavedFile};
 use super::table::{LiveValue, Reader, Slot, Table, ViewVersion};
@@ -94,6 +96,7 @@ struct Inner {
     failures: Mutex<ExpiringCache<ViewError>>,
     absences: Mutex<ExpiringCache<u64>>,
     outages: Outages,
+    observer: OnceLock<Arc<dyn Observer>>,
     reverse: Reverse,
     /// Copies of views of other datacenters.
     saved: SavedFile,
@@ -176,6 +179,7 @@ impl Views {
             failures: Mutex::new(ExpiringCache::new(4096)),
             absences: Mutex::new(ExpiringCache::new(4096)),
             outages: Outages::default(),
+            observer: OnceLock::new(),
             reverse: Reverse::default(),
             saved: SavedFile::default(),
             absent_version: Arc::new(ViewVersion::new(started)),
@@ -235,6 +239,43 @@ impl Views {
         self.0.stale_limit.store(millis(limit), Ordering::Relaxed);
     }
 
+    /// Corrects stale views of this datacenter from now on. Only the first call has an effect.
+    pub fn observe_with(&self, observer: Arc<dyn Observer>) {
+        self.0.observer.get_or_init(|| observer);
+    }
+
+    /// Corrects the instances that a server of this datacenter has returned without a leader.
+    pub fn correct(&self, instances: &mut [ServiceHealth]) {
+        let Some(observer) = self.0.observer.get() else {
+            return;
+        };
+        let members = observer.members();
+        let gone = observations::gone(&members);
+        for instance in instances {
+            if let Some(corrected) = observations::corrected(&**observer, &gone, instance) {
+                *instance = corrected;
+            }
+        }
+    }
+
+    /// Whether the agent's observations apply to a view. It can then change without a new version.
+    pub(crate) fn is_frozen(&self, dc: &str, live: &LiveValue<ServiceView>) -> bool {
+        (!live.up || live.behind) && dc == self.0.datacenter
+    }
+
+    fn observed(&self, dc: &str, mut live: LiveValue<ServiceView>) -> LiveValue<ServiceView> {
+        if self.is_frozen(dc, &live)
+            && let Some(observer) = self.0.observer.get()
+        {
+            live.value = Arc::new(observations::corrected_view(
+                &**observer,
+                &live.value,
+                live.up,
+            ));
+        }
+        live
+    }
+
     /// See [`Views::set_stale_limit`].
     pub fn stale_limit(&self) -> Duration {
         self.0.stale_limit()
@@ -277,7 +318,7 @@ impl Views {
         let now = Instant::now();
         if let Some(live) = inner.services.get(&key).and_then(|s| s.live()) {
             live.view_version.touch(now);
-            return inner.check_age(now, dc, live);
+            return inner.check_age(now, dc, self.observed(dc, live));
         }
 
         let names = inner.names.get(&self::key(dc, "")).and_then(|s| s.live());
@@ -393,7 +434,8 @@ impl Views {
             Lookup::Failed(error) => return Err(error),
             Lookup::Cold => {}
         }
-        with_deadline(deadline, self.first_service(dc, &name)).await
+        let live = with_deadline(deadline, self.first_service(dc, &name)).await?;
+        Ok(self.observed(dc, live))
     }
 
     /// The first lookup of a name opens its view and the list of all names at the same time.

@@ -398,6 +398,7 @@ impl<L: Log> Queries for Service<L> {
             near,
             agent,
             ip,
+            ignores_drains,
         } = request.get_ref();
         let query = self.resolved(id_or_name)?;
         let near = match (
@@ -413,7 +414,16 @@ impl<L: Log> Queries for Service<L> {
             node => node.to_owned(),
         };
         let mut reply = self.execute_here(&query, *limit, &near);
-        let avoided = self.avoided_for(&reply.service);
+        let avoided = if *ignores_drains
+            || reply
+                .instances
+                .iter()
+                .any(causeway_proto::drain::stays_local)
+        {
+            Vec::new()
+        } else {
+            self.avoided_for(&reply.service)
+        };
         // Reading the rest of a definition takes a permission of its own.
         let conditions = query
             .service
@@ -432,6 +442,7 @@ impl<L: Log> Queries for Service<L> {
         }
         // The agent needs them to give the result a virtual address.
         reply.query = conditions;
+        reply.is_steered = !avoided.is_empty() && reply.datacenter != self.datacenter;
         Ok(self.answer(1).response(reply))
     }
 

@@ -1,10 +1,13 @@
 //! `config write | read | list | delete`: manages config entries. Texts and exit codes are
 //! Consul's.
 
+use std::collections::BTreeSet;
 use std::io::Read;
 use std::process::ExitCode;
 
+use causeway_api::config_entry::routing::Routing;
 use causeway_api::documents::catalog::ConfigEntryName;
+use causeway_proto::kinds::SERVICE_RESOLVER;
 use causeway_util::text;
 use serde_json::Value;
 
@@ -129,8 +132,8 @@ fn write(input: &Input) -> ExitCode {
         Ok(value) => value,
         Err(e) => return fail(&format!("Failed to decode config entry input: {e}")),
     };
-    let (kind, name) = match causeway_api::config_entry::config_entry(&value) {
-        Ok(entry) => (entry.kind, entry.name),
+    let (routing, kind, name) = match causeway_api::config_entry::config_entry(&value) {
+        Ok(entry) => (Routing::of(&entry).ok(), entry.kind, entry.name),
         Err(e) => return fail(&format!("Failed to decode config entry input: {e}")),
     };
 
@@ -149,8 +152,32 @@ fn write(input: &Input) -> ExitCode {
             return Ok(ExitCode::FAILURE);
         }
         print_out(&format!("Config entry written: {kind}/{name}\n"));
+        if let Some(routing) = routing.as_ref().filter(|_| kind == SERVICE_RESOLVER) {
+            warn_of_unknown_datacenters(api, routing);
+        }
         Ok(ExitCode::SUCCESS)
     })
+}
+
+/// Such a rule is valid, since the datacenter may join later, but the name is usually misspelt.
+fn warn_of_unknown_datacenters(api: &client::Api, routing: &Routing) {
+    let targets = routing
+        .failover
+        .values()
+        .flat_map(|rule| rule.listed())
+        .chain(routing.redirect.clone());
+    let named: BTreeSet<String> = targets
+        .map(|to| to.place().to_lowercase())
+        .chain(routing.shares.keys().cloned())
+        .filter(|name| !name.is_empty())
+        .collect();
+    if !named.is_empty()
+        && let Ok(known) = api.datacenters()
+    {
+        for name in named.iter().filter(|name| !known.contains(name)) {
+            eprintln!("Warning: the federation has no datacenter {name:?}; check its spelling");
+        }
+    }
 }
 
 fn read(input: &Input) -> ExitCode {

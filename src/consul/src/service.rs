@@ -308,6 +308,7 @@ impl Call<'_> {
             datacenter: found.datacenter,
             failovers: found.failovers,
             unreachable: false,
+            is_steered: false,
         }))
     }
 

@@ -25,8 +25,10 @@ use causeway_dns::Dns;
 use causeway_gateway::Gateway;
 use causeway_gossip::{Event, Gossip};
 use causeway_proto::access::{TokenKind, Tokens};
+use causeway_proto::catalog::Check;
 use causeway_proto::channel::Channel;
-use tokio::sync::broadcast;
+use causeway_proto::member::Members;
+use tokio::sync::{broadcast, watch};
 
 use super::error::StartError;
 use super::shared::Shared;
@@ -62,6 +64,35 @@ pub(super) struct Agent {
     pub(super) dns: Option<Dns>,
     /// Pauses anti-entropy where the catalog is Consul's, which is only read.
     _read_only: Option<PauseGuard>,
+}
+
+/// The health that this agent knows without its servers.
+struct OwnKnowledge {
+    node: String,
+    registry: Registry,
+    members: watch::Receiver<Members>,
+}
+
+impl views::Observer for OwnKnowledge {
+    fn node(&self) -> &str {
+        &self.node
+    }
+
+    fn checks(&self, service_id: &str) -> Option<Vec<Check>> {
+        let local = self.registry.peek();
+        local.services.get(service_id)?;
+        let checks = local.checks.values().map(|own| &own.check);
+        Some(
+            checks
+                .filter(|check| check.service_id.is_empty() || check.service_id == service_id)
+                .cloned()
+                .collect(),
+        )
+    }
+
+    fn members(&self) -> Members {
+        self.members.borrow().clone()
+    }
 }
 
 /// Starts all components except the HTTP API. `events`: those that gossip has received since its
@@ -181,6 +212,13 @@ pub(super) async fn start(
     if let Some(dir) = &plan.data_dir {
         views.save_in(dir.join("remote-views")).await;
     }
+    if read_only.is_none() {
+        views.observe_with(Arc::new(OwnKnowledge {
+            node: plan.node_name.clone(),
+            registry: registry.clone(),
+            members: gossip.members(),
+        }));
+    }
     sync.set_views(views.clone());
     let failover = Failover::start(
         acl.with_token(channel.clone(), Tokens::dns),
@@ -260,6 +298,17 @@ pub(super) async fn start(
         names_file: plan.data_dir.as_ref().map(|dir| dir.join("remote-names")),
         local_ports: Arc::new(tunnel::local_ports(&registry, plan.advertise)),
     };
+    let domain = plan.domain.trim_end_matches('.');
+    for offer in plan
+        .offers
+        .iter()
+        .filter(|offer| offer.datacenter.eq_ignore_ascii_case(domain))
+    {
+        tracing::warn!(
+            service = offer.service, address = %offer.address,
+            "the service of a listener ends in the domain; name its datacenter instead, as in db.service.dc2"
+        );
+    }
     let tunnel = Tunnel::start(parts, stop.clone());
     tunnel.listen_for_peers(registry.clone());
 

@@ -18,7 +18,7 @@ const LISTENER: &str = "172.17.0.1:15432";
 const NAME: &str = "db.service.dc2.consul";
 
 /// A container behind a bridge of its own, whose network is 172.`number`.0.0/24.
-fn container(host: &Machine, number: u8) -> Space {
+pub(super) fn container(host: &Machine, number: u8) -> Space {
     let container = Space::new(&format!("container-{number}"));
     let (bridge, own) = (format!("172.{number}.0.1"), format!("172.{number}.0.2/24"));
     cable(
@@ -121,9 +121,10 @@ fn a_listener_serves_the_networks_that_both_datacenters_allow() {
     let [replicas, rival] = [("replica.db", 15432), ("web", 5432)].map(|(name, port)| {
         json!({ "service": format!("{name}.service.dc2"), "address": format!("172.18.0.1:{port}"), "allow_from": ["172.17.0.0/24"] })
 });
+    let slip = json!({ "service": "db.service.consul", "address": "172.17.0.1:15433", "allow_from": ["172.17.0.0/24"] });
     host.write_config(
         "more.json",
-        &json!({ "listeners": [tagged, redirected, replicas, rival] }),
+        &json!({ "listeners": [tagged, redirected, replicas, rival, slip] }),
     );
     host.terminate();
     host.start();
@@ -131,6 +132,7 @@ fn a_listener_serves_the_networks_that_both_datacenters_allow() {
     // The export for `connect` is not enough.
     await_refusal(host, &allowed, root, "listeners = true");
     assert_eq!(dig(&allowed, NAME, RecordType::A).unwrap().answers, []);
+    assert!(host.log().contains("a listener ends in the domain"));
     let export = deployment.server("dc2").config_dir.join("listeners.hcl");
     fs::write(&export, code_block("listener-export")).unwrap();
     deployment.server("dc2").signal("HUP");

@@ -251,7 +251,7 @@ impl Lookup<'_> {
                     .json()?,
             )
         };
-        let ways: [(&str, Way<'_>); 7] = [
+        let ways: [(&str, Way<'_>); 8] = [
             ("DNS and TCP", &|| self.by_dns(&service, false)),
             ("DNS and UDP", &|| self.by_dns(&service, true)),
             ("health", &|| health("")),
@@ -261,6 +261,7 @@ impl Lookup<'_> {
                     .ok()?;
                 health(&format!("index={}&wait=50ms", first.index()))
             }),
+            ("stale health", &|| health("stale")),
             ("cached health", &|| health("cached")),
             ("query by DNS", &|| {
                 self.by_dns(&format!("{query}.query"), false)

@@ -12,11 +12,12 @@ use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, RecordType};
 use rand::RngExt;
 
-use super::addressing::{self, Remote, ServiceName};
+use super::addressing::{Remote, ServiceName};
 use super::answer::{self, QueryContext, ServiceLookup, Setup};
 use super::chain::Chain;
 use super::question::{Question, parse};
 use super::recursor;
+use super::steering::Client;
 use crate::message::reply::{Reply, ede};
 use crate::zones::Match;
 
@@ -199,29 +200,10 @@ fn service(
     };
     let orders = live.value.instances.len();
     from_live(setup, live, now, orders, |view| {
-        by_client(
-            setup,
-            of.dc,
-            answer::service(setup, context, of, view, first, rng),
-        )
+        let mut reply = answer::service(setup, context, of, view, first, rng);
+        reply.by_client |= selection.steering.is_some();
+        by_client(setup, of.dc, reply)
     })
-}
-
-/// The first target, if it is healthy and this machine has no address for the chosen one. A drain
-/// or a share must not take a working name away.
-fn instead(views: &Views, selection: &Selection, addressing: &Addressing) -> Option<Selection> {
-    if !selection.is_fallback
-        || matches!(
-            addressing,
-            Addressing::Direct | Addressing::Virtual(_) | Addressing::Offered(_)
-        )
-    {
-        return None;
-    }
-    let first = &selection.plan.first;
-    let live = in_memory(views.cached_service(&first.id.datacenter, &first.id.service))?.ok()?;
-    first.select(&live.value).next()?;
-    Some(selection.back_to_first())
 }
 
 /// Makes the reply for a service from memory; `None`: the query must wait.
@@ -234,17 +216,31 @@ fn cached_service(
     first: Option<usize>,
     rng: &mut impl RngExt,
 ) -> Option<ImmediateReply> {
+    // The way to a target depends on its exports, even for a client without virtual addresses.
+    let tunnel = setup
+        .tunnel
+        .as_ref()
+        .filter(|_| selection.steering.is_some());
+    let exports = tunnel.map(|tunnel| {
+        (
+            tunnel.view_version().clone(),
+            tunnel.view_version().version(),
+        )
+    });
+    let client = Client {
+        setup,
+        views,
+        context,
+    };
+    let selection = selection.for_known_caller(|to| client.cached_way(to, now))?;
     let id = &selection.target.id;
     let live = match in_memory(views.cached_service(&id.datacenter, &id.service))? {
         Ok(live) => live,
         Err(error) => return Some(answer::failed(setup, context, &error).into()),
     };
     let remote = Remote::service(setup, context, &selection, &live, now);
-    let version = remote.as_ref().map(Remote::version);
+    let version = exports.or_else(|| remote.as_ref().map(Remote::version));
     let addressing = remote.map_or(Some(Addressing::Direct), |remote| remote.cached())?;
-    if let Some(selection) = instead(views, &selection, &addressing) {
-        return cached_service(setup, views, selection, context, now, first, rng);
-    }
 
     let mut ready = service(
         setup,
@@ -302,12 +298,21 @@ async fn live_target(
     context: &QueryContext,
     name: ServiceName<'_>,
     deadline: Instant,
+    clock: fn() -> Instant,
 ) -> Result<(Selection, LiveValue<ServiceView>), Reply> {
     let selection = name.select(setup, failover, deadline).await;
     let selection = selection.map_err(|error| match error {
         RuleError::NotKnown => answer::unreachable(&error),
         error => answer::unavailable(&error),
     })?;
+    let client = Client {
+        setup,
+        views,
+        context,
+    };
+    let selection = selection
+        .for_caller(|to| client.way(to, clock(), deadline))
+        .await;
     let id = &selection.target.id;
     let live = views
         .live_service(&id.datacenter, &id.service, deadline)
@@ -516,26 +521,12 @@ async fn resolve_step(
                 datacenter: dc.as_deref(),
             };
             let (selection, live) =
-                match live_target(setup, (views, failover), context, name, deadline).await {
+                match live_target(setup, (views, failover), context, name, deadline, clock).await {
                     Ok(found) => found,
                     Err(reply) => return reply,
                 };
             let remote = Remote::service(setup, context, &selection, &live, clock());
             let addressing = Remote::decide(remote, deadline).await;
-            let from_first = instead(views, &selection, &addressing).and_then(|selection| {
-                cached_service(
-                    setup,
-                    views,
-                    selection,
-                    context,
-                    clock(),
-                    None,
-                    &mut rng(context, clock()),
-                )
-            });
-            if let Some(ready) = from_first {
-                return ready.reply;
-            }
             service(
                 setup,
                 context,
@@ -585,7 +576,7 @@ async fn resolve_step(
                 datacenter: Some(dc),
             };
             let (selection, live) =
-                match live_target(setup, (views, failover), context, name, deadline).await {
+                match live_target(setup, (views, failover), context, name, deadline, clock).await {
                     Ok(found) => found,
                     Err(reply) => return reply,
                 };
@@ -602,23 +593,16 @@ async fn resolve_step(
         }
         Question::Query { name, dc: in_dc } => {
             let in_dc = in_dc.as_deref().filter(|dc| *dc != setup.config.datacenter);
-            match views
-                .prepared(
-                    in_dc,
-                    name,
-                    (&setup.config.node_name, context.from),
-                    clock(),
-                    deadline,
-                )
-                .await
-            {
-                Ok(Some(result)) => {
-                    let addressing = addressing::of_query(setup, context, &result, deadline).await;
-                    Reply {
-                        by_client: !result.instances.is_empty(),
-                        ..answer::prepared(setup, context, &result, &addressing)
-                    }
-                }
+            let client = Client {
+                setup,
+                views,
+                context,
+            };
+            match client.execute(in_dc, name, deadline, clock).await {
+                Ok(Some((result, addressing))) => Reply {
+                    by_client: !result.instances.is_empty(),
+                    ..answer::prepared(setup, context, &result, &addressing)
+                },
                 Ok(None) => answer::missing(setup, context),
                 Err(error) => failed(error),
             }

@@ -203,7 +203,7 @@ impl Default for Reads {
 }
 
 /// The options of a read.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Options {
     /// Metadata of the call to the servers.
     pub(crate) meta: Meta,

@@ -1,12 +1,14 @@
 //! `/v1/health/*`: checks, and instances of services with their health.
 
-pub(super) mod resolved;
+mod inventory;
+pub(crate) mod resolved;
+pub(super) mod steering;
 
 use std::borrow::Borrow;
 use std::sync::Arc;
 
 use causeway_agent::failover::{Failover, Selection};
-use causeway_agent::resolver::{Matcher, Place, Request, RuleError, UNRESOLVED};
+use causeway_agent::resolver::{Matcher, Place, Request, RuleError, TargetId, UNRESOLVED};
 use causeway_agent::tunnel::Demand;
 use causeway_agent::tunnel::host::Host;
 use causeway_api::filter_fields;
@@ -115,9 +117,20 @@ pub(crate) async fn service(call: &Call<'_>) -> Result<Reply, Failure> {
         Some(failover) => resolved::query(call, failover, &request, options).await,
         None => {
             let selection = Selection::without_rules(&call.ctx.info.datacenter, &request)?;
-            Ok(query_target(call, &selection, options, false).await?.0)
+            Ok(query_target(call, &selection, options, Role::Only).await?.0)
         }
     }
+}
+
+/// The part that a target has in a response.
+#[derive(Clone, Copy, PartialEq)]
+enum Role<'a> {
+    /// It answers, whatever its health.
+    Only,
+    /// Another one takes over if it has no healthy instance.
+    Replaceable,
+    /// It is only listed, and this one answers.
+    Bypassed(&'a TargetId),
 }
 
 /// Lists the instances of a target. Unhealthy ones are included unless the request has `passing`.
@@ -126,6 +139,7 @@ async fn instances<E: Borrow<ServiceHealth> + Sync>(
     selection: &Selection,
     entries: &[E],
     (options, is_current): (&Options, bool),
+    role: Role<'_>,
 ) -> Result<Reply, Failure> {
     let target = &selection.target;
     let datacenter = &*target.id.datacenter;
@@ -149,11 +163,19 @@ async fn instances<E: Borrow<ServiceHealth> + Sync>(
             && is_near
             && (!named.only_passing || entry.service.as_ref().is_some_and(is_passing))
     };
-    let listed: Vec<&ServiceHealth> = entries
+    let marked: Vec<ServiceHealth>;
+    let mut listed: Vec<&ServiceHealth> = entries
         .iter()
         .map(Borrow::borrow)
         .filter(is_listed)
         .collect();
+    if let Role::Bypassed(by) = role {
+        marked = listed
+            .iter()
+            .map(|entry| inventory::bypassed(entry, by))
+            .collect();
+        listed = marked.iter().collect();
+    }
 
     let mut rendering = call.rendering(&options.meta);
     if let Some(tunnel) = call.tunnel_to(datacenter) {
@@ -185,12 +207,12 @@ async fn instances<E: Borrow<ServiceHealth> + Sync>(
 }
 
 /// Asks for the instances of a target, in the datacenter of the options. Returns the response, and
-/// whether the target can serve. That is checked only if another one `may_take_over`.
+/// whether the target can serve. That is checked only if it is [`Role::Replaceable`].
 async fn query_target(
     call: &Call<'_>,
     selection: &Selection,
     mut options: Options,
-    may_take_over: bool,
+    role: Role<'_>,
 ) -> Result<(Reply, bool), Failure> {
     let target = &selection.target;
     // Consul, behind a gateway, may need the spelling of the request.
@@ -206,6 +228,7 @@ async fn query_target(
             selection,
             &found.instances,
             (&options, found.age.is_none()),
+            role,
         )
         .await?;
         return Ok((view::headed(reply, &found, &options), true));
@@ -217,12 +240,19 @@ async fn query_target(
         node_meta: node_meta.clone(),
         near: call.near(),
     };
-    let (reply, answer) = match from_memory(call, &options, &request).await {
+    let (mut reply, answer) = match from_memory(call, &options, &request).await {
         Some(read) => read,
         None => Box::pin(from_server(call, &mut options, request)).await?,
     };
-    let can_serve = !may_take_over || reply.instances.iter().any(|entry| target.admits(entry));
-    let list = instances(call, selection, &reply.instances, (&options, true)).await?;
+    if let Some(failover) = &call.ctx.failover
+        && !answer.known_leader
+        && !options.remote()
+    {
+        failover.views().correct(&mut reply.instances);
+    }
+    let can_serve =
+        role != Role::Replaceable || reply.instances.iter().any(|entry| target.admits(entry));
+    let list = instances(call, selection, &reply.instances, (&options, true), role).await?;
     Ok((headed(list, &answer, &options), can_serve))
 }
 

@@ -1,5 +1,6 @@
 //! `/v1/query/*`: prepared queries.
 
+use causeway_agent::tunnel::Addressing;
 use causeway_api::decode;
 use causeway_api::decode::{DecodeError, Fields};
 use causeway_api::render::{CheckJson, NodeJson, Rendering, Seq, ServiceJson};
@@ -439,24 +440,33 @@ async fn execute(call: &Call<'_>, name: &str) -> Result<Reply, Failure> {
         })?,
     };
 
-    let request = ExecuteRequest {
+    let mut request = ExecuteRequest {
         id_or_name: name.to_owned(),
         limit,
+        ignores_drains: false,
         near: call.params.get("near").to_owned(),
         agent: call.ctx.info.node_name.clone(),
         ip: call.client().map(|ip| ip.to_string()).unwrap_or_default(),
     };
-    let (reply, answer) = read!(call, &mut options, QueriesClient<_>, execute, request)?;
+    let (reply, answer, virtual_address) = loop {
+        let attempt = request.clone();
+        let (reply, answer) = read!(call, &mut options, QueriesClient<_>, execute, attempt)?;
+        let addressing = match call.tunnel_to(&reply.datacenter) {
+            Some(tunnel) => {
+                tunnel
+                    .decide_for_query(&reply, call.tunnel_deadline())
+                    .await
+            }
+            None => Addressing::Direct,
+        };
+        if request.ignores_drains || call.asker().accepts(&reply, &addressing).await {
+            break (reply, answer, addressing.virtual_address());
+        }
+        request.ignores_drains = true;
+    };
 
     let own = &call.ctx.info.datacenter;
     let translate = reply.datacenter != *own && call.ctx.translate_wan_addrs;
-    let virtual_address = match call.tunnel_to(&reply.datacenter) {
-        Some(tunnel) => tunnel
-            .decide_for_query(&reply, call.tunnel_deadline())
-            .await
-            .virtual_address(),
-        None => None,
-    };
     let rendering = Rendering {
         datacenter: &reply.datacenter,
         translate,

@@ -56,6 +56,9 @@ impl Views {
         );
         views.set_stale_limit(self.stale_limit());
         views.set_token(token);
+        if let Some(observer) = inner.observer.get() {
+            views.observe_with(observer.clone());
+        }
         views
     }
 

@@ -283,3 +283,13 @@ fn whom_to_ask_next() {
         [s(2.0), s(0.5), s(1.0)]
     );
 }
+
+#[test]
+fn a_template_is_bounded_as_a_whole() {
+    let mut query = templated(&"q".repeat(1000), "web", "");
+    for (count, fits) in [(60, true), (70, false)] {
+        query.service.as_mut().unwrap().tags = list(&vec!["${name.full}"; count]);
+        assert_eq!(template::check(&query).is_ok(), fits);
+    }
+    assert!(template::check(&templated("q", "web", &"(a)".repeat(500))).is_err());
+}

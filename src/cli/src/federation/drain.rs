@@ -157,6 +157,18 @@ fn warn_without_rule(api: &Api, service: &str) {
     }
 }
 
+fn warn_of_held(api: &Api, drained: &str, only: Option<&str>) {
+    match super::what_if::held_in(api, drained) {
+        Ok(mut held) => {
+            held.retain(|name, _| only.is_none_or(|only| only.eq_ignore_ascii_case(name)));
+            for (name, reason) in held {
+                eprintln!("Warning: {} stays in {drained}: {reason}", cell(&name));
+            }
+        }
+        Err(error) => eprintln!("Warning: cannot tell which services stay in {drained}: {error}"),
+    }
+}
+
 fn list(api: &Api, datacenters: &[String]) -> ExitCode {
     let mut rows = Vec::new();
     let code = ask_all(api, datacenters, ("GET", "", ""), |datacenter, answer| {
@@ -236,7 +248,7 @@ fn run(input: &Input) -> ExitCode {
         }
 
         let request = (order.method, order.params.as_str(), order.body.as_str());
-        Ok(ask_all(api, &datacenters, request, |datacenter, answer| {
+        let code = ask_all(api, &datacenters, request, |datacenter, answer| {
             let result = if answer.document::<bool>()? {
                 order.result.as_str()
             } else {
@@ -244,6 +256,11 @@ fn run(input: &Input) -> ExitCode {
             };
             print_out(&format!("{}\n", cell(&format!("{datacenter}: {result}"))));
             Ok(())
-        }))
+        });
+        // A datacenter that has failed would hold the command up again.
+        if code == ExitCode::SUCCESS && !input.bool("undo") {
+            warn_of_held(api, &drained.to_lowercase(), input.value("service"));
+        }
+        Ok(code)
     })
 }

@@ -11,7 +11,11 @@ use std::process::ExitCode;
 use causeway_agent::resolver::{TargetId, UNRESOLVED};
 use causeway_api::config_entry::config_entry;
 use causeway_api::documents::acl::PrimaryStatus;
+use causeway_api::documents::exports::Exports;
 use causeway_api::documents::federation::{DatacenterStatus, Finding};
+use causeway_proto::drain::STAY_LOCAL_KEY;
+use causeway_proto::imports::matches_any;
+use causeway_proto::tunnel::CONNECT;
 use causeway_util::percent;
 use futures::StreamExt;
 use serde_json::Value;
@@ -66,17 +70,27 @@ fn read_all<K>(
     found
 }
 
-/// The number of instances in a response of `/v1/health/service` that have no critical check.
-fn count_healthy(list: &Value) -> usize {
+/// The instances in a response of `/v1/health/service` that have no critical check.
+fn healthy(list: &Value) -> impl Iterator<Item = &Value> {
     let is_healthy = |instance: &&Value| {
         let mut checks = instance["Checks"].as_array().into_iter().flatten();
         checks.all(|check| check["Status"] == "passing" || check["Status"] == "warning")
     };
-    list.as_array()
-        .into_iter()
-        .flatten()
-        .filter(is_healthy)
-        .count()
+    list.as_array().into_iter().flatten().filter(is_healthy)
+}
+
+/// Whether a datacenter accepts connections, but none from `caller` to this service.
+fn withholds(exports: &Exports, caller: &str, service: &str) -> bool {
+    let connecting = || {
+        exports
+            .rules
+            .iter()
+            .filter(|rule| rule.operations.iter().any(|name| name == CONNECT))
+    };
+    connecting().next().is_some()
+        && !connecting().any(|rule| {
+            ["*", caller].contains(&rule.to.as_str()) && matches_any(&rule.services, service)
+        })
 }
 
 /// Returns the state, and the errors of the datacenters that did not answer.
@@ -117,7 +131,7 @@ fn collect(
             .collect(),
         entries,
         registered,
-        healthy: BTreeMap::new(),
+        ..Federation::default()
     };
     let requests = federation.targets_to_count(lost).into_iter().map(
         |(id, only_passing): (TargetId, bool)| {
@@ -135,11 +149,44 @@ fn collect(
         },
     );
     let lists = read_all(api, requests, &mut unknown);
-    federation.healthy = lists
+    let requests = federation.links.keys().map(|name| {
+        (
+            name.clone(),
+            name.clone(),
+            "/v1/internal/exports?stale".to_owned(),
+        )
+    });
+    // A silent datacenter is reported already, and one that refuses this carries no connections.
+    let exports: BTreeMap<String, Exports> = read_all(api, requests, &mut BTreeMap::new())
         .into_iter()
-        .map(|(id, list)| (id, count_healthy(&list)))
+        .filter_map(|(name, value)| Some((name, serde_json::from_value(value).ok()?)))
         .collect();
+    for (id, list) in lists {
+        if healthy(&list).any(|instance| instance["Service"]["Meta"][STAY_LOCAL_KEY] == "true") {
+            federation.staying.insert(id.clone());
+        }
+        if exports
+            .get(&*id.datacenter)
+            .is_some_and(|exports| withholds(exports, lost, &id.service))
+        {
+            federation.unexported.insert(id.clone());
+        }
+        federation.healthy.insert(id, healthy(&list).count());
+    }
     Ok((federation, unknown))
+}
+
+fn members(api: &Api) -> Result<Vec<DatacenterStatus>, ApiError> {
+    let mut datacenters: Vec<DatacenterStatus> = api.read("/v1/federation/sites")?;
+    datacenters.retain(|one| one.state != "left");
+    Ok(datacenters)
+}
+
+/// The services that stay in a drained datacenter despite a healthy target elsewhere, with the
+/// reasons.
+pub(super) fn held_in(api: &Api, drained: &str) -> Result<BTreeMap<String, String>, ApiError> {
+    let (federation, _) = collect(api, members(api)?, drained)?;
+    Ok(federation.without(drained).held)
 }
 
 /// The duties that only this datacenter has.
@@ -192,8 +239,7 @@ fn run(input: &Input) -> ExitCode {
     }
     let lost = lost.to_lowercase();
     client::run(input, "Error reading the federation", |api| {
-        let mut datacenters: Vec<DatacenterStatus> = api.read("/v1/federation/sites")?;
-        datacenters.retain(|one| one.state != "left");
+        let datacenters = members(api)?;
         if datacenters.iter().all(|one| one.datacenter != lost) {
             return Ok(fail(&format!(
                 "There is no datacenter {lost:?}; `causeway federation list` shows them"
@@ -204,10 +250,15 @@ fn run(input: &Input) -> ExitCode {
         let Forecast {
             unanswered,
             only_there,
-            unmoved,
+            mut unmoved,
+            held,
             moved,
             separated,
         } = federation.without(&lost);
+        unmoved.extend(
+            held.iter()
+                .map(|(name, reason)| format!("{name}: {reason}")),
+        );
         let unknown: Vec<String> = unknown
             .iter()
             .map(|(name, error)| format!("{name}: {error}"))

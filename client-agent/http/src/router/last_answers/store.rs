@@ -12,6 +12,7 @@ use crate::call::{Call, view};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 use crate::router::coalesce::QueryKey;
+use crate::v1::health::resolved::from_newer_view;
 
 #[derive(Default)]
 pub(crate) struct LastAnswers(Mutex<Answers>);
@@ -70,9 +71,15 @@ impl LastAnswers {
                     permissions.as_ref(),
                     oldest.min(limit),
                 );
-                last.map_or(Err(failure), |(whole, age)| {
-                    Ok(view::aged(whole.into(), age))
-                })
+                let (whole, age) = last.ok_or(failure)?;
+                let stored = view::aged(whole.into(), age);
+                if endpoint != "/v1/health/service/" {
+                    return Ok(stored);
+                }
+                let read_at = (stored.index().unwrap_or_default(), age);
+                // Boxed to keep the future of every request small.
+                let newer = Box::pin(from_newer_view(call, permissions.as_ref(), read_at)).await;
+                Ok(newer.unwrap_or(stored))
             }
             refused => refused,
         }

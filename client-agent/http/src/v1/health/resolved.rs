@@ -4,15 +4,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use causeway_agent::acl::Permissions;
 use causeway_agent::failover::{ClientFailover, Failover, Selection};
 use causeway_agent::resolver::{Place, Request};
+use causeway_agent::views::Lookup;
 use causeway_proto::access::Access;
 use causeway_proto::meta::{Consistency, MAX_WAIT};
 use causeway_proto::rejection::Reason;
 use http::HeaderName;
 
-use super::query_target;
-use crate::call::Call;
+use super::steering::for_client;
+use super::{Role, instances, inventory, query_target};
+use crate::call::backend::CachedService;
+use crate::call::{Call, view};
 use crate::message::failure::Failure;
 use crate::message::params::Options;
 use crate::message::reply::Reply;
@@ -96,12 +100,7 @@ fn options_for(
     selection: &Selection,
     turn: Option<u64>,
 ) -> Options {
-    let mut there = Options {
-        meta: options.meta.clone(),
-        max_stale: options.max_stale,
-        cached: options.cached,
-        filter: options.filter.clone(),
-    };
+    let mut there = options.clone();
     if !matches!(selection.plan.request.place, Place::Datacenter(_)) {
         let datacenter = &*selection.target.id.datacenter;
         there.meta.datacenter = (!selection.plan.is_own(datacenter)).then(|| datacenter.to_owned());
@@ -137,7 +136,7 @@ async fn await_rules(
         let selection = Selection::without_rules(failover.datacenter(), &whole)?;
         let mut there = options_for(call, options, &selection, None);
         there.meta.min_index = 0;
-        query_target(call, &selection, there, false).await?;
+        query_target(call, &selection, there, Role::Only).await?;
         Ok(failover
             .require_rules(failover.deadline(CHOICE_TIMEOUT))
             .await?)
@@ -190,6 +189,7 @@ pub(super) async fn query(
         }
         let failover: &Failover = own.as_deref().map_or(shared, |own| own);
         let decide = || failover.decide(request, deadline());
+        selection = for_client(call, failover, selection).await;
 
         let blocking = options.meta.min_index > 0;
         let turn = (selection.is_diverted() || has_turn).then(|| selection.turn());
@@ -198,8 +198,21 @@ pub(super) async fn query(
             selection.plan.can_fail_over() && (selection.change_count.is_some() || min_index > 0);
         let there = options_for(call, &options, &selection, turn);
 
+        let read = async {
+            if inventory::applies(&selection) {
+                // Boxed to keep the future of other requests small.
+                return Box::pin(inventory::query(call, &selection, there)).await;
+            }
+            let role = if may_move {
+                Role::Replaceable
+            } else {
+                Role::Only
+            };
+            let (reply, can_serve) = query_target(call, &selection, there, role).await?;
+            Ok((reply, can_serve, 0))
+        };
         let reply = tokio::select! {
-            reply = query_target(call, &selection, there, may_move) => Some(reply),
+            reply = read => Some(reply),
             () = failover.wait_for_change(&selection), if blocking => None,
         };
         let Some(reply) = reply else {
@@ -209,7 +222,7 @@ pub(super) async fn query(
         };
 
         let gone_at = match &reply {
-            Ok((reply, false)) => Some(reply.index().unwrap_or_default()),
+            Ok((reply, false, _)) => Some(reply.index().unwrap_or_default()),
             _ => None,
         };
         let next = match gone_at {
@@ -220,8 +233,9 @@ pub(super) async fn query(
             }
             None if selection.change_count.is_some() => decide().await?,
             None if turn.is_some() => selection.clone(),
-            None => return reply.map(|(reply, _)| reply),
+            None => return reply.map(|(reply, ..)| reply),
         };
+        let next = for_client(call, failover, next).await;
 
         if next.change_count.is_some() && next.target.id != selection.target.id {
             selection = next;
@@ -233,14 +247,14 @@ pub(super) async fn query(
             continue;
         }
 
-        let (mut reply, _) = reply?;
+        let (mut reply, _, local_index) = reply?;
         if let Some(turn) = turn {
             if has_turn && min_index >> INDEX_BITS > turn_bits(turn) {
                 // The index is from another agent, or from before a restart. A client that keeps its
                 // highest index must not spin.
                 tokio::time::sleep(wait.min(FOREIGN_INDEX_DELAY)).await;
             }
-            reply = outer_index(reply, turn);
+            reply = outer_index(reply, local_index, turn);
         }
         if selection.change_count.is_some() {
             reply = reply.header(DATACENTER, &selection.target.id.datacenter);
@@ -251,6 +265,65 @@ pub(super) async fn query(
         Reason::Unreachable,
         "the service fails over between datacenters too fast to answer; retry",
     ))
+}
+
+/// Answers from the agent's view under the current rules, in place of a stored response of this
+/// index and age. `None`: the view is older, or the two tokens may see different instances.
+pub(crate) async fn from_newer_view(
+    call: &Call<'_>,
+    permissions: Option<&Permissions>,
+    (index, age): (u64, Duration),
+) -> Option<Reply> {
+    let failover = call.ctx.failover.as_ref()?;
+    let options = call.options().ok()?;
+    let request = super::request(call, &options).ok()?;
+    let now = failover.deadline(Duration::ZERO);
+    let selection = failover.cached_selection(&request, now).ok()??;
+    let target = &selection.target;
+    let (datacenter, service) = (&*target.id.datacenter, &*target.id.service);
+    let sees_the_same = |permissions: &Permissions| {
+        failover.sees_all_of(Some(service))
+            && permissions.reads_everywhere(failover.datacenter(), service)
+    };
+    // Views do not know distances.
+    if !permissions.is_none_or(sees_the_same) || !call.params.get("near").is_empty() {
+        return None;
+    }
+    let Lookup::Warm(live) = failover.views().cached_service(datacenter, service) else {
+        return None;
+    };
+    let view_age = live.age(now).unwrap_or_default();
+    if view_age > age && live.index < index % (1 << INDEX_BITS) {
+        return None;
+    }
+
+    let mut found = CachedService {
+        instances: live.value.instances.clone(),
+        index: live.index,
+        age: Some(view_age.min(age)),
+        down: Some(Reason::Unreachable),
+        hit: true,
+    };
+    found
+        .instances
+        .retain(|entry| target.matcher.check_scope(datacenter, entry).is_ok());
+    let there = options_for(call, &options, &selection, None);
+    let list = instances(
+        call,
+        &selection,
+        &found.instances,
+        (&there, false),
+        Role::Only,
+    )
+    .await;
+    let mut reply = view::headed(list.ok()?, &found, &there);
+    if selection.is_diverted() || index >> INDEX_BITS > 0 {
+        reply = outer_index(reply, 0, selection.turn());
+    }
+    if selection.change_count.is_some() {
+        reply = reply.header(DATACENTER, datacenter);
+    }
+    Some(reply)
 }
 
 /// Low bits of an index that hold the other datacenter's index. The bits above are the turn.
@@ -272,10 +345,10 @@ fn turn_bits(turn: u64) -> u64 {
 }
 
 /// Makes the index valid in this turn only, so that blocking queries with an index of another turn
-/// or datacenter return at once.
-fn outer_index(reply: Reply, turn: u64) -> Reply {
-    let index =
-        turn_bits(turn) << INDEX_BITS | (reply.index().unwrap_or(1) & ((1 << INDEX_BITS) - 1));
+/// or datacenter return at once. `added`: the index of a second part of the list.
+fn outer_index(reply: Reply, added: u64, turn: u64) -> Reply {
+    let inner = reply.index().unwrap_or(1).wrapping_add(added);
+    let index = turn_bits(turn) << INDEX_BITS | (inner & ((1 << INDEX_BITS) - 1));
     reply.header(crate::message::reply::INDEX, &index.to_string())
 }
 
@@ -288,6 +361,7 @@ mod tests {
         for (turn, index) in [(0, 1), (1, 1), (1, 77), (8190, 5), (8191, 5)] {
             let reply = outer_index(
                 Reply::empty().header(crate::message::reply::INDEX, &index.to_string()),
+                0,
                 turn,
             );
             let outer: u64 = reply.headers["x-consul-index"]

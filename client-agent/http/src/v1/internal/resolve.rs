@@ -13,6 +13,7 @@ use causeway_api::documents::resolve::{ConsideredInstance, ConsideredTarget, Res
 use causeway_api::wan_address::{node_address, service_address};
 use causeway_proto::access::Access;
 use causeway_proto::catalog::ServiceHealth;
+use causeway_proto::drain::STAY_LOCAL_KEY;
 use causeway_proto::selector::Selector;
 
 use crate::call::Call;
@@ -37,7 +38,7 @@ pub(crate) async fn explain(call: &Call<'_>) -> Result<Reply, Failure> {
 
     let deadline = failover.deadline(EXPLAIN_TIMEOUT);
     require_read(call, &request.service)?;
-    let explanation = match failover.explain(&request, deadline).await {
+    let mut explanation = match failover.explain(&request, deadline).await {
         Ok(explanation) => explanation,
         Err(error) => {
             return call.json(&Resolution {
@@ -58,6 +59,10 @@ pub(crate) async fn explain(call: &Call<'_>) -> Result<Reply, Failure> {
         return Err(Failure::new(http::StatusCode::FORBIDDEN, text));
     }
 
+    let decided = explanation.selection.target.id.clone();
+    let way = |to| health::steering::way(call, failover, call.ctx.tunnel.as_ref(), &named, to);
+    explanation.selection = explanation.selection.for_caller(way).await;
+
     let now = failover.deadline(Duration::ZERO);
     let mut resolution = Resolution {
         rules: describe_rules(&explanation, &request, failover),
@@ -70,6 +75,18 @@ pub(crate) async fn explain(call: &Call<'_>) -> Result<Reply, Failure> {
         ..Resolution::default()
     };
     let selection = &explanation.selection;
+    if selection.target.id != decided {
+        resolution.rules.push(format!(
+            "This machine has no known way to {decided}, so its lookups do not move there. Export the service with \"connect\", or set federation.routed_datacenters."
+        ));
+    }
+    if let Some((_, Ok(first))) = explanation.targets.first()
+        && selection.plan.stays_local(&first.value)
+    {
+        resolution.rules.push(format!(
+            "A healthy instance has {STAY_LOCAL_KEY}, so the lookups stay here."
+        ));
+    }
     let chosen = explanation
         .targets
         .iter()

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use causeway_agent::tunnel::address;
 use causeway_agent::tunnel::host::{Host, Kind as HostKind};
 use causeway_certs::tls_command::{CaOptions, CertOptions, Kind, TlsError, create_ca, create_cert};
+use causeway_proto::drain::STAY_LOCAL_KEY;
 use causeway_proto::selector::PEERS_KEY;
 use causeway_util::{files, uuid};
 use serde::de::DeserializeOwned;
@@ -176,6 +177,7 @@ impl Quorum {
         json!({ "services": [
             {
                 "name": self.service(), "port": self.port, "token": token,
+                "meta": { STAY_LOCAL_KEY: "true" },
                 "check": { "tcp": format!("127.0.0.1:{}", self.port), "interval": "10s" },
             },
             {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use causeway_agent::resolver::{KnownDatacenter, Request, Rules, Target, TargetId};
 use causeway_proto::config::Entry;
+use causeway_proto::drain::STAY_LOCAL_KEY;
 
 use crate::federation::topology;
 
@@ -12,6 +13,7 @@ use crate::federation::topology;
 const SERVERS_SERVICE: &str = "consul";
 
 /// The state of a federation.
+#[derive(Default)]
 pub(super) struct Federation {
     /// Each datacenter, with those that it has a direct link to.
     pub(super) links: BTreeMap<String, Vec<String>>,
@@ -20,6 +22,10 @@ pub(super) struct Federation {
     pub(super) registered: BTreeSet<(String, String)>,
     /// The numbers of healthy instances of [`Federation::targets_to_count`].
     pub(super) healthy: BTreeMap<TargetId, usize>,
+    /// Those of them that keep the lookups of their own datacenter.
+    pub(super) staying: BTreeSet<TargetId>,
+    /// Those to which the datacenter in question needs a known route, because it cannot connect.
+    pub(super) unexported: BTreeSet<TargetId>,
 }
 
 /// The consequences of a loss, one line for each.
@@ -31,6 +37,8 @@ pub(super) struct Forecast {
     pub(super) only_there: Vec<String>,
     /// Services that would stay in the datacenter during a drain.
     pub(super) unmoved: Vec<String>,
+    /// Services that would stay although they have a healthy target elsewhere, with the reasons.
+    pub(super) held: BTreeMap<String, String>,
     /// Services whose lookups would go elsewhere.
     pub(super) moved: Vec<String>,
     /// Datacenters that would lose their path.
@@ -134,6 +142,19 @@ impl Federation {
         self.healthy.get(id).copied().unwrap_or(0)
     }
 
+    /// Why a drain would not move the callers beside `first` to any of the other healthy targets.
+    fn hold(&self, first: &TargetId, others: &[&TargetId]) -> Option<String> {
+        if self.staying.contains(first) {
+            return Some(format!("it sets {STAY_LOCAL_KEY}"));
+        }
+        let reason =
+            "no export with \"connect\" was found, so only callers with a known route move";
+        others
+            .iter()
+            .all(|id| self.unexported.contains(id))
+            .then(|| reason.to_owned())
+    }
+
     /// The consequences of losing a datacenter.
     pub(super) fn without(&self, lost: &str) -> Forecast {
         let mut forecast = Forecast::default();
@@ -194,6 +215,11 @@ impl Federation {
                     };
                     forecast.unmoved.push(format!("{name}: {reason}"));
                 } else if serving.iter().any(|id| there.contains(id)) {
+                    if *caller == lost
+                        && let Some(reason) = self.hold(first, &left)
+                    {
+                        forecast.held.insert(name.clone(), reason);
+                    }
                     gone.extend(there);
                     takers.extend(lookup.sharing(&left).unwrap_or(left));
                 }
@@ -253,7 +279,7 @@ mod tests {
                 .iter()
                 .map(|(datacenter, name)| ((*datacenter).to_owned(), (*name).to_owned()))
                 .collect(),
-            healthy: BTreeMap::new(),
+            ..Federation::default()
         };
         federation.healthy = federation
             .targets_to_count(lost)

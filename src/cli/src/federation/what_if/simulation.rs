@@ -148,7 +148,7 @@ fn collect(world: &World, entries: &[Entry], catalog: &Catalog, lost: &str) -> F
             .collect(),
         entries: entries.to_vec(),
         registered: catalog.keys().cloned().collect(),
-        healthy: BTreeMap::new(),
+        ..Federation::default()
     };
     for (id, only_passing) in federation.targets_to_count(lost) {
         let counts = |(status, version): &&(&str, u8)| {

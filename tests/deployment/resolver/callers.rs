@@ -1,0 +1,259 @@
+//! Steering and outages leave each kind of caller with the best answer that it can use.
+
+use std::fmt::Debug;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use causeway_testkit::harness::http::Answer;
+use causeway_testkit::harness::{TEST_TIMEOUT, dns, wait};
+use hickory_proto::rr::RecordType;
+use serde_json::{Value, json};
+
+use super::listeners::container;
+use super::{Responder, register, set_status, write_resolver};
+use crate::fixture::{Deployment, Machine, Options, printed};
+
+const INVENTORY: &str = "/v1/health/service/db?";
+
+fn until<T: PartialEq<E> + Debug, E: Debug>(expected: E, ask: impl Fn() -> Result<T, String>) {
+    wait(&format!("{expected:?}"), TEST_TIMEOUT, || match ask()? {
+        found if found == expected => Ok(()),
+        found => Err(format!("{found:?}")),
+    });
+}
+
+/// The IDs in a health list, each with the types of its failing checks.
+fn rows(answer: &Answer) -> Result<String, String> {
+    let row = |row: &Value| {
+        let failing = row["Checks"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|check| check["Status"] == "critical");
+        let words = [&row["Service"]["ID"]]
+            .into_iter()
+            .chain(failing.map(|check| &check["Type"]));
+        words
+            .filter_map(Value::as_str)
+            .collect::<Vec<_>>()
+            .join(":")
+    };
+    Ok(answer
+        .json()?
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(row)
+        .collect::<Vec<_>>()
+        .join(" "))
+}
+
+/// The datacenter in the target of an SRV record.
+fn datacenter(reply: Result<dns::Reply, String>) -> Result<String, String> {
+    let record = reply?.answers.first().ok_or("no record")?.to_string();
+    Ok(record.rsplit('.').nth(2).unwrap().to_owned())
+}
+
+fn serving(caller: &Machine, name: &str) -> Result<String, String> {
+    datacenter(caller.dig(&format!("{name}.consul"), RecordType::SRV))
+}
+
+/// dc1 and dc2 run `db`, `lock`, which stays local, and `private`, which is not exported.
+fn start() -> (Deployment, Responder) {
+    let prepare = |machine: &Machine| {
+        if machine.is_server() {
+            machine.edit_config("exports.json", |config| {
+                config["exports"]["services"] = json!(["web", "db", "lock"])
+            });
+        } else {
+            machine.write_config("dns.json", &json!({"addresses": {"dns": "0.0.0.0"}}));
+        }
+    };
+    let deployment = Deployment::start_with(
+        "callers",
+        &Options {
+            prepare: &prepare,
+            ..Options::default()
+        },
+    );
+    deployment.namespaces();
+    // The agent leaves a port alone while the local service that has it does not run.
+    let host = deployment.agent("dc1");
+    let program = Responder::start(host, host.address, "db");
+    let order = json!({"Datacenters": ["dc2"]});
+    write_resolver(
+        &deployment,
+        json!({"Name": "*", "Hysteresis": "0s", "Failover": {"*": order}}),
+    );
+    for name in ["db", "lock", "private"] {
+        let query = json!({"Name": name, "Service": {"Service": name, "Failover": order}});
+        deployment
+            .server("dc1")
+            .http(
+                "POST",
+                "/v1/query",
+                &deployment.token("dc1"),
+                &query.to_string(),
+            )
+            .ok()
+            .unwrap();
+        for at in ["dc1", "dc2"] {
+            let meta = json!({"causeway-stay-local": (name == "lock").to_string()});
+            let fields = json!({"ID": format!("{name}-{at}"), "Meta": meta});
+            register(&deployment, deployment.agent(at), name, "passing", fields);
+            until(at, || {
+                serving(deployment.agent("dc1"), &format!("{name}.service.{at}"))
+            });
+        }
+    }
+    (deployment, program)
+}
+
+fn a_drain_moves_only_those_who_can_follow(deployment: &Deployment) {
+    let (host, operator) = (deployment.agent("dc1"), deployment.server("dc1"));
+    let container = container(host, 17);
+    let bridge = SocketAddr::from(([172, 17, 0, 1], 8600));
+    let warnings = printed(&operator.cli(&["federation", "drain", "dc1"]));
+
+    for kind in ["service", "query"] {
+        until("dc2", || serving(host, &format!("db.{kind}")));
+        let name = format!("db.{kind}.consul");
+        let reply =
+            container.within(|| dns::query_at(bridge, &name, RecordType::SRV, TEST_TIMEOUT));
+        assert_eq!(datacenter(reply).unwrap(), "dc1", "{name} in a container");
+    }
+    let forecast = printed(&operator.cli(&["federation", "what-if", "dc1"]));
+    for (name, reason) in [("lock", "it sets"), ("private", "no export")] {
+        for kind in ["service", "query"] {
+            assert_eq!(serving(host, &format!("{name}.{kind}")).unwrap(), "dc1");
+        }
+        let listed = host.get(&format!("/v1/health/service/{name}?passing"), "");
+        assert_eq!(rows(&listed).unwrap(), format!("{name}-dc1"));
+        let result = host.get(&format!("/v1/query/{name}/execute"), "");
+        assert_eq!(result.json().unwrap()["Datacenter"], "dc1");
+        assert!(
+            warnings.contains(&format!("{name} stays in dc1: {reason}")),
+            "{warnings}"
+        );
+        assert!(
+            forecast.contains(&format!("{name}: {reason}")),
+            "{forecast}"
+        );
+    }
+    assert!(!warnings.contains("db stays"), "{warnings}");
+    let explained = printed(&host.cli_as(&deployment.token("dc1"), &["resolve", "private"]));
+    assert!(
+        explained.contains("no known way to private.service.dc2"),
+        "{explained}"
+    );
+}
+
+fn an_inventory_keeps_its_rows(deployment: &Deployment) {
+    let host = deployment.agent("dc1");
+    until("db-dc2 db-dc1:maintenance", || {
+        rows(&host.get(INVENTORY, ""))
+    });
+
+    // A blocking query follows both parts of the list.
+    let follow = |expected: &str, change: &dyn Fn()| {
+        let mut index = host.get(INVENTORY, "").index();
+        let next = move || {
+            let answer = host.get(&format!("{INVENTORY}index={index}&wait=10m"), "");
+            index = answer.index();
+            let found = rows(&answer)?;
+            (found == expected).then_some(()).ok_or(found)
+        };
+        std::thread::scope(|scope| {
+            scope.spawn(|| wait(expected, TEST_TIMEOUT, next));
+            change();
+        });
+    };
+    follow("db-dc2 db-dc1:ttl", &|| {
+        set_status(deployment, host, "db-dc1", "fail")
+    });
+    follow("db-dc2 more db-dc1:ttl", &|| {
+        register(
+            deployment,
+            deployment.agent("dc2"),
+            "db",
+            "passing",
+            json!({"ID": "more"}),
+        )
+    });
+    until(true, || {
+        let index = host.get(INVENTORY, "").index();
+        let began = Instant::now();
+        let same = host
+            .get(&format!("{INVENTORY}index={index}&wait=1s"), "")
+            .ok()?;
+        Ok(same.index() == index && began.elapsed() >= Duration::from_millis(900))
+    });
+    set_status(deployment, host, "db-dc1", "pass");
+    follow("db-dc1", &|| {
+        drop(
+            deployment
+                .server("dc1")
+                .run(&["federation", "drain", "-undo", "dc1"]),
+        )
+    });
+}
+
+fn a_stale_read_is_as_new_as_dns(deployment: &Deployment) {
+    let (host, token) = (deployment.agent("dc1"), deployment.token("dc1"));
+    let tag = |id: &str, tag: &str| {
+        register(
+            deployment,
+            deployment.agent("dc3"),
+            "db",
+            "passing",
+            json!({"ID": id, "Tags": [tag]}),
+        )
+    };
+    let primary = |token| host.get(&format!("{INVENTORY}dc=dc3&tag=primary&stale"), token);
+    tag("old", "primary");
+    until("old", || rows(&primary(&token)));
+    tag("old", "replica");
+    tag("new", "primary");
+    // The token of DNS reads the view.
+    until("new", || rows(&primary("")));
+    deployment.server("dc3").kill();
+    let answer = wait("an answer", TEST_TIMEOUT, || primary(&token).ok());
+    assert_eq!(rows(&answer).unwrap(), "new");
+}
+
+fn failures_count_without_a_leader(deployment: &Deployment) {
+    let (host, servers) = (deployment.agent("dc1"), deployment.servers("dc1"));
+    register(
+        deployment,
+        servers[2],
+        "lock",
+        "passing",
+        json!({"ID": "doomed"}),
+    );
+    let locks = || rows(&host.get("/v1/health/service/lock?passing&stale", ""));
+    until("lock-dc1 doomed", locks);
+    servers[1..].iter().for_each(|server| server.kill());
+    until("lock-dc1", locks);
+    until(1, || {
+        Ok(host
+            .dig("lock.service.consul", RecordType::A)?
+            .answers
+            .len())
+    });
+
+    assert_eq!(serving(host, "web.service").unwrap(), "dc1");
+    for (is_healthy, expected) in [(false, "dc2"), (true, "dc1")] {
+        host.set_healthy("web", is_healthy);
+        until(expected, || serving(host, "web.service"));
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn no_caller_gets_a_worse_answer_than_the_agent_could_give() {
+    let (deployment, _program) = start();
+    a_drain_moves_only_those_who_can_follow(&deployment);
+    an_inventory_keeps_its_rows(&deployment);
+    a_stale_read_is_as_new_as_dns(&deployment);
+    failures_count_without_a_leader(&deployment);
+}
