@@ -190,6 +190,7 @@ impl Link {
             last_log: rpc.last_log_id.as_ref().map(log_id_out),
             pre_vote,
             leader_transfer: rpc.leadership_transfer_from.is_some(),
+            transfer_from: rpc.leadership_transfer_from.as_ref().map(vote_out),
             to: self.target,
         };
         let mut client = self.client()?;

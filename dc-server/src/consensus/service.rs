@@ -259,14 +259,19 @@ impl Service for RaftService {
         }
         let raft = &self.follower.raft;
         let vote = vote_in(request.vote.as_ref()).map_err(malformed)?;
-        // A transfer overrides the lease of the leader that ordered it, whose term is the one before.
-        let leader = raft.metrics().borrow_watched().vote;
-        let is_ordered = request.leader_transfer
-            && vote.leader_id.term.checked_sub(1) == Some(leader.leader_id.term);
+        // A transfer overrides only the lease of the leader that ordered it. Releases up to 0.3.0 do
+        // not name that leader, whose term is the one before the candidate's.
+        let leadership_transfer_from = match &request.transfer_from {
+            Some(from) => Some(vote_in(Some(from)).map_err(malformed)?),
+            None => Some(raft.metrics().borrow_watched().vote).filter(|leader| {
+                request.leader_transfer
+                    && vote.leader_id.term.checked_sub(1) == Some(leader.leader_id.term)
+            }),
+        };
         let rpc = VoteRequest {
             vote,
             last_log_id: log_id_opt(request.last_log.as_ref()).map_err(malformed)?,
-            leadership_transfer_from: is_ordered.then_some(leader),
+            leadership_transfer_from,
         };
         let answer = if request.pre_vote {
             raft.pre_vote(rpc).await

@@ -151,3 +151,40 @@ fn no_fault_makes_a_read_stale_or_loses_a_write() {
         seeds.end - seeds.start
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn reads_at_the_leader_do_not_wait_for_the_disks_of_followers() {
+    runtime::seed(1);
+    let dir = TempDir::new().unwrap();
+    let cluster = Cluster::found(dir.path(), None).await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let members = cluster.history.members();
+    let leads = |member: &Option<cluster::Member>| {
+        member
+            .as_ref()
+            .is_some_and(|it| matches!(it.consensus.leadership(), super::Leadership::Here(_)))
+    };
+    let at = members.iter().position(leads).unwrap();
+    (0..FOUNDERS)
+        .filter(|i| *i != at)
+        .for_each(|i| cluster.slow_disk(i, 3_600_000));
+
+    let leader = members[at].clone().unwrap();
+    let consensus = leader.consensus.clone();
+    let write = leader
+        .process
+        .spawn(async move { consensus.propose(&Default::default()).await });
+    // These reads go on for several leases.
+    for quorum in [false, true].repeat(10) {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        let consensus = leader.consensus.clone();
+        let read = leader
+            .process
+            .spawn(async move { consensus.make_current(quorum).await.is_ok() });
+        assert!(read.await.unwrap());
+    }
+    assert!(
+        futures::FutureExt::now_or_never(write).is_none(),
+        "a disk has synced"
+    );
+}

@@ -118,6 +118,11 @@ impl Cluster {
         cluster
     }
 
+    /// Sets the longest duration of a sync.
+    pub(super) fn slow_disk(&self, i: usize, ms: u64) {
+        self.slots[i].disk.slowest_ms.store(ms, Ordering::Relaxed);
+    }
+
     /// Directory of a server since its last start.
     fn home(&self, i: usize) -> PathBuf {
         self.dir.join(format!("{i}-{}", self.slots[i].starts))
@@ -299,7 +304,7 @@ impl Cluster {
             What::Unheard(by) => self.lan.cut([to((i + by) % SLOTS)]),
             What::Unwritten => self.history.set_written(i, false),
             What::Killed => self.kill(i),
-            What::SlowDisk => self.slots[i].disk.slowest_ms.store(400, Ordering::Relaxed),
+            What::SlowDisk => self.slow_disk(i, 400),
             What::Paused => member.iter().for_each(|member| member.process.pause()),
             What::Suspended => member.iter().for_each(|member| member.process.suspend()),
             What::HandsOver => {
@@ -347,7 +352,7 @@ impl Cluster {
             What::Unheard(by) => self.lan.heal([to((i + by) % SLOTS)]),
             What::Unwritten => self.history.set_written(i, true),
             What::Killed | What::Replaced => self.start(i).await,
-            What::SlowDisk => self.slots[i].disk.slowest_ms.store(3, Ordering::Relaxed),
+            What::SlowDisk => self.slow_disk(i, 3),
             What::Paused | What::Suspended => self.members[i]
                 .iter()
                 .for_each(|member| member.process.resume()),
