@@ -363,6 +363,7 @@ mod tests {
                 offset,
                 bytes,
                 last: false,
+                ..RestoreRequest::default()
             };
             Command {
                 call: None,

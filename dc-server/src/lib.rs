@@ -6,12 +6,14 @@
 
 pub mod access;
 pub mod consensus;
+pub mod continuity;
 pub mod feature;
 pub mod gateways;
 pub mod leader;
 mod moving;
 pub mod primary;
 pub mod replicate;
+pub mod restore;
 pub mod route;
 pub mod rpc;
 pub mod server;

@@ -21,6 +21,7 @@ mod takeover;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Instant;
 
 use causeway_proto::acl::{PrimaryRecord, Standing};
 use causeway_proto::config::Source;
@@ -29,6 +30,7 @@ use parking_lot::Mutex;
 
 use crate::access::acl::Acls;
 use crate::access::acl::primary::{primary, published};
+use crate::continuity::Continuity;
 use crate::feature;
 use crate::gateways::Gateways;
 use crate::replicate::config::replicator::ConfigReplica;
@@ -53,8 +55,11 @@ pub(crate) struct Parts {
 
 /// This server's part in the role of the primary datacenter.
 pub struct Primary {
-    parts: Parts,
+    pub(crate) parts: Parts,
     configs: ConfigReplica,
+    pub(crate) continuity: Arc<Continuity>,
+    /// The last announcement of a second primary that this datacenter refused, and its time.
+    rival: Mutex<Option<(PrimaryRecord, Instant)>>,
     /// Replication holds this for reading while it runs. A takeover holds it for writing, so that
     /// no older response overwrites what it has caught up with.
     copying: tokio::sync::RwLock<()>,
@@ -75,6 +80,8 @@ impl std::fmt::Debug for Primary {
 impl Primary {
     pub(crate) fn new(parts: Parts) -> Self {
         Self {
+            continuity: Arc::new(Continuity::new(Arc::clone(&parts.store))),
+            rival: Mutex::default(),
             parts,
             configs: ConfigReplica::default(),
             copying: tokio::sync::RwLock::default(),
@@ -92,6 +99,11 @@ impl Primary {
             ..
         } = &self.parts;
         primary(store.state().promoted(), configured.as_deref(), datacenter)
+    }
+
+    /// Whether this datacenter is a primary that has come back empty.
+    pub(crate) fn awaits_restore(&self) -> bool {
+        self.source().is_none() && self.continuity.awaits_restore()
     }
 
     /// Source and age of the replicated config entries; `None`: they are written here.
@@ -139,6 +151,12 @@ impl Primary {
             copies_queries: self.parts.copies_queries,
             has_acls: self.parts.acls.is_some(),
             error: String::new(),
+            problem: self
+                .continuity
+                .problem()
+                .or_else(|| self.split())
+                .unwrap_or_default(),
+            awaits_restore: self.awaits_restore(),
         }
     }
 }

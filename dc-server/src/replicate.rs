@@ -1,20 +1,20 @@
-//! Replicates data from other datacenters: key prefixes, config entries and prepared queries.
+//! Replicates data from other datacenters, on the leader.
+//!
+//! One [`follower`] runs each list. It reads the source with blocking queries, retries, and stores
+//! the position that [protects the replica](crate::continuity). The lists only differ in the
+//! comparison of a response with the store, which is by key:
+//!
+//! | list | source | comparison |
+//! |---|---|---|
+//! | config entries | the primary | [`config`] |
+//! | prepared queries | the primary | [`queries`] |
+//! | tokens, policies and roles | the primary | [`crate::access::acl::copies`] |
+//! | a prefix of keys | `kv_replication.from` | [`keys`] |
+//!
+//! Each comparison sees the whole list, but only its changes cross the link
+//! ([`crate::gateways::conditional`]).
 
 pub mod config;
+pub(crate) mod follower;
 pub mod keys;
 pub(crate) mod queries;
-
-use causeway_proto::meta::{Consistency, Meta};
-
-/// Error of a try that got the originals and could not write all copies.
-const NOT_WRITTEN: &str = "cannot write all copies to the log; retrying";
-
-/// A read that sees every write that the datacenter has acknowledged.
-fn consistent_read(datacenter: &str) -> Meta {
-    Meta {
-        datacenter: Some(datacenter.to_owned()),
-        consistency: Consistency::Consistent,
-        hops: 1,
-        ..Meta::default()
-    }
-}

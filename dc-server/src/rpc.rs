@@ -1,6 +1,7 @@
 //! gRPC services that read and change the store. The router has decided that this server answers
 //! the call.
 
+mod accept;
 mod acl;
 pub mod blocking;
 mod catalog;
@@ -66,6 +67,7 @@ use crate::access::exports::enforcer::Exports;
 use crate::moving::Mover;
 use crate::primary::Primary;
 use crate::replicate::keys::ReplicatedPrefixes;
+use crate::restore::upload::Upload;
 use crate::store::{self, KeyedWrite, State, Store, Topic};
 
 /// Contact of a server with its leader.
@@ -200,6 +202,8 @@ pub struct Handlers<L> {
     pub primary: Option<Arc<Primary>>,
     /// The move from Consul.
     pub(crate) mover: Arc<Mover>,
+    /// The snapshot that an agent is sending.
+    pub(crate) upload: Arc<Upload>,
     /// The acquisitions of locks that wait for their turn.
     pub(crate) acquisitions: locks::Queues,
     /// Held while a config entry is written, so that a checked condition still holds.
@@ -241,6 +245,7 @@ impl<L: Log> Handlers<L> {
             acls: None,
             primary: None,
             mover: Arc::default(),
+            upload: Arc::default(),
             acquisitions: locks::Queues::default(),
             config_write: tokio::sync::Mutex::default(),
             copies: ReplicatedPrefixes::new(Vec::new()),
@@ -255,7 +260,7 @@ impl<L: Log> Handlers<L> {
             return Ok(());
         };
         Err(Reason::Refused.status(format!(
-            "{key:?} is copied from {} (kv_replication): write {:?} there, with -datacenter {}",
+            "{key:?} is copied from {} (kv_replication): write {:?} there, with -datacenter {}. To own these keys here, remove the block from the servers' configuration and reload",
             job.from, job.source, job.from
         )))
     }
@@ -321,6 +326,7 @@ impl<L: Log> Handlers<L> {
         call: Option<KeyedWrite>,
         command: command::command::Command,
     ) -> Result<Outcome, Status> {
+        self.check_not_awaiting_restore(&command)?;
         let command = match (command, &self.acls) {
             (command::command::Command::Acl(change), Some(acls)) => {
                 command::command::Command::Acl(acls.with_term(change)?)

@@ -48,6 +48,7 @@ use crate::moving::Mover;
 use crate::primary::{self, Primary};
 use crate::replicate::keys::replicator::HasToken;
 use crate::replicate::keys::{ReplicatedPrefixes, Replicator};
+use crate::restore::startup::{StartupSnapshot, StartupSnapshotError};
 use crate::route::Router;
 use crate::rpc::events::Events;
 use crate::rpc::keyring::Keyring;
@@ -63,6 +64,9 @@ pub enum StartError {
     /// Its data could not be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
+    /// The snapshot in its data directory cannot be used.
+    #[error(transparent)]
+    Snapshot(#[from] StartupSnapshotError),
 }
 
 /// Status of a server.
@@ -139,6 +143,7 @@ impl Server {
     ) -> Result<Self, StartError> {
         let uuid = config.node_uuid.clone();
         raft_id(&config.node_uuid).ok_or_else(|| StartError::Identity(config.node_uuid.clone()))?;
+        let startup = Arc::new(StartupSnapshot::open(&config.data_dir, &config.datacenter).await?);
         let store = Arc::new(Store::of(&config.datacenter));
         let timers = Arc::new(Timers::default());
         let addresses = Addresses::default();
@@ -234,6 +239,7 @@ impl Server {
             .max_decoding_message_size(MAX_MESSAGE)
             .max_encoding_message_size(MAX_MESSAGE);
         let requests = metrics::counter!("consul_rpc_request");
+        let upload = handlers.upload.clone();
         let handlers = Arc::new(handlers);
         let services = rpc::services(handlers.clone())
             .with(raft)
@@ -245,6 +251,7 @@ impl Server {
                 config.datacenter.clone(),
                 exports.clone(),
                 copies.clone(),
+                startup.clone(),
             )));
 
         let draining = watch::Sender::new(false);
@@ -263,7 +270,7 @@ impl Server {
             config.limits.clone(),
             draining.subscribe(),
             exports.clone(),
-            store.clone(),
+            primary.continuity.clone(),
             acls.clone(),
             agent.large_reads,
         );
@@ -272,7 +279,7 @@ impl Server {
         let in_process = Arc::new(InProcessCalls::new(node.clone(), handlers, router.clone()));
         let replicator = Replicator {
             copies: copies.clone(),
-            store: store.clone(),
+            continuity: primary.continuity.clone(),
             gateways: copying.clone(),
             datacenter: config.datacenter.clone(),
             has_token_for: acls
@@ -310,6 +317,8 @@ impl Server {
             signs: signs.is_some(),
             mover,
             duties: Duties::default(),
+            startup,
+            upload,
         };
 
         let mut tasks = JoinSet::new();

@@ -11,6 +11,7 @@ mod catalog;
 mod config;
 mod coordinate;
 mod counts;
+pub(crate) mod credentials;
 mod dedup;
 mod drain;
 mod federation;
@@ -18,6 +19,7 @@ mod federation;
 #[doc(hidden)]
 pub mod fuzz;
 mod health;
+pub(crate) mod history;
 #[cfg(test)]
 mod invariants;
 mod journal;
@@ -25,7 +27,7 @@ mod kv;
 mod moving;
 mod primary;
 pub(crate) mod query;
-mod restore;
+pub(crate) mod restore;
 mod session;
 mod signing;
 mod snapshot;

@@ -73,6 +73,13 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }} is losing lines of its audit log. Check whether the disk of audit.path is full.'
+      - alert: CausewayReplicaHolds
+        expr: 'causeway_replication_holds > 0'
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.dc }} no longer follows a datacenter that has lost data. Run `causeway federation primary`.'
       - alert: CausewayBackupMissing
         expr: 'time() - max by (dc) (causeway_backup_last_success_timestamp_seconds) > 7200 or (max by (dc) (consul_server_isLeader) unless max by (dc) (causeway_backup_last_success_timestamp_seconds))'
         for: 30m

@@ -42,6 +42,9 @@ pub enum NameError {
 /// Prefix of the keys by which gateways address the federation's state. Users can neither see nor
 /// write them.
 pub const FEDERATION_PREFIX: &str = "causeway/federation/";
+
+/// The file in a server's data directory from which an empty datacenter starts.
+pub const STARTUP_SNAPSHOT_FILE: &str = "restore.state";
 /// Prefix of the keys in which `causeway import` records what it wrote. Lists of a shorter prefix
 /// leave them out.
 pub const IMPORT_PREFIX: &str = "causeway/import/";

@@ -15,10 +15,14 @@ fn run(node: &Node, arguments: &[&str]) -> Output {
 }
 
 fn outcome(output: &Output) -> (bool, String) {
-    let text = [output.stdout.as_slice(), &output.stderr].concat();
+    let text = if output.status.success() {
+        &output.stdout
+    } else {
+        &output.stderr
+    };
     (
         output.status.success(),
-        String::from_utf8_lossy(&text).into_owned(),
+        String::from_utf8_lossy(text).into_owned(),
     )
 }
 

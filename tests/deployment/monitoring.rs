@@ -129,6 +129,8 @@ fn prepare(machine: &Machine) {
         "audit": { "path": machine.home.join("audit/audit.json") },
         "limits": { "http_max_conns_per_client": CONNECTION_LIMIT },
     });
+    let token = std::fs::read_to_string(machine.config_dir.join("token")).unwrap();
+    config["kv_replication"] = json!({ "from": "dc3", "prefix": "of-dc3/", "token": token.trim() });
     if machine.space.is_some() {
         config["addresses"] = json!({ "https": "0.0.0.0" });
     }
@@ -165,6 +167,14 @@ fn the_dashboard_has_data_and_a_fault_fires_each_alert() {
         }
     }
     prometheus.await_data("absent(ALERTS)");
+
+    prometheus.await_data("causeway_replication_index > 0");
+    prometheus.expect(&["CausewayReplicaHolds"], || {
+        let source = deployment.server("dc3");
+        source.kill();
+        source.shell("rm -r dc3/data").unwrap();
+        source.start();
+    });
 
     // The view of dc2 takes a minute to become old enough, so its alert is awaited later.
     prometheus.expect(&["CausewayDatacenterUnreachable"], || {

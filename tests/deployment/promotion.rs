@@ -270,6 +270,12 @@ fn a_secondary_cannot_take_over_alone_and_a_standby_is_added() {
 
     // The operators of dc2 have all permissions there, and none elsewhere.
     let refused = succeeded(&two.cli(&["federation", "promote", "-force", "dc2"])).unwrap_err();
+    assert!(
+        refused.contains("there would be two primaries"),
+        "{refused}"
+    );
+    let refused = succeeded(&two.cli(&["federation", "promote", "-force", "-accept-split", "dc2"]))
+        .unwrap_err();
     assert!(refused.contains("cannot be compared"), "{refused}");
     let promote_in_part = |server: &Machine, flags: &[&str], lagging: &str| {
         let output = server.cli(&[&["federation", "promote"], flags, &["dc2"]].concat());
@@ -281,7 +287,11 @@ fn a_secondary_cannot_take_over_alone_and_a_standby_is_added() {
         );
         text
     };
-    let promoted = promote_in_part(two, &["-force", "-accept-loss"], "dc1, dc3");
+    let promoted = promote_in_part(
+        two,
+        &["-force", "-accept-loss", "-accept-split"],
+        "dc1, dc3",
+    );
     for other in ["dc1", "dc3"] {
         assert!(
             promoted.contains(&format!(
@@ -296,6 +306,14 @@ fn a_secondary_cannot_take_over_alone_and_a_standby_is_added() {
     };
     assert_eq!([one, two, three].map(primary_of), ["dc1", "dc2", "dc1"]);
 
+    for command in [&["federation", "primary"][..], &["health"]] {
+        let shown = succeeded(&one.cli(command)).unwrap_err();
+        assert!(
+            shown.contains("both dc1 and dc2 count as the primary"),
+            "{shown}"
+        );
+    }
+
     // The operators of dc3 may follow it, and those of dc1 may take the role back.
     promote_in_part(three, &["-force"], "dc1");
     assert_eq!([one, two, three].map(primary_of), ["dc1", "dc2", "dc2"]);
@@ -303,7 +321,11 @@ fn a_secondary_cannot_take_over_alone_and_a_standby_is_added() {
     assert_eq!([one, two, three].map(primary_of), ["dc1"; 3]);
 
     // A promotion that the others refuse is repeated with a token that they accept.
-    promote_in_part(two, &["-force", "-accept-loss"], "dc1, dc3");
+    promote_in_part(
+        two,
+        &["-force", "-accept-loss", "-accept-split"],
+        "dc1, dc3",
+    );
     // The older name of the command keeps its exit code.
     two.run(&["acl", "primary", "move", "-force", "-to", "dc2"]);
     assert_eq!([one, two, three].map(primary_of), ["dc1", "dc2", "dc1"]);

@@ -170,12 +170,13 @@ const LAYERS: &[(&str, &str, &[&str])] = &[
     (
         "dc-server",
         "route",
-        &["access", "consensus", "gateways", "store"],
+        &["access", "consensus", "continuity", "gateways", "store"],
     ),
     (
         "dc-server",
         "rpc",
         &[
+            "restore",
             "moving",
             "primary",
             "access",
@@ -188,6 +189,7 @@ const LAYERS: &[(&str, &str, &[&str])] = &[
         "dc-server",
         "leader",
         &[
+            "restore",
             "moving",
             "primary",
             "access",
@@ -201,10 +203,27 @@ const LAYERS: &[(&str, &str, &[&str])] = &[
     (
         "dc-server",
         "primary",
-        &["access", "replicate", "gateways", "store", "feature"],
+        &[
+            "access",
+            "replicate",
+            "continuity",
+            "gateways",
+            "store",
+            "feature",
+        ],
     ),
-    ("dc-server", "access", &["gateways", "store", "feature"]),
-    ("dc-server", "replicate", &["gateways", "store"]),
+    (
+        "dc-server",
+        "access",
+        &["replicate", "continuity", "gateways", "store", "feature"],
+    ),
+    ("dc-server", "restore", &["primary", "store"]),
+    (
+        "dc-server",
+        "replicate",
+        &["continuity", "gateways", "store"],
+    ),
+    ("dc-server", "continuity", &["store"]),
     ("dc-server", "consensus", &["store", "feature"]),
     ("dc-server", "moving", &["store"]),
     ("dc-server", "gateways", &[]),

@@ -69,6 +69,21 @@ pub struct Meta {
     pub configuration_index: u64,
     /// Size of `state.bin` in bytes.
     pub size: u64,
+    /// Causeway's own fields, which releases up to 0.3.0 do not write.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Origin>,
+}
+
+/// The circumstances in which a snapshot was saved.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Origin {
+    /// The time, as in RFC 3339.
+    pub time: String,
+    /// Tells clusters of the same name apart; empty: the datacenter never had a gateway.
+    pub identity: String,
+    /// The primary datacenter at that time.
+    pub primary: String,
 }
 
 impl Meta {
@@ -83,6 +98,7 @@ impl Meta {
             configuration: serde_json::json!({"Servers": []}),
             configuration_index: 0,
             size,
+            origin: None,
         }
     }
 }

@@ -24,6 +24,7 @@ pub mod federation;
 pub mod kv;
 pub mod operator;
 pub mod resolve;
+pub mod snapshot;
 #[cfg(test)]
 mod tests;
 

@@ -55,6 +55,9 @@ pub struct InitialToken {
     pub datacenters: Vec<String>,
 }
 
+/// The tokens of `acl.initial_tokens` in the current configuration.
+pub type InitialTokens = Arc<arc_swap::ArcSwap<Vec<InitialToken>>>;
+
 /// Settings of access control.
 #[derive(Debug, Clone)]
 pub struct Settings {
@@ -68,8 +71,10 @@ pub struct Settings {
     pub key_list: bool,
     /// The first token, if the configuration sets it (`acl.tokens.initial_management`).
     pub initial_management: InitialManagement,
-    /// Created together with the first token, and never again.
-    pub initial_tokens: Vec<InitialToken>,
+    /// Created together with the first token, and never again. Reloads update them.
+    pub initial_tokens: InitialTokens,
+    /// The datacenters whose replicas of tokens have their secrets (`acl.standby_datacenters`).
+    pub standbys: Vec<String>,
     /// File that permits another bootstrap: it contains the index of the last one.
     pub reset_file: Option<PathBuf>,
     /// Tokens for replication.

@@ -10,9 +10,10 @@ use causeway_proto::command::command::Command as Kind;
 use causeway_proto::command::{Command, Outcome};
 use causeway_proto::journal::{Action, Author};
 use causeway_proto::moving::change::Change as Move;
-use causeway_proto::name::is_reserved_key;
+use causeway_proto::name::{FEDERATION_PREFIX, is_reserved_key};
 use causeway_proto::txn::op::Op;
 
+use crate::store::history::POSITIONS;
 use crate::store::{REQUESTED, State, Store, acl_change_of};
 
 tokio::task_local! {
@@ -69,6 +70,14 @@ pub(crate) fn describe(command: &Kind, state: &State) -> Option<(String, Vec<Str
         format!("{subject}.{}", verb.to_lowercase())
     };
     Some(match command {
+        Kind::Kv(request)
+            if request
+                .key
+                .strip_prefix(FEDERATION_PREFIX)
+                .is_some_and(|name| name.starts_with(POSITIONS)) =>
+        {
+            return None;
+        }
         // The names of these keys identify join tokens.
         Kind::Kv(request) if is_reserved_key(&request.key) => {
             ("federation-state".into(), Vec::new())

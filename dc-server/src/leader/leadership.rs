@@ -4,6 +4,8 @@
     reason = "this file reads the clock for the leader's timers"
 )]
 
+mod recovery;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -43,6 +45,8 @@ use crate::gateways::Gateways;
 use crate::moving::Mover;
 use crate::primary::Primary;
 use crate::replicate::keys::Replicator;
+use crate::restore::startup::StartupSnapshot;
+use crate::restore::upload::Upload;
 use crate::store::{Event, State, Store};
 
 /// Interval of complete comparisons, in case an event was missed.
@@ -141,6 +145,10 @@ pub struct Leader {
     pub(crate) mover: Arc<Mover>,
     /// Status of each duty, for operators.
     pub duties: Duties,
+    /// The snapshot from which this datacenter starts, if it is empty.
+    pub(crate) startup: Arc<StartupSnapshot>,
+    /// The snapshot that an agent is sending.
+    pub(crate) upload: Arc<Upload>,
 }
 
 impl Leader {
@@ -152,6 +160,7 @@ impl Leader {
         };
         tokio::select! {
             () = stop.cancelled() => {}
+            _ = futures::future::join(self.upload.expire(), self.discard_unused_snapshot()) => {}
             _ = futures::future::join4(elections, self.follow_addresses(), self.begin(), self.lead_when_elected()) => {}
         }
         self.timers.lock().follow();
@@ -192,7 +201,10 @@ impl Leader {
                 Bootstrap::Begin(BTreeMap::from([(self.consensus.id(), self.own.clone())]))
             } else {
                 let servers = self.servers();
-                let probes = self.probe(&servers).await;
+                let mut probes = self.probe(&servers).await;
+                if self.startup.is_pending() {
+                    probes.insert(self.consensus.id(), Probe::HasSnapshot);
+                }
                 let newer = probes.values().find_map(|probe| {
                     if let Probe::Newer(level) = probe {
                         Some(*level)
@@ -250,6 +262,7 @@ impl Leader {
                 let known = reply.own_id == 0 || reply.own_id == s.id;
                 let probe = match reply.feature_level {
                     level if level > feature::KNOWN => Probe::Newer(level),
+                    _ if reply.servers.is_empty() && reply.has_snapshot => Probe::HasSnapshot,
                     _ if reply.servers.is_empty() => Probe::Fresh,
                     _ => Probe::Initialised,
                 };
@@ -313,6 +326,7 @@ impl Leader {
             );
         }
 
+        Box::pin(self.recover()).await;
         let d = &self.duties;
         let propose = |command| self.propose(command);
         let own = futures::future::join5(
@@ -659,9 +673,12 @@ impl Leader {
     async fn keep_acls(&self) {
         let Some(acls) = &self.acls else { return };
         let propose = |command| self.propose(command);
-        let copy = acls.copy(&self.gateways, &self.duties.acls, |command| {
-            self.primary.write_replicated(command, propose)
-        });
+        let copy = acls.copy(
+            &self.primary.continuity,
+            &self.gateways,
+            &self.duties.acls,
+            |command| self.primary.write_replicated(command, propose),
+        );
         futures::future::join(copy, acls.maintain(propose)).await;
     }
 

@@ -90,6 +90,8 @@ pub enum Probe {
     Initialised,
     /// It has no configuration.
     Fresh,
+    /// It has no configuration, but a snapshot from which to start the datacenter.
+    HasSnapshot,
     /// It belongs to a cluster with this feature level, which this release does not support.
     Newer(u32),
 }
@@ -117,7 +119,7 @@ pub fn bootstrap(
         .iter()
         .filter(|s| s.status == MemberStatus::Alive)
         .collect();
-    let willing: BTreeMap<u64, Peer> = alive
+    let mut willing: BTreeMap<u64, Peer> = alive
         .iter()
         .filter(|s| s.expect == expect)
         .map(|s| (s.id, s.peer.clone()))
@@ -125,8 +127,19 @@ pub fn bootstrap(
     let all_fresh = alive
         .iter()
         .filter(|s| s.id != own)
-        .all(|s| probes.get(&s.id) == Some(&Probe::Fresh));
-    if expect == 0 || willing.len() < expect || !all_fresh || willing.keys().next() != Some(&own) {
+        .all(|s| matches!(probes.get(&s.id), Some(Probe::Fresh | Probe::HasSnapshot)));
+    if expect == 0 || willing.len() < expect || !all_fresh {
+        return Bootstrap::Wait;
+    }
+    // A server with a snapshot begins alone, so that it is certain to lead.
+    if let Some(first) = willing
+        .keys()
+        .copied()
+        .find(|id| probes.get(id) == Some(&Probe::HasSnapshot))
+    {
+        willing.retain(|id, _| *id == first);
+    }
+    if willing.keys().next() != Some(&own) {
         return Bootstrap::Wait;
     }
     Bootstrap::Begin(willing)

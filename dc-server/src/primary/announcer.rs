@@ -15,7 +15,7 @@ use tonic::Status;
 
 use super::Primary;
 use super::peers::MAX_CONCURRENT_CALLS;
-use super::record::{is_news, is_related};
+use super::record::{is_news, is_related, two_primaries};
 use crate::store::Topic;
 
 /// Interval of announcements to a datacenter that does not answer. A returning primary accepts
@@ -61,11 +61,34 @@ impl Primary {
         self.refusals.lock().get(datacenter).cloned()
     }
 
+    /// Remembers a promotion that this datacenter does not follow.
+    pub(crate) fn note_rival(&self, record: &PrimaryRecord) {
+        let record = PrimaryRecord {
+            term: record.term,
+            datacenter: record.datacenter.clone(),
+            ..PrimaryRecord::default()
+        };
+        *self.rival.lock() = Some((record, Instant::now()));
+    }
+
+    /// Describes a disagreement about the primary, and its repair.
+    pub(super) fn split(&self) -> Option<String> {
+        let ours = self.record();
+        let rival = self.rival.lock().clone().filter(|(rival, at)| {
+            at.elapsed() < 3 * RECHECK_INTERVAL
+                && rival.term >= ours.term
+                && rival.datacenter != ours.datacenter
+        });
+        rival.map(|(rival, _)| two_primaries(&ours.datacenter, &rival.datacenter))
+    }
+
     async fn announce_forever(&self, record: &PrimaryRecord, job: &Job) {
         let mut answered: BTreeMap<String, Instant> = BTreeMap::new();
         loop {
             answered.retain(|_, at| at.elapsed() < RECHECK_INTERVAL);
             let listed = match self.source() {
+                // A primary that has lost its data must not take over a second time.
+                Some(_) if self.parts.store.state().has_followed_promotion() => Ok(Vec::new()),
                 Some(primary) => Ok(vec![primary]),
                 None => self.others().await,
             };
@@ -134,6 +157,12 @@ impl Primary {
     async fn tell(&self, datacenter: &str, record: &PrimaryRecord) -> Result<(), Status> {
         let (standing, _) = self.ask(datacenter, false).await?;
         let theirs = standing.primary_record.unwrap_or_default();
+        if is_related(record, &theirs)
+            && theirs.term >= record.term
+            && theirs.datacenter != record.datacenter
+        {
+            self.note_rival(&theirs);
+        }
         if !is_related(record, &theirs) || !is_news(record, &theirs) {
             return Ok(());
         }

@@ -55,6 +55,13 @@ pub(crate) fn prevails(record: &PrimaryRecord, known: &[&PrimaryRecord]) -> bool
     record.governs_all && known.iter().all(agrees)
 }
 
+/// Describes a disagreement about the primary, and its repair.
+pub(crate) fn two_primaries(one: &str, other: &str) -> String {
+    format!(
+        "both {one} and {other} count as the primary, so revocations and rules do not reach every datacenter. Run `causeway federation promote -force` with the name of the right one, in the datacenters that follow the other"
+    )
+}
+
 /// A record for a caller without a token. Only a former primary gets the baseline, by which it
 /// finds the writes that it drops. `asker`: the datacenter that asks for that.
 pub(crate) fn without_token(mut record: PrimaryRecord, asker: Option<&str>) -> PrimaryRecord {

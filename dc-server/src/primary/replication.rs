@@ -10,9 +10,28 @@ use causeway_proto::config::Entry;
 use causeway_proto::jobs::Job;
 
 use super::{Parts, Primary};
+use crate::replicate::follower::Follower;
 use crate::replicate::{config, queries};
+use crate::store::history::Progress;
 
 impl Primary {
+    /// A follower for one of the primary's lists.
+    pub(super) fn follower(&self, list: &str, primary: &str) -> Follower<'_> {
+        let term = self
+            .parts
+            .store
+            .state()
+            .promoted()
+            .map_or(0, |record| record.term);
+        Follower::new(
+            &self.continuity,
+            &self.parts.replication,
+            list,
+            primary,
+            Some(term),
+        )
+    }
+
     /// Replicates the primary's config entries or, if this is the primary, writes those of the
     /// configuration files. Runs until dropped.
     pub(crate) async fn keep_configs<F: Future<Output = ()>>(
@@ -21,20 +40,12 @@ impl Primary {
         job: &Job,
         propose: impl Fn(Command) -> F,
     ) {
-        let Parts {
-            store, replication, ..
-        } = &self.parts;
+        let store = &self.parts.store;
         loop {
             let record = self.record();
             if let Some(primary) = self.source() {
-                let follow = config::replicator::follow(
-                    &primary,
-                    &self.configs,
-                    replication,
-                    store,
-                    job,
-                    &propose,
-                );
+                let follower = self.follower(Progress::CONFIG_ENTRIES, &primary);
+                let follow = config::replicator::follow(follower, &self.configs, job, &propose);
                 self.replicate(&record, job, follow).await;
                 continue;
             }
@@ -55,15 +66,14 @@ impl Primary {
     ) {
         let Parts {
             store,
-            replication,
             copies_queries,
             ..
         } = &self.parts;
         loop {
             let record = self.record();
             if let Some(primary) = self.source().filter(|_| *copies_queries) {
-                let follow =
-                    queries::replicator::follow(&primary, replication, store, job, &propose);
+                let follower = self.follower(Progress::QUERIES, &primary);
+                let follow = queries::replicator::follow(follower, job, &propose);
                 self.replicate(&record, job, follow).await;
                 continue;
             }
@@ -85,7 +95,10 @@ impl Primary {
     async fn replicate(&self, record: &PrimaryRecord, job: &Job, follow: impl Future<Output = ()>) {
         let work = async {
             // Before its takeover the new primary may lack items, which would be deleted here.
-            while record.governs_all && !self.wait_for_takeover(record).await {
+            while record.governs_all
+                && !self.parts.store.state().has_followed_promotion()
+                && !self.wait_for_takeover(record).await
+            {
                 let primary = &record.datacenter;
                 let reason = match self.ask(primary, false).await {
                     Ok(_) => format!("{primary} has not taken over as the primary yet"),

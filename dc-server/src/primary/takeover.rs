@@ -9,6 +9,7 @@ use tonic::Status;
 use super::{Parts, Primary, inventory};
 use crate::access::acl::primary::published;
 use crate::replicate::{config, queries};
+use crate::store::history::Progress;
 
 /// Upper bound on the dropped writes that are stored. The log has all of them.
 const MAX_DROPPED: usize = 1000;
@@ -77,7 +78,6 @@ impl Primary {
     ) -> Result<(), Status> {
         let Parts {
             store,
-            replication,
             copies_queries,
             ..
         } = &self.parts;
@@ -92,9 +92,10 @@ impl Primary {
         };
 
         if let Some(primary) = self.source() {
-            config::replicator::catch_up(&primary, replication, store, &propose).await?;
+            let follower = |list| self.follower(list, &primary);
+            config::replicator::catch_up(follower(Progress::CONFIG_ENTRIES), &propose).await?;
             if *copies_queries {
-                queries::replicator::catch_up(&primary, replication, store, &propose).await?;
+                queries::replicator::catch_up(follower(Progress::QUERIES), &propose).await?;
             }
         }
         propose(to_command(self.change_for(record, false))).await;

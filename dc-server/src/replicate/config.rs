@@ -6,12 +6,13 @@
 
 pub(crate) mod replicator;
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use causeway_proto::command::{Command, command};
 use causeway_proto::config::{ApplyRequest, Entry, Verb};
 
-use crate::store::same_config;
+use crate::store::{fold, same_config};
 
 fn command(verb: Verb, entry: Entry) -> Command {
     let request = ApplyRequest {
@@ -25,20 +26,28 @@ fn command(verb: Verb, entry: Entry) -> Command {
     }
 }
 
-fn same_name(a: &Entry, b: &Entry) -> bool {
-    a.kind == b.kind && a.name.to_lowercase() == b.name.to_lowercase()
+fn key(entry: &Entry) -> (&str, Arc<str>) {
+    (&entry.kind, fold(&entry.name))
+}
+
+fn by_key<'a>(entries: impl Iterator<Item = &'a Entry>) -> HashMap<(&'a str, Arc<str>), &'a Entry> {
+    entries.map(|entry| (key(entry), entry)).collect()
 }
 
 /// Commands that make the replica equal to the primary. Entries written here before there was a
 /// primary stay while the primary has none with the same name.
 pub(crate) fn changes(primary: &str, ours: &[Arc<Entry>], theirs: &[Entry]) -> Vec<Command> {
+    let originals = by_key(theirs.iter());
     let gone = ours
         .iter()
-        .filter(|our| !our.origin.is_empty() && !theirs.iter().any(|their| same_name(our, their)));
+        .filter(|our| !our.origin.is_empty() && !originals.contains_key(&key(our)));
     let gone = gone.map(|our| command(Verb::Delete, Entry::clone(our)));
+
+    let copies = by_key(ours.iter().map(AsRef::as_ref));
     let there = |their: &Entry| {
-        ours.iter()
-            .any(|our| our.origin == primary && same_config(our, their))
+        copies
+            .get(&key(their))
+            .is_some_and(|our| our.origin == primary && same_config(our, their))
     };
     let new = theirs.iter().filter(|their| !there(their));
     let copy = |their: &Entry| Entry {
@@ -60,20 +69,27 @@ pub(crate) fn local_entries<'a>(
             .map(AsRef::as_ref)
             .filter(|our: &&Entry| our.origin.is_empty())
     };
-    let named = |our: &Entry| theirs.iter().find(|their| same_name(our, their));
-    let replaced = own().filter(|our| named(our).is_some_and(|their| !same_config(our, their)));
+    let originals = by_key(theirs.iter());
+    let replaced = own().filter(|our| {
+        originals
+            .get(&key(our))
+            .is_some_and(|their| !same_config(our, their))
+    });
     (
         replaced.collect(),
-        own().filter(|our| named(our).is_none()).collect(),
+        own()
+            .filter(|our| !originals.contains_key(&key(our)))
+            .collect(),
     )
 }
 
 /// Commands for entries of the configuration files that do not exist yet. They never replace a
 /// later write.
 pub(crate) fn missing(ours: &[Arc<Entry>], desired: &[Entry]) -> Vec<Command> {
+    let existing = by_key(ours.iter().map(AsRef::as_ref));
     let new = desired
         .iter()
-        .filter(|entry| !ours.iter().any(|our| same_name(our, entry)));
+        .filter(|entry| !existing.contains_key(&key(entry)));
     new.map(|entry| {
         let request = ApplyRequest {
             verb: Verb::Cas.into(),

@@ -6,7 +6,7 @@
 
 pub(crate) mod replicator;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use causeway_proto::access::DerivedToken;
@@ -145,18 +145,20 @@ pub(crate) fn changes(
             }
     };
     let copies = || ours.iter().filter(|query| is_copy(query));
+    let existing: BTreeMap<_, _> = copies().map(|our| (&our.id, our)).collect();
+    let wanted: BTreeMap<_, _> = desired.iter().map(|want| (&want.id, want)).collect();
     // A copy that changes its name is deleted first, since two copies may swap their names.
     let stays = |our: &PreparedQuery| {
-        desired
-            .iter()
-            .any(|want| want.id == our.id && name(want) == name(our))
+        wanted
+            .get(&our.id)
+            .is_some_and(|want| name(want) == name(our))
     };
     let gone = copies()
         .filter(|our| !stays(our))
         .map(|our| command(Verb::Delete, PreparedQuery::clone(our)));
     let new = desired
         .iter()
-        .filter(|want| !copies().any(|our| same(our, want)));
+        .filter(|want| !existing.get(&want.id).is_some_and(|our| same(our, want)));
     gone.chain(new.map(|want| command(Verb::Create, want.clone())))
         .collect()
 }

@@ -208,6 +208,9 @@ pub fn deadline(
 ) -> Duration {
     let limit = match method.path {
         EXAMINE => EXAMINE_TIMEOUT,
+        causeway_proto::method::RESTORE => {
+            causeway_proto::method::RESTORE_TIMEOUT.max(max_call_timeout)
+        }
         _ if is_blocking_query(method, meta) => meta.wait_time(1.0) + DEFAULT_CALL_TIMEOUT,
         _ => max_call_timeout,
     };

@@ -25,6 +25,7 @@ mod authorize;
 mod body;
 mod call;
 mod forward;
+mod replica;
 mod reserved;
 
 use std::ops::Range;
@@ -61,6 +62,7 @@ use crate::access::neighbour::Neighbour;
 use crate::consensus::Consensus;
 use crate::consensus::audit::with_author;
 use crate::consensus::node::leadership;
+use crate::continuity::Continuity;
 use crate::gateways::Gateways;
 use crate::gateways::conditional::Replicas;
 use crate::store::{KeyedWrite, RequestDigest, Store};
@@ -92,6 +94,7 @@ pub struct Router {
     draining: watch::Receiver<bool>,
     exports: Exports,
     replicas: Replicas,
+    continuity: Arc<Continuity>,
     store: Arc<Store>,
     acls: Option<Acls>,
 }
@@ -119,7 +122,7 @@ impl Router {
         limits: Limits,
         draining: watch::Receiver<bool>,
         exports: Exports,
-        store: Arc<Store>,
+        continuity: Arc<Continuity>,
         acls: Option<Acls>,
         large_reads: Option<Handle>,
     ) -> Self {
@@ -141,7 +144,8 @@ impl Router {
             draining,
             exports,
             replicas: Replicas::default(),
-            store,
+            store: Arc::clone(continuity.store()),
+            continuity,
             acls,
         }
     }

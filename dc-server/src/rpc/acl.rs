@@ -483,7 +483,7 @@ impl<L: Log> Acl for Service<L> {
     }
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ItemsReply>, Status> {
-        let _ = self.acls()?;
+        let acls = self.acls()?;
         let ListRequest {
             policy,
             role,
@@ -520,13 +520,14 @@ impl<L: Log> Acl for Service<L> {
                 items.retain(|item| !matches!(&item.item, Some(Of::Token(token)) if token.local));
                 let primary_record = state.acl_primary().map(|record| published(record));
                 if let Some(remote_caller) = remote_caller.filter(|_| *derived) {
-                    // An operator chose this datacenter as the next primary, which needs the
-                    // secrets.
-                    let next = primary_record.as_ref().is_some_and(|primary_record| {
-                        primary_record
-                            .datacenter
-                            .eq_ignore_ascii_case(&remote_caller.datacenter)
-                    });
+                    // An operator chose this datacenter as the next primary or as a standby, so it
+                    // needs the secrets.
+                    let next = acls.is_standby(&remote_caller.datacenter)
+                        || primary_record.as_ref().is_some_and(|primary_record| {
+                            primary_record
+                                .datacenter
+                                .eq_ignore_ascii_case(&remote_caller.datacenter)
+                        });
                     for item in &mut items {
                         if let Some(Of::Token(token)) = &mut item.item {
                             *token = copy_for_datacenter(

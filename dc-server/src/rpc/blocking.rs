@@ -174,6 +174,7 @@ mod tests {
             offset: 0,
             bytes,
             last: true,
+            ..RestoreRequest::default()
         };
         store.apply(
             index,

@@ -1,6 +1,8 @@
 //! The methods of the service `Acl` that move the role of the primary datacenter; see
 //! [`crate::primary`]. They also work without access control.
 
+use std::collections::BTreeSet;
+
 use causeway_proto::access::{Access, DENIED, TokenKind};
 use causeway_proto::acl::{
     AnnounceRequest, DescribeReply, DescribeRequest, Difference, MoveReply, MoveRequest,
@@ -12,8 +14,8 @@ use causeway_proto::rejection::Reason;
 use tonic::{Request, Status};
 
 use super::{Log, Service, call_id};
-use crate::access::acl::Credential;
 use crate::access::acl::primary::{MoveError, published, ready};
+use crate::access::acl::{Credential, identify};
 use crate::access::neighbour::Neighbour;
 use crate::primary::{Primary, inventory, record};
 use crate::store::KeyedWrite;
@@ -100,6 +102,9 @@ impl<L: Log> Service<L> {
         let call = call_id(&request);
         let reads_refusals = request.metadata().contains_key(READS_REFUSALS);
         let mut request = request.into_inner();
+        if request.accept_source && request.to.is_empty() {
+            return self.accept_source(request.accept_loss, &meta, call).await;
+        }
         if request.to.is_empty() {
             return Err(Reason::Invalid.status(MoveError::Nowhere.to_string()));
         }
@@ -155,6 +160,7 @@ impl<L: Log> Service<L> {
                 .await;
         }
 
+        self.require_followed()?;
         let (target, replication) = primary
             .ask(to, false)
             .await
@@ -321,6 +327,7 @@ impl<L: Log> Service<L> {
         // The datacenter is the primary already, and this one only has to follow.
         if theirs.datacenter == *to && record::prevails(&theirs, &known) {
             if to == own {
+                self.require_followed()?;
                 return self.sign_again(&theirs, meta, &others, call).await;
             }
             if record::is_news(&theirs, &current) {
@@ -337,6 +344,12 @@ impl<L: Log> Service<L> {
 
         known.push(&theirs);
         let mut next = record::next(to, true, &known);
+        if !request.accept_split {
+            let names = concerned.iter().map(|standing| &standing.datacenter);
+            self.require_accepted_token(meta, &current, names.chain([to]))?;
+        }
+        // The few items of an empty primary are no loss. It lists them itself when it yields.
+        concerned.retain(|standing| !standing.awaits_restore);
         let names = concerned.iter().map(|standing| standing.datacenter.clone());
         let mut items = primary
             .items_of(names.chain([to.clone()]).collect(), meta)
@@ -400,6 +413,53 @@ impl<L: Log> Service<L> {
         })
     }
 
+    /// Refuses to begin a term, which voids the replicas' positions, while they reject this data.
+    fn require_followed(&self) -> Result<(), Status> {
+        let continuity = &self.primary()?.continuity;
+        if continuity
+            .holders()
+            .iter()
+            .all(|holder| holder.progress.term.is_none())
+        {
+            return Ok(());
+        }
+        Err(refused(format!(
+            "Nothing was changed in {}: {}",
+            self.datacenter,
+            continuity.problem().unwrap_or_default()
+        )))
+    }
+
+    /// Refuses a promotion that the current primary or these datacenters would not follow, as far as
+    /// the caller's token and its policies here show that.
+    fn require_accepted_token<'a>(
+        &self,
+        meta: &Meta,
+        current: &'a PrimaryRecord,
+        others: impl Iterator<Item = &'a String>,
+    ) -> Result<(), Status> {
+        let state = self.store.state();
+        let (Some(acls), Some(token)) = (&self.acls, Credential::of(meta).find(&state)) else {
+            return Ok(());
+        };
+        let may_order = |datacenter: &str| {
+            !token.local
+                && identify(&state, token, datacenter, acls.settings().default)
+                    .is_ok_and(|identity| identity.authorizer.acl(Access::Write))
+        };
+        let all = others.chain([&current.datacenter]).map(String::as_str);
+        let refusing: BTreeSet<&str> = all
+            .filter(|name| *name != self.datacenter && !may_order(name))
+            .collect();
+        if refusing.is_empty() {
+            return Ok(());
+        }
+        Err(refused(format!(
+            "Nothing was changed. The token lacks 'acl:write' in {}, which would not follow, so there would be two primaries. Use a token that has this permission in all datacenters, or add -accept-split and repeat the command in each of them",
+            Vec::from_iter(refusing).join(", ")
+        )))
+    }
+
     /// Repeats this datacenter's promotion if the caller has another token than the one that ordered
     /// it, whose proofs some datacenters may not accept.
     async fn sign_again(
@@ -433,7 +493,11 @@ impl<L: Log> Service<L> {
 
     /// Whether the record proves that a token with `acl:write` in this datacenter ordered the move.
     fn is_ordered(&self, next: &PrimaryRecord) -> bool {
-        let token = self.store.state().acl_token(&next.accessor_id).cloned();
+        let state = self.store.state();
+        // An empty primary has created the first token again, under another accessor ID.
+        let first =
+            || state.acl_by_secret(&self.acls.as_ref()?.settings().initial_management.get()?.0);
+        let token = state.acl_token(&next.accessor_id).or_else(first).cloned();
         token
             .and_then(|token| record::proven_key(next, &token, &self.datacenter))
             .and_then(|key| self.acls.as_ref()?.local_identity(Credential::Derived(key)))
@@ -503,6 +567,7 @@ impl<L: Log> Service<L> {
 
         // Without access control, `exports` has decided. The current primary writes all tokens.
         if self.acls.is_some() && from != current.datacenter && !self.is_ordered(&next) {
+            primary.note_rival(&next);
             return Err(Reason::Denied.status(format!(
                 "{DENIED}: the token of the promotion is unknown in {own}, or lacks 'acl:write' there. In {own}, run `causeway federation promote -force {}`",
                 next.datacenter
@@ -543,6 +608,14 @@ impl<L: Log> Service<L> {
                 .is_some_and(|theirs| record::is_news(&current, theirs))
             {
                 standing.error = primary.refusal_of(&standing.datacenter).unwrap_or_default();
+            }
+            if let Some(theirs) = &standing.primary_record
+                && standing.problem.is_empty()
+                && !theirs.datacenter.is_empty()
+                && theirs.datacenter != current.datacenter
+                && record::is_related(&current, theirs)
+            {
+                standing.problem = record::two_primaries(&current.datacenter, &theirs.datacenter);
             }
         }
         let mut dropped = self

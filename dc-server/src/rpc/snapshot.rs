@@ -1,6 +1,7 @@
 //! Service `Snapshots`.
 
 use causeway_proto::command::command::Command;
+use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
 use causeway_proto::snapshot::snapshots_server::Snapshots;
 use causeway_proto::snapshot::{Piece, RestoreReply, RestoreRequest, SaveRequest, SavedAt};
@@ -9,6 +10,9 @@ use futures::stream::BoxStream;
 use tonic::{Request, Response, Status};
 
 use super::{Log, Service, call_id, publishers};
+use crate::access::acl::Credential;
+use crate::access::acl::resolver::now_ms;
+use crate::restore::{circumstances, restore};
 use crate::store::MAX_CHUNK_BYTES;
 
 #[tonic::async_trait]
@@ -23,6 +27,13 @@ impl<L: Log> Snapshots for Service<L> {
             at: Some(SavedAt {
                 index,
                 term: self.log.term(),
+                time_ms: now_ms(),
+                identity: state.history().identity,
+                primary: self
+                    .primary
+                    .as_ref()
+                    .map(|primary| primary.record().datacenter)
+                    .unwrap_or_default(),
             }),
             ..Piece::default()
         };
@@ -37,8 +48,9 @@ impl<L: Log> Snapshots for Service<L> {
         request: Request<RestoreRequest>,
     ) -> Result<Response<RestoreReply>, Status> {
         let call = call_id(&request);
+        let meta = Meta::read(request.metadata().as_ref());
         let request = request.into_inner();
-        if request.id.is_empty() {
+        if request.id.is_empty() == request.dry_run_id.is_empty() {
             return Err(Reason::Invalid.status("a restore needs an id"));
         }
         if request.bytes.len() > MAX_CHUNK_BYTES {
@@ -46,9 +58,50 @@ impl<L: Log> Snapshots for Service<L> {
                 "a piece of a snapshot has {MAX_CHUNK_BYTES} bytes at most"
             )));
         }
-        let outcome = self.write(call, Command::Restore(request)).await?;
-        Ok(Response::new(RestoreReply {
-            index: outcome.index,
-        }))
+
+        self.log.current().await?;
+        if self.is_retry(call) {
+            // The log answers with the result of the first attempt, and applies nothing.
+            let repeated = RestoreRequest {
+                id: request.id,
+                offset: u64::MAX,
+                ..RestoreRequest::default()
+            };
+            let index = self.write(call, Command::Restore(repeated)).await?.index;
+            return Ok(Response::new(RestoreReply {
+                index,
+                summary: None,
+            }));
+        }
+        let Some(saved) = self.upload.add(&request)? else {
+            return Ok(Response::new(RestoreReply::default()));
+        };
+
+        let mut with = self
+            .primary
+            .as_deref()
+            .map(circumstances)
+            .unwrap_or_default();
+        with.force = request.force;
+        if let Some(caller) = self
+            .acls
+            .as_ref()
+            .and_then(|acls| acls.local_identity(Credential::of(&meta)))
+        {
+            with.caller.clone_from(&caller.accessor);
+        }
+        let write = |command| {
+            let is_last = matches!(&command, Command::Restore(chunk) if chunk.last);
+            self.write(call.filter(|_| is_last), command)
+        };
+        Box::pin(restore(
+            &self.store,
+            saved,
+            with,
+            request.id.is_empty(),
+            write,
+        ))
+        .await
+        .map(Response::new)
     }
 }

@@ -20,6 +20,7 @@ use crate::access::exports::enforcer::Exports;
 use crate::access::exports::readers::merged;
 use crate::consensus::{Consensus, Leadership};
 use crate::replicate::keys::ReplicatedPrefixes;
+use crate::restore::startup::StartupSnapshot;
 use crate::store::Store;
 
 /// Timeout for another server's list of readers, which is omitted then.
@@ -32,6 +33,7 @@ pub struct StatusService {
     datacenter: String,
     exports: Exports,
     copies: ReplicatedPrefixes,
+    startup: Arc<StartupSnapshot>,
 }
 
 impl StatusService {
@@ -42,6 +44,7 @@ impl StatusService {
         datacenter: String,
         exports: Exports,
         copies: ReplicatedPrefixes,
+        startup: Arc<StartupSnapshot>,
     ) -> Self {
         Self {
             consensus,
@@ -49,6 +52,7 @@ impl StatusService {
             datacenter,
             exports,
             copies,
+            startup,
         }
     }
 
@@ -103,6 +107,7 @@ pub(crate) fn servers(consensus: &Consensus) -> RaftConfigurationReply {
     RaftConfigurationReply {
         servers: servers.collect(),
         index: membership.log_id().as_ref().map_or(0, |id| id.index),
+        has_snapshot: false,
         own_id: consensus.id(),
         feature_level: consensus.feature_level(),
     }
@@ -250,7 +255,10 @@ impl Service for StatusService {
         &self,
         _: Request<RaftConfigurationRequest>,
     ) -> Result<Response<RaftConfigurationReply>, Status> {
-        Ok(Response::new(servers(&self.consensus)))
+        Ok(Response::new(RaftConfigurationReply {
+            has_snapshot: self.startup.is_pending(),
+            ..servers(&self.consensus)
+        }))
     }
 
     async fn stats(&self, _: Request<StatsRequest>) -> Result<Response<StatsReply>, Status> {

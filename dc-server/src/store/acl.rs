@@ -80,17 +80,17 @@ pub(crate) fn change_of(action: Action, item: &Item) -> ItemChange {
     }
 }
 
-fn token(token: Token) -> Item {
+pub(super) fn token(token: Token) -> Item {
     Item {
         item: Some(Of::Token(token)),
     }
 }
-fn policy(policy: Policy) -> Item {
+pub(super) fn policy(policy: Policy) -> Item {
     Item {
         item: Some(Of::Policy(policy)),
     }
 }
-fn role(role: Role) -> Item {
+pub(super) fn role(role: Role) -> Item {
     Item {
         item: Some(Of::Role(role)),
     }
@@ -109,7 +109,7 @@ fn rule(rule: BindingRule) -> Item {
 impl Acls {
     /// The lookup key of a token: derived from its secret, or copied with it. `None`: copied
     /// without either.
-    fn key(&self, token: &Token) -> Option<DerivedToken> {
+    pub(super) fn key(&self, token: &Token) -> Option<DerivedToken> {
         match token.secret_id.as_str() {
             "" => DerivedToken::from_bytes(&token.derived),
             secret => Some(DerivedToken::new(secret, &self.datacenter)),
@@ -383,7 +383,7 @@ impl State {
     }
 
     /// Removes an item, and returns whether it existed.
-    fn unlink_acl(&mut self, of: &Ref) -> bool {
+    pub(super) fn unlink_acl(&mut self, of: &Ref) -> bool {
         let tables = &mut self.acls;
         match of.kind() {
             Kind::Token => {

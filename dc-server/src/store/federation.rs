@@ -1,5 +1,5 @@
 //! The state that a datacenter's gateways share: its identity, join tokens, claims of names, and
-//! removals.
+//! removals. The servers keep their own facts beside it, such as the [history](super::history).
 //!
 //! Gateways address it as keys below [`FEDERATION_PREFIX`]. From [`feature::FEDERATION_TABLE`] on
 //! it has a table of its own. Below that level it lies in the table of keys, where servers of
@@ -8,8 +8,10 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
+use causeway_proto::command::{Command, command};
 use causeway_proto::kv::{ApplyRequest, Entry, Verb};
 use causeway_proto::name::FEDERATION_PREFIX;
+use prost::Message;
 
 use super::state::{Name, Refusal, State, Writer};
 use crate::feature;
@@ -47,6 +49,31 @@ impl State {
     pub fn federation_get(&self, key: &str) -> (Option<Arc<Entry>>, u64) {
         let (entries, index) = self.federation_list(key);
         (entries.into_iter().find(|entry| entry.key == key), index)
+    }
+
+    /// The entry with this name below the prefix.
+    pub(super) fn fact_entry(&self, name: &str) -> Option<Arc<Entry>> {
+        self.federation_get(&format!("{FEDERATION_PREFIX}{name}")).0
+    }
+
+    /// Decodes a record of the servers.
+    pub(super) fn fact<M: Message + Default>(&self, name: &str) -> Option<M> {
+        M::decode(self.fact_entry(name)?.value.as_slice()).ok()
+    }
+
+    /// The command that replaces such a record, unless it changes first.
+    pub(super) fn write_fact(&self, name: &str, value: &impl Message) -> Command {
+        let request = ApplyRequest {
+            verb: Verb::Cas.into(),
+            key: format!("{FEDERATION_PREFIX}{name}"),
+            value: value.encode_to_vec(),
+            index: self.fact_entry(name).map_or(0, |old| old.modify_index),
+            ..ApplyRequest::default()
+        };
+        Command {
+            call: None,
+            command: Some(command::Command::Kv(request)),
+        }
     }
 }
 

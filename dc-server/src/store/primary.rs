@@ -18,6 +18,29 @@ impl State {
             .filter(|record| record.governs_all)
     }
 
+    /// The term of the primary, which each move increments.
+    pub(crate) fn primary_term(&self) -> u64 {
+        self.acl_primary().map_or(0, |record| record.term)
+    }
+
+    /// Makes the config entries, and perhaps the prepared queries, replicas of a datacenter. The
+    /// empty name makes them originals.
+    pub(super) fn set_origins(&mut self, origin: &str, with_queries: bool) {
+        for entry in self.configs("", "").0 {
+            self.link_config(Entry {
+                origin: origin.to_owned(),
+                ..Entry::clone(&entry)
+            });
+        }
+        for query in self.queries().0.iter().filter(|_| with_queries) {
+            self.unlink_query(query);
+            self.link_query(PreparedQuery {
+                origin: origin.to_owned(),
+                ..PreparedQuery::clone(query)
+            });
+        }
+    }
+
     /// Whether a record replaces the stored one. Release 0.2.0 stores a record without
     /// `governs_all`, so the complete one of the same term replaces that.
     pub fn is_superseded_by(&self, record: &PrimaryRecord) -> bool {
@@ -35,23 +58,12 @@ impl Writer<'_> {
         }
         let origin = if change.taken { "" } else { &record.datacenter };
 
-        for entry in self.state.configs("", "").0 {
-            self.state.link_config(Entry {
-                origin: origin.to_owned(),
-                ..Entry::clone(&entry)
-            });
-        }
+        let with_queries = change.taken || !change.keeps_queries;
+        self.state.set_origins(origin, with_queries);
         self.state.indexes.configs = self.index;
         self.touched.configs = true;
 
-        if change.taken || !change.keeps_queries {
-            for query in self.state.queries().0 {
-                self.state.unlink_query(&query);
-                self.state.link_query(PreparedQuery {
-                    origin: origin.to_owned(),
-                    ..PreparedQuery::clone(&query)
-                });
-            }
+        if with_queries {
             self.state.indexes.queries = self.index;
             self.touched.queries = true;
         }

@@ -4,6 +4,13 @@
 //! Nothing changes before that. Chunks that are out of order, too large, damaged or of a newer
 //! version are refused, and the pending restore is dropped. An abandoned one is dropped after
 //! [`MAX_IDLE_ENTRIES`] log entries.
+//!
+//! Servers of all releases apply these entries, so their effect can never change. The leader
+//! therefore decides what a restore keeps ([`plan`]), and writes the result as the saved state.
+
+pub(crate) mod plan;
+mod summary;
+mod tokens;
 
 use std::sync::Arc;
 
@@ -59,6 +66,19 @@ pub(super) fn drop_abandoned(state: &mut State) {
     }
 }
 
+/// Refuses a restore that conflicts with a move from Consul.
+fn check_move(live: &State, saved: Option<&State>) -> Result<(), Refusal> {
+    let reason = if live.is_moving() {
+        // The saved state would end the move, and both products would grant locks.
+        "a move from Consul is in progress; finish or abort it first"
+    } else if saved.is_some_and(State::is_moving) && live.move_phase() == Phase::Finished {
+        "it was saved during the move from Consul, and so lacks the keys; use one that was saved after `causeway move finish`"
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::Restore(reason.to_owned()))
+}
+
 /// Adds a chunk; `Ok(Some(..))`: it was the last, and the state was replaced. `index`: of the log
 /// entry, shifted.
 pub(super) fn add_chunk(
@@ -66,12 +86,7 @@ pub(super) fn add_chunk(
     index: u64,
     chunk: &RestoreRequest,
 ) -> Result<Option<Vec<Event>>, Refusal> {
-    // The saved state would end the move, and both products would grant locks.
-    if state.is_moving() {
-        return Err(Refusal::Restore(
-            "a move from Consul is in progress; finish or abort it first".to_owned(),
-        ));
-    }
+    check_move(state, None)?;
     let mut staged = match state.staged.take() {
         _ if chunk.offset == 0 => PendingRestore {
             id: chunk.id.clone(),
@@ -127,11 +142,7 @@ pub(super) fn add_chunk(
         )));
     }
 
-    if new.is_moving() && state.move_phase() == Phase::Finished {
-        return Err(Refusal::Restore(
-            "it was saved during the move from Consul, and so lacks the keys; use one that was saved after `causeway move finish`".to_owned(),
-        ));
-    }
+    check_move(state, Some(&new))?;
 
     new.feature_level = state.feature_level;
     if new.index > MAX_INDEX {

@@ -86,6 +86,7 @@ mod tests {
                 offset: 0,
                 bytes,
                 last: true,
+                ..RestoreRequest::default()
             };
             let command = Command {
                 call: None,

@@ -233,6 +233,7 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<u64> {
                 offset,
                 bytes,
                 last: false,
+                ..RestoreRequest::default()
             }))?;
             offset += len;
         }

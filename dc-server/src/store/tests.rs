@@ -8,6 +8,7 @@ mod moving;
 mod property;
 mod query;
 mod restore;
+mod restore_plan;
 mod session;
 mod size;
 mod snapshot;

@@ -46,6 +46,11 @@ pub const EXAMINE: &str = "/causeway.federation.v1.Directory/Examine";
 /// Renews a certificate; served by the gateways of every datacenter.
 pub const RENEW: &str = "/causeway.federation.v1.Directory/Renew";
 
+/// Restores a snapshot. The call with the last chunk writes the whole state to the log.
+pub const RESTORE: &str = "/causeway.snapshot.v1.Snapshots/Restore";
+/// The longest time for that call.
+pub const RESTORE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(300);
+
 /// All methods, sorted by path.
 pub const TABLE: &[Method] = &[
     row("/causeway.acl.v1.Acl/AnnouncePrimary", Kind::Write, true),

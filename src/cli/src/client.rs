@@ -366,14 +366,18 @@ impl Api {
     }
 
     async fn send_buffered(&self, request: http::Request<Full<Bytes>>) -> Result<Answer, ApiError> {
+        let mut limit = Duration::from_secs(60);
+        if request.uri().path().starts_with("/v1/snapshot") {
+            limit += causeway_proto::method::RESTORE_TIMEOUT;
+        }
         let answer = async {
             buffer_response(self.exchange(request).await?)
                 .await
                 .map_err(|e| self.unreachable(e))
         };
-        match tokio::time::timeout(Duration::from_secs(60), answer).await {
+        match tokio::time::timeout(limit, answer).await {
             Ok(answer) => answer,
-            Err(_) => Err(self.unreachable("no answer within 60 s")),
+            Err(_) => Err(self.unreachable(format!("no answer within {} s", limit.as_secs()))),
         }
     }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::SystemTime;
 
+use causeway_api::documents::acl::PrimaryStatus;
 use causeway_api::documents::catalog::Check;
 use causeway_api::documents::exports::Exports;
 use causeway_api::documents::federation::DatacenterStatus;
@@ -23,7 +24,8 @@ pub static COMMAND: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Show the failing health checks of all datacenters",
-    more: "Each datacenter is healthy, failing (a check is critical or has a warning), unavailable (it is unreachable or has no leader),\n\
+    more: "Each datacenter is healthy, failing (a check is critical or has a warning, replicas hold, or there are two primaries),\n\
+           unavailable (it is unreachable or has no leader),\n\
            or hidden (ACLs or exports may hide failing checks). Maintenance is listed, but is not a failure. -datacenter selects one\n\
            datacenter. With ACLs, the token needs node:read and service:read in every datacenter, and operator:read. The exit code is 2\n\
            unless every datacenter is healthy.",
@@ -69,6 +71,9 @@ struct Report {
     state: State,
     /// The reason why `checks` may be incomplete.
     incomplete: Option<String>,
+    /// A fault of its replication, with the repair.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    problem: Option<String>,
     checks: Vec<FailingCheck>,
 }
 
@@ -83,6 +88,7 @@ impl Report {
             datacenter: datacenter.to_owned(),
             state,
             incomplete: Some(reason),
+            problem: None,
             checks: Vec::new(),
         }
     }
@@ -233,7 +239,8 @@ impl Caller<'_> {
         };
 
         let checks = classify(&found);
-        let state = if checks.iter().any(|check| check.status != MAINTENANCE) {
+        let problem = self.problem(datacenter).await;
+        let state = if problem.is_some() || checks.iter().any(|check| check.status != MAINTENANCE) {
             State::Failing
         } else if incomplete.is_some() {
             State::Hidden
@@ -244,8 +251,27 @@ impl Caller<'_> {
             datacenter: datacenter.to_owned(),
             state,
             incomplete,
+            problem,
             checks,
         })
+    }
+
+    /// Asks for holds and for a second primary. Consul, earlier releases and datacenters with narrow
+    /// exports do not answer, but a fault that concerns the caller's datacenter is reported there, too.
+    async fn problem(&self, datacenter: &str) -> Option<String> {
+        let path = format!(
+            "/v1/federation/primary?own&dc={}",
+            client::escape(datacenter, false)
+        );
+        let status: PrimaryStatus = self
+            .api
+            .request_async("GET", &path, "")
+            .await
+            .ok()?
+            .document()
+            .ok()?;
+        let own = status.datacenters.into_iter().next()?;
+        Some(own.problem).filter(|problem| !problem.is_empty())
     }
 
     /// Describes a restriction that removes checks from a response without a header that says so.
@@ -372,7 +398,10 @@ fn describe(reports: &[Report], now_ms: u64) -> String {
                     .count();
                 (count > 0).then(|| format!("{count} {status}"))
             });
-        let details: Vec<String> = counts.chain(report.incomplete.clone()).collect();
+        let details: Vec<String> = counts
+            .chain(report.incomplete.clone())
+            .chain(report.problem.clone())
+            .collect();
         datacenters.push(row(&[
             &report.datacenter,
             report.state.into(),

@@ -104,6 +104,7 @@ pub static COMMANDS: &[&Command] = &[
     &dev::COMMAND,
     &event::COMMAND,
     &exec::COMMAND,
+    &primary::ACCEPT,
     &create::CREATE,
     &federation::DOCTOR,
     &federation::drain::DRAIN,

@@ -1,5 +1,6 @@
 //! `snapshot save | restore | inspect | decode`.
 
+mod restore;
 mod retention;
 
 use std::collections::BTreeMap;
@@ -49,10 +50,28 @@ pub static RESTORE: Command = Command {
     operands: "FILE",
     rest: Rest::Flags,
     about: "Restore a snapshot of the servers' state",
-    more: "Replaces the whole catalog, keys, sessions, queries and config entries. A damaged file changes nothing.",
-    flags: &[],
+    more: "Replaces the catalog, keys, sessions, and the datacenter's own tokens, queries and config entries. It keeps the primary,\n\
+           removals, drains, the CA, and the tokens of machines and operators. A summary goes to standard error. A damaged file\n\
+           changes nothing.",
+    flags: &[
+        flag(
+            "dry-run",
+            "",
+            "Show what the restore would change, and change nothing.",
+        ),
+        flag(
+            "force",
+            "",
+            "Restore another cluster's snapshot, although other datacenters replicate this one.",
+        ),
+        flag(
+            "data-dir",
+            "path",
+            "Prepare this empty data directory of a stopped server, so that an empty datacenter starts from the snapshot. This needs no agent and no token.",
+        ),
+    ],
     http: true,
-    run: restore,
+    run: restore::run,
 };
 /// `snapshot inspect`.
 pub static INSPECT: Command = Command {
@@ -156,20 +175,32 @@ fn save(input: &Input) -> ExitCode {
     })
 }
 
-fn restore(input: &Input) -> ExitCode {
-    let path = match file(input) {
-        Ok(path) => path,
-        Err(code) => return code,
+/// The rows that say where and when a state was saved, as far as its release recorded that.
+fn origin(meta: &Meta, mut state: &[u8]) -> [(&'static str, String); 4] {
+    let datacenter = match next(&mut state) {
+        Ok(Some(Record::Header(header))) => header.datacenter,
+        _ => String::new(),
     };
-    let bytes = match std::fs::read(path) {
-        Ok(bytes) => bytes,
-        Err(error) => return fail(&unopened(path, &error)),
+    let origin = meta.origin.clone().unwrap_or_default();
+    let role = match origin.primary.as_str() {
+        "" => String::new(),
+        primary if primary == datacenter => "primary".to_owned(),
+        primary => format!("secondary of {primary}"),
     };
-    client::run(input, "Error restoring snapshot", |api| {
-        api.request("PUT", "/v1/snapshot", bytes)?.ok()?;
-        print_out("Restored snapshot\n");
-        Ok(ExitCode::SUCCESS)
-    })
+    [
+        ("Datacenter", datacenter),
+        ("Identity", origin.identity),
+        ("Role", role),
+        ("Saved", origin.time),
+    ]
+}
+
+/// Formats the rows that have a value.
+fn describe(rows: &[(&str, String)]) -> String {
+    let known = rows.iter().filter(|(_, value)| !value.is_empty());
+    known
+        .map(|(name, value)| format!("{name:<12} {}\n", value.escape_debug()))
+        .collect()
 }
 
 fn inspect(input: &Input) -> ExitCode {
@@ -185,18 +216,14 @@ fn inspect(input: &Input) -> ExitCode {
     match archive::unpack(opened) {
         Ok((meta, state)) => {
             let rows = [
-                ("ID", meta.id),
+                ("ID", meta.id.clone()),
                 ("Size", meta.size.to_string()),
                 ("Index", meta.index.to_string()),
                 ("Term", meta.term.to_string()),
                 ("Version", meta.version.to_string()),
             ];
-            print_out(
-                &rows
-                    .iter()
-                    .map(|(name, value)| format!("{name:<12} {value}\n"))
-                    .collect::<String>(),
-            );
+            print_out(&describe(&rows));
+            print_out(&describe(&origin(&meta, &state)));
             if !input.bool("kvdetails") {
                 return ExitCode::SUCCESS;
             }

@@ -29,6 +29,7 @@ pub(super) struct AgentTokens {
     persisted: BTreeMap<TokenKind, String>,
     /// Secret of the initial management token, which servers create.
     initial_management: Option<String>,
+    initial_tokens: Arc<Vec<server::InitialToken>>,
 }
 
 impl AgentTokens {
@@ -79,6 +80,7 @@ impl AgentTokens {
             files,
             persisted,
             initial_management,
+            initial_tokens: Arc::new(plan.initial_tokens.clone()),
         })
     }
 
@@ -131,6 +133,7 @@ pub(super) struct Acl {
     /// The agent's tokens.
     pub(super) tokens: Tokens,
     initial_management: server::InitialManagement,
+    initial_tokens: server::InitialTokens,
     /// File for tokens set over HTTP; `None`: they are not persisted.
     file: Option<PathBuf>,
 }
@@ -157,6 +160,7 @@ impl Acl {
             down,
             tokens,
             initial_management,
+            initial_tokens: Arc::new(staged.initial_tokens.into()),
             file,
         })
     }
@@ -182,6 +186,8 @@ impl Acl {
     pub(super) fn commit(&self, staged: &AgentTokens, views: &Views, sync: &AntiEntropy) {
         self.initial_management
             .set(staged.initial_management.clone());
+        self.initial_tokens
+            .store(Arc::clone(&staged.initial_tokens));
         let changed = staged.set(&self.tokens);
         // Views continue if their token is the same.
         if changed.contains(&TokenKind::Default) || changed.contains(&TokenKind::Dns) {
@@ -206,7 +212,8 @@ impl Acl {
             ttl: s.duration(&t::ACL_TOKEN_TTL),
             key_list: s.bool(&t::ACL_ENABLE_KEY_LIST_POLICY),
             initial_management: self.initial_management.clone(),
-            initial_tokens: plan.initial_tokens.clone(),
+            initial_tokens: Arc::clone(&self.initial_tokens),
+            standbys: s.list(&t::ACL_STANDBY_DATACENTERS),
             reset_file: plan
                 .data_dir
                 .as_ref()

@@ -325,6 +325,9 @@ pub struct PrimaryView {
     pub term: u64,
     /// Why it could not be asked, or does not follow.
     pub error: String,
+    /// A fault that needs an operator, with its repair: replicas hold, or there are two primaries.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub problem: String,
 }
 
 /// The response of `GET /v1/federation/primary`.

@@ -324,15 +324,13 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
         looked => looked?,
     };
     findings.extend(silent.map(|status| servers::silent(own, status)));
-    findings.extend(
-        here.iter()
-            .filter_map(|reply| servers::replication(own, reply)),
-    );
+    findings.extend(here.iter().flat_map(|reply| servers::findings(own, reply)));
     // If the link is down, other checks report it.
     findings.extend(
         other
             .zip(there)
-            .and_then(|(name, reply)| servers::replication(name, &reply)),
+            .into_iter()
+            .flat_map(|(name, reply)| servers::findings(name, &reply)),
     );
     findings.extend(replicas.into_iter().chain(federation).chain(connections));
 
@@ -370,7 +368,10 @@ async fn replication(
         ..Meta::default()
     };
     let mut client = AclClient::new(call.channel());
-    let pending = client.replication(meta.request(ReplicationRequest::default()));
+    let pending = client.replication(meta.request(ReplicationRequest {
+        standing: true,
+        baseline: false,
+    }));
     let answered = tokio::time::timeout(SERVERS_TIMEOUT, pending).await;
     answered
         .unwrap_or_else(|_| Err(Reason::Deadline.status("no answer in time")))

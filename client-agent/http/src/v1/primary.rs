@@ -3,7 +3,9 @@
 
 use causeway_api::documents::acl::{LostWrite, PrimaryMove, PrimaryStatus, PrimaryView};
 use causeway_proto::acl::acl_client::AclClient;
-use causeway_proto::acl::{DescribeRequest, Difference, MoveRequest, SharedItem, Standing};
+use causeway_proto::acl::{
+    DescribeRequest, Difference, MoveRequest, ReplicationRequest, SharedItem, Standing,
+};
 use http::{Method, StatusCode};
 use tonic::metadata::MetadataValue;
 
@@ -44,6 +46,7 @@ fn view(standing: Standing) -> PrimaryView {
         primary: record.datacenter,
         term: record.term,
         error,
+        problem: standing.problem,
     }
 }
 
@@ -52,6 +55,17 @@ pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
         return promote(call).await;
     }
     let meta = call.meta()?;
+    if call.params.flag("own")? {
+        let request = ReplicationRequest {
+            standing: true,
+            baseline: false,
+        };
+        let (reply, _) = call_once!(call, meta, AclClient<_>, replication, request)?;
+        return call.json(&PrimaryStatus {
+            datacenters: reply.standing.into_iter().map(view).collect(),
+            dropped: Vec::new(),
+        });
+    }
     let (reply, _) = call_once!(
         call,
         meta,
@@ -71,6 +85,8 @@ pub(super) async fn promote(call: &Call<'_>) -> Result<Reply, Failure> {
         to: call.params.get("to").to_owned(),
         force: call.params.flag("force")?,
         accept_loss: call.params.flag("accept-loss")?,
+        accept_split: call.params.flag("accept-split")?,
+        accept_source: call.params.flag("accept-source")?,
         handed_on: false,
     };
     let mut request = meta.request(request);

@@ -2,16 +2,19 @@
 
 use causeway_agent::acl::AclError;
 use causeway_api::archive;
-use causeway_api::archive::{MAX_STATE_BYTES, Meta};
+use causeway_api::archive::{MAX_STATE_BYTES, Meta, Origin};
+use causeway_api::documents::snapshot::{RestoreChange, RestoreSummary};
 use causeway_proto::access::ANONYMOUS_SECRET;
 use causeway_proto::acl::item::Item;
 use causeway_proto::command::SnapshotRecord;
 use causeway_proto::command::snapshot_record::Record;
+use causeway_proto::method::RESTORE_TIMEOUT;
 use causeway_proto::rejection::Reason;
 use causeway_proto::snapshot::snapshots_client::SnapshotsClient;
-use causeway_proto::snapshot::{RestoreRequest, SaveRequest, SavedAt};
+use causeway_proto::snapshot::{RestoreRequest, SaveRequest, SavedAt, Summary};
 use causeway_proto::status::LeaderRequest;
 use causeway_proto::status::status_client::StatusClient;
+use causeway_util::time;
 use http::{HeaderValue, Method, header};
 use prost::Message as _;
 
@@ -23,10 +26,36 @@ use crate::message::reply::Reply;
 const RESTORE_CHUNK_BYTES: usize = 512 << 10;
 
 pub(crate) async fn snapshot(call: &Call<'_>) -> Result<Reply, Failure> {
-    if call.method == Method::PUT {
-        restore(call).await
-    } else {
-        save(call).await
+    if call.method != Method::PUT {
+        return save(call).await;
+    }
+    let wants_summary = call.params.flag("summary")?;
+    match restore(call, false).await? {
+        Some(summary) if wants_summary => call.json(&document(summary)),
+        _ => Ok(Reply::empty()),
+    }
+}
+
+/// Has a path of its own, because an agent of an earlier release would ignore a parameter, and
+/// restore the snapshot.
+pub(crate) async fn dry_run(call: &Call<'_>) -> Result<Reply, Failure> {
+    let summary = restore(call, true).await?;
+    call.json(&document(summary.ok_or_else(|| {
+        Failure::internal("the leader did not describe the restore; retry")
+    })?))
+}
+
+fn document(summary: Summary) -> RestoreSummary {
+    let changes = summary.tables.into_iter().map(|it| RestoreChange {
+        kind: it.table,
+        added: it.added,
+        changed: it.changed,
+        removed: it.removed,
+    });
+    RestoreSummary {
+        changes: changes.collect(),
+        revived_tokens: summary.revived_tokens,
+        deleted_tokens: summary.deleted_tokens,
     }
 }
 
@@ -67,7 +96,12 @@ async fn save(call: &Call<'_>) -> Result<Reply, Failure> {
         return Err(Failure::from_status(&cut, remote));
     }
 
-    let meta = Meta::new(at.index, at.term, state.len() as u64);
+    let mut meta = Meta::new(at.index, at.term, state.len() as u64);
+    meta.origin = (at.time_ms > 0).then(|| Origin {
+        time: time::format((at.time_ms / 1000).saturating_mul(1_000_000_000)),
+        identity: at.identity,
+        primary: at.primary,
+    });
     let packed = tokio::task::spawn_blocking(move || archive::pack(&meta, &state)).await;
     let failed =
         |reason: String| Failure::internal(format!("the snapshot could not be packed: {reason}"));
@@ -87,8 +121,9 @@ async fn save(call: &Call<'_>) -> Result<Reply, Failure> {
     Ok(reply)
 }
 
-async fn restore(call: &Call<'_>) -> Result<Reply, Failure> {
-    let meta = call.meta()?;
+async fn restore(call: &Call<'_>, is_dry_run: bool) -> Result<Option<Summary>, Failure> {
+    let mut meta = call.meta()?;
+    let force = call.params.flag("force")?;
 
     // The archive is verified before anything is sent.
     let body = call.body.clone();
@@ -110,7 +145,12 @@ async fn restore(call: &Call<'_>) -> Result<Reply, Failure> {
         check_secrets(call, datacenter, &state).await?;
     }
 
-    let id = call.trace_id();
+    let (id, dry_run_id) = if is_dry_run {
+        (String::new(), call.trace_id())
+    } else {
+        (call.trace_id(), String::new())
+    };
+    let mut summary = None;
     let count = state.len().div_ceil(RESTORE_CHUNK_BYTES);
     for (i, bytes) in state.chunks(RESTORE_CHUNK_BYTES).enumerate() {
         let offset = (i * RESTORE_CHUNK_BYTES) as u64;
@@ -120,15 +160,22 @@ async fn restore(call: &Call<'_>) -> Result<Reply, Failure> {
             offset,
             bytes: bytes.to_vec(),
             last,
+            dry_run_id: dry_run_id.clone(),
+            force,
         };
-        call_once!(call, meta, SnapshotsClient<_>, restore, request)?;
+        if last {
+            meta.timeout = Some(RESTORE_TIMEOUT);
+        }
+        summary = call_once!(call, meta, SnapshotsClient<_>, restore, request)?
+            .0
+            .summary;
     }
     if count == 0 {
         return Err(Failure::internal(
             "failed to read snapshot file: state.bin is empty",
         ));
     }
-    Ok(Reply::empty())
+    Ok(summary)
 }
 
 /// Refuses to send another datacenter the secrets of this one: tokens, and the key that signs

@@ -3,9 +3,9 @@
 //!
 //! A copy of a token contains no secret. The primary derives a key for the requesting datacenter
 //! ([`DerivedToken`]), by which that finds the token when a client presents the secret. Only a
-//! datacenter that is to become the primary gets secrets, which it needs to derive keys for others.
-//! If the primary is lost and another datacenter takes over by force, it has no secrets: the others
-//! keep their copies, and ask it about tokens that they do not know.
+//! standby, or a datacenter that is to become the primary, gets secrets, which it needs to derive
+//! keys for others. Any other datacenter that takes over by force has no secrets: the others keep
+//! their copies, and ask it about tokens that they do not know.
 
 use std::collections::BTreeMap;
 

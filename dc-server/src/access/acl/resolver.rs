@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use causeway_proto::access::{
-    ANONYMOUS, Authorizer, DerivedToken, GLOBAL_MANAGEMENT_ID, NOT_FOUND, Ruleset,
+    ANONYMOUS, Authorizer, DerivedToken, GLOBAL_MANAGEMENT_ID, NOT_FOUND, Ruleset, TokenKind,
 };
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::item::Item as Of;
@@ -21,6 +21,7 @@ use causeway_proto::acl::{
     Change, DeleteReply, DeleteRequest, GetRequest, ItemReply, Kind, LogoutReply, LogoutRequest,
     OwnRequest, ResolveRequest, SetRequest, Token,
 };
+use causeway_proto::channel::{Channel, Request};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::{Reason, acl_not_bootstrapped};
 use parking_lot::{Mutex, RwLock};
@@ -30,8 +31,11 @@ use tonic::Status;
 use super::clock::Clock;
 use super::{Credential, DownPolicy, Identity, Settings, find, identify, identify_remote, primary};
 use crate::access::login::remote_keys::Keys;
+use crate::continuity::write_header;
 use crate::gateways::Gateways;
 use crate::gateways::client::client;
+use crate::store::credentials::{ConfiguredSecret, FIRST_TOKEN};
+use crate::store::history::Progress;
 use crate::store::{State, Store, Topic};
 
 /// Upper bound on the cached identities, for each cache.
@@ -189,6 +193,48 @@ impl Acls {
         &self.0.settings
     }
 
+    /// Whether a datacenter's replicas of tokens have their secrets.
+    pub(crate) fn is_standby(&self, datacenter: &str) -> bool {
+        self.0
+            .settings
+            .standbys
+            .iter()
+            .any(|name| name.eq_ignore_ascii_case(datacenter))
+    }
+
+    /// The secrets in this server's configuration, named as `federation create` names their tokens.
+    pub(crate) fn configured_secrets(&self) -> Vec<ConfiguredSecret> {
+        let Inner {
+            settings,
+            datacenter,
+            ..
+        } = &*self.0;
+        let named = |name: &str, secret: &str| ConfiguredSecret {
+            name: name.to_owned(),
+            secret: secret.to_owned(),
+        };
+        let first = settings
+            .initial_management
+            .get()
+            .map(|secret| named(FIRST_TOKEN, &secret.0));
+        let initial = settings.initial_tokens.load();
+        let initial = initial
+            .iter()
+            .map(|token| named(&token.name, &token.secret.0));
+        let own = [
+            (TokenKind::Agent, "servers"),
+            (TokenKind::Replication, "replication"),
+        ]
+        .into_iter()
+        .filter_map(|(kind, role)| {
+            Some(named(
+                &format!("{datacenter}-{role}"),
+                &settings.tokens.get(kind)?,
+            ))
+        });
+        first.into_iter().chain(initial).chain(own).collect()
+    }
+
     /// The primary datacenter, if that is another one.
     pub fn primary(&self) -> Option<String> {
         self.primary_of(&self.0.store.state())
@@ -235,7 +281,7 @@ impl Acls {
             );
         }
         Ok(Change {
-            term: term(&state),
+            term: state.primary_term(),
             ..change
         })
     }
@@ -490,7 +536,7 @@ impl Acls {
             hops: 1,
             ..Meta::default()
         };
-        let gateways = &inner.gateways;
+        let gateways = self.lookup_gateways();
         match gateways
             .call(&meta, LOOKUP_TIMEOUT, request, client!(AclClient::resolve))
             .await
@@ -556,6 +602,24 @@ impl Acls {
                 index,
             },
         );
+    }
+
+    /// The gateways for questions about tokens. They carry the replica's position, because a primary
+    /// that has gone back would vouch for revoked tokens.
+    fn lookup_gateways(&self) -> Gateways {
+        let state = self.0.store.state();
+        let primary = self.primary_of(&state).unwrap_or_default();
+        let progress = state.progress(Progress::ACLS, &primary, Some(state.primary_term()));
+        self.0.gateways.with(move |channel| {
+            let progress = progress.clone();
+            Channel::from_fn(move |mut request: Request| {
+                if progress.position.is_some() {
+                    write_header(request.headers_mut(), &progress);
+                }
+                let channel = channel.clone();
+                async move { channel.call(request).await }
+            })
+        })
     }
 
     /// The gateways, wrapped to remove tokens that are valid only in this datacenter.
@@ -632,7 +696,7 @@ impl Acls {
 
     /// Asks the primary for the call's own token.
     pub(crate) async fn forward_own(&self, meta: &Meta) -> Result<ItemReply, Status> {
-        let gateways = &self.0.gateways;
+        let gateways = self.lookup_gateways();
         gateways
             .call(
                 meta,
@@ -665,13 +729,6 @@ impl Acls {
             let _ = tokio::time::timeout(wait, changes.changed()).await;
         }
     }
-}
-
-/// Term of the primary, which each move increments.
-fn term(state: &State) -> u64 {
-    state
-        .acl_primary()
-        .map_or(0, |primary_record| primary_record.term)
 }
 
 fn is_expired(identity: &Identity) -> bool {

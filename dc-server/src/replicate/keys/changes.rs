@@ -1,4 +1,4 @@
-//! Changes that make a replica equal to its source, and the delays between attempts. Pure.
+//! Changes that make a replica equal to its source. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,10 +18,6 @@ const MAX_BATCH_BYTES: usize = 256 << 10;
 const MAX_BYTES_PER_SECOND: u64 = 4 << 20;
 /// Minimum cost of a key, in bytes.
 const MIN_KEY_COST_BYTES: u64 = 1 << 10;
-/// First delay after a failure.
-const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(250);
-/// Longest delay.
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Writes that make a replica equal to its source.
 #[derive(Debug, Default, PartialEq)]
@@ -117,11 +113,6 @@ pub fn changes(job: &Job, source: &[Entry], local: &[Arc<Entry>]) -> Changes {
     }
     out.cost = cost;
     out
-}
-
-/// The delay after this many consecutive failures. `jitter` is a random number from 0 to 1.
-pub fn retry_delay(failures: u32, jitter: f64) -> Duration {
-    causeway_util::backoff::delay(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, failures, jitter)
 }
 
 #[cfg(test)]
@@ -289,13 +280,5 @@ mod tests {
             );
             assert_eq!(changes(&job(), &source, &arcs(&local)), Changes::default());
         }
-    }
-
-    #[test]
-    fn pauses_grow_are_spread_and_bounded() {
-        assert_eq!(retry_delay(1, 1.0), INITIAL_RETRY_DELAY);
-        assert_eq!(retry_delay(1, 0.0), INITIAL_RETRY_DELAY / 2);
-        assert!(retry_delay(3, 0.5) > retry_delay(1, 1.0));
-        assert_eq!(retry_delay(u32::MAX, 1.0), MAX_RETRY_DELAY);
     }
 }

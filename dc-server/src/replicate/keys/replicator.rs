@@ -1,7 +1,7 @@
 //! Replicates key prefixes on the leader, and reports their state.
 #![allow(
     clippy::disallowed_methods,
-    reason = "reads the clock for lag and pauses, draws jitter, asks other datacenters"
+    reason = "reads the clock for lag and pauses, and asks other datacenters"
 )]
 
 use std::collections::BTreeMap;
@@ -24,11 +24,12 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::Job;
-use super::changes::{changes, retry_delay};
+use super::changes::changes;
 use super::loops::{Trace, overlap, trace};
+use crate::continuity::{Continuity, is_hold};
+use crate::gateways::Gateways;
 use crate::gateways::client::client;
-use crate::gateways::{Gateways, query_delay};
-use crate::store::Store;
+use crate::replicate::follower::{Follower, Round, blocking_read};
 
 /// Timeout of a blocking query at the source. So the lag of an identical copy stays below this.
 const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(5);
@@ -138,8 +139,8 @@ pub type HasToken = Arc<dyn Fn(&str) -> bool + Send + Sync>;
 pub struct Replicator {
     /// The prefixes to replicate.
     pub copies: ReplicatedPrefixes,
-    /// This server's store.
-    pub store: Arc<Store>,
+    /// This server's store, and its knowledge of holds.
+    pub continuity: Arc<Continuity>,
     /// Gateways to other datacenters.
     pub gateways: Gateways,
     /// Own datacenter.
@@ -209,10 +210,17 @@ impl Replicator {
     ) where
         F: Future<Output = Result<Outcome, Status>>,
     {
-        let gateways = self.gateways.for_repeated_read();
-        let mut failures = 0_u32;
-        let mut index = 0;
-        let mut looked: Option<Instant> = None;
+        // The checksum tells jobs apart without showing the source the prefix that is used here.
+        let checksum =
+            crc32fast::hash(format!("{:?}", (&job.from, &job.source, &job.target)).as_bytes());
+        let list = format!("keys {:.100} ({checksum:08x})", job.source);
+        let follower = &Follower::new(&self.continuity, &self.gateways, &list, &job.from, None);
+        let propose = &|command| async move {
+            let late = || Reason::Deadline.status("writing the replicated keys timed out");
+            timeout(RESPONSE_TIMEOUT, propose(command))
+                .await
+                .map_err(|_| late())?
+        };
         self.update_report(job, |_| {});
         let lacks_token = self.lacks_token(job);
         if lacks_token {
@@ -224,95 +232,63 @@ impl Replicator {
             );
         }
 
-        loop {
-            if looked.is_none_or(|at| at.elapsed() >= LOOP_SEARCH_INTERVAL) {
-                if let Some(path) = self.find_loop(job, jobs).await {
-                    let error = format!(
-                        "replication loop for {} ({}): nothing is copied; remove one of the blocks from kv_replication",
-                        job.target,
-                        path.join(" <- ")
-                    );
-                    if looked.is_none() || index > 0 {
-                        tracing::warn!(
-                            from = job.from,
-                            prefix = job.target,
-                            error,
-                            "kv_replication refused"
-                        );
-                    }
-                    duty.record_failure(Instant::now(), &error);
-                    self.update_report(job, |report| {
-                        (report.state, report.error) = ("loop", error)
-                    });
-                    index = 0;
-                    looked = Some(Instant::now());
-                    tokio::time::sleep(retry_delay(6, rand::random())).await;
-                    // Search again before anything is written.
-                    looked = looked.and_then(|at| at.checked_sub(LOOP_SEARCH_INTERVAL));
-                    continue;
-                }
-                looked = Some(Instant::now());
-            }
-
-            match self.replicate_once(&gateways, job, index, propose).await {
-                Ok((at, written)) => {
-                    duty.record_success(Instant::now());
-                    failures = 0;
-                    tokio::time::sleep(written.max(query_delay(index, at))).await;
-                    index = at;
-                }
-                Err(status) => {
-                    failures = failures.saturating_add(1);
-                    index = 0;
-                    if failures == 1 {
-                        tracing::warn!(
-                            from = job.from,
-                            prefix = job.source,
-                            error = status.message(),
-                            "cannot replicate keys; retrying"
-                        );
-                    }
-                    let denied = Reason::from_status(&status) == Reason::Denied;
-                    let state = if denied { "refused" } else { "behind" };
-                    let hint = if denied && lacks_token {
-                        format!(" ({TOKEN_HINT})")
-                    } else {
-                        String::new()
-                    };
-                    let error = format!("{}{hint}", status.message());
-                    duty.record_failure(Instant::now(), &error);
-                    self.update_report(job, |report| (report.state, report.error) = (state, error));
-                    tokio::time::sleep(retry_delay(failures, rand::random())).await;
+        // When a search last found no loop; `None`: it found one, or none has run.
+        let searched = &Mutex::new(None::<Instant>);
+        let round = |after| async move {
+            if searched
+                .lock()
+                .is_none_or(|at| at.elapsed() >= LOOP_SEARCH_INTERVAL)
+            {
+                let found = self.find_loop(job, jobs).await;
+                *searched.lock() = found.is_none().then(Instant::now);
+                if let Some(path) = found {
+                    return Err(Reason::Refused.status(format!(
+                        "replication loop for {} ({}): nothing is copied; remove one of the blocks from kv_replication", job.target, path.join(" <- "))));
                 }
             }
-        }
+            let result = self.replicate_once(follower, job, after, propose).await;
+            result.map_err(|status| match Reason::from_status(&status) {
+                Reason::Denied if lacks_token => {
+                    Reason::Denied.status(format!("{} ({TOKEN_HINT})", status.message()))
+                }
+                _ => status,
+            })
+        };
+        let report = |result: Result<&Round, &Status>| {
+            let Err(status) = result else { return };
+            let state = match Reason::from_status(status) {
+                _ if searched.lock().is_none() => "loop",
+                _ if is_hold(status) => "held",
+                Reason::Denied => "refused",
+                _ => "behind",
+            };
+            self.update_report(job, |report| {
+                (report.state, report.error) = (state, status.message().to_owned())
+            });
+        };
+        follower.run(duty, propose, round, report).await;
     }
 
-    /// Waits for a change of the source and applies it. Returns the source's index, and the delay
-    /// before the next round.
+    /// Waits for a change of the source and applies it.
     async fn replicate_once<F>(
         &self,
-        gateways: &Gateways,
+        follower: &Follower<'_>,
         job: &Job,
         after: u64,
         propose: &impl Fn(Command) -> F,
-    ) -> Result<(u64, Duration), Status>
+    ) -> Result<Round, Status>
     where
         F: Future<Output = Result<Outcome, Status>>,
     {
         let meta = Meta {
-            datacenter: Some(job.from.clone()),
             token: secret(job),
-            min_index: after,
-            wait: Some(BLOCKING_QUERY_WAIT),
-            is_background: true,
-            ..Meta::default()
+            ..blocking_read(&job.from, after, BLOCKING_QUERY_WAIT)
         };
-
         let list = ListRequest {
             prefix: job.source.clone(),
         };
-        let answer = gateways
+        let answer = follower
+            .gateways
             .call(
                 &meta,
                 BLOCKING_QUERY_WAIT + RESPONSE_TIMEOUT,
@@ -326,7 +302,7 @@ impl Replicator {
         source.retain(|entry| !is_reserved_key(&entry.key));
 
         let received_at = Instant::now();
-        let local = self.store.state().kv_list(&job.target).0;
+        let local = follower.store().state().kv_list(&job.target).0;
         let changes = changes(job, &source, &local);
         let rest = changes.throttle();
         if !changes.batches.is_empty() && after > 0 {
@@ -334,14 +310,12 @@ impl Replicator {
         }
 
         for batch in changes.batches {
+            follower.advance(propose).await?;
             let proposal = Command {
                 call: None,
                 command: Some(command::Command::Txn(batch)),
             };
-            let late = || Reason::Deadline.status("writing the replicated keys timed out");
-            let outcome = timeout(RESPONSE_TIMEOUT, propose(proposal))
-                .await
-                .map_err(|_| late())??;
+            let outcome = propose(proposal).await?;
             let refused = outcome
                 .txn
                 .as_ref()
@@ -373,7 +347,10 @@ impl Replicator {
             report.deleted += changes.deleted;
         });
         // The time spent on writing counts towards the delay.
-        Ok((at, rest.saturating_sub(received_at.elapsed())))
+        Ok(Round {
+            pause: rest.saturating_sub(received_at.elapsed()),
+            ..Round::complete(at)
+        })
     }
 
     /// The datacenters of the loop that this job would close.

@@ -1,10 +1,6 @@
 //! Replicates the primary datacenter's prepared queries, on the leader.
-#![allow(
-    clippy::disallowed_methods,
-    reason = "this file reads the clock, waits, and draws jitter for retries"
-)]
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use causeway_proto::command::Command;
 use causeway_proto::jobs::Job;
@@ -12,131 +8,76 @@ use causeway_proto::member::servers_accept_derived_tokens;
 use causeway_proto::meta::{Meta, ResponseMeta};
 use causeway_proto::query::queries_client::QueriesClient;
 use causeway_proto::query::{ListRequest, PreparedQuery, QueriesReply};
-use causeway_proto::rejection::Reason;
-use tonic::Status;
+use tonic::{Response, Status};
 
 use super::{changes, derive, keep_known_token, lend};
 use crate::gateways::client::client;
-use crate::gateways::{Gateways, query_delay};
-use crate::replicate::{NOT_WRITTEN, consistent_read};
+use crate::replicate::follower::{
+    Follower, RESPONSE_TIMEOUT, Round, blocking_read, consistent_read,
+};
 use crate::store::{Store, Topic};
 
 /// Timeout of a blocking query at the primary.
 const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(10);
-/// Additional time for the response to such a query.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest delay between retries.
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Replicates until dropped; the copies stay while the primary is unreachable. `propose` writes a
-/// command to the log and returns once it is applied or has failed. Reports each try to `job`.
-pub(crate) async fn follow<F: Future<Output = ()>>(
-    primary: &str,
-    gateways: &Gateways,
-    store: &Store,
+/// Replicates until dropped; see [`Follower::run`].
+pub(crate) async fn follow<F: Future>(
+    follower: Follower<'_>,
     job: &Job,
-    propose: impl Fn(Command) -> F,
+    propose: &impl Fn(Command) -> F,
 ) {
-    let gateways = &gateways.for_repeated_read();
-    let mut index = 0;
-    let mut failures = 0_u32;
+    let (primary, follower) = (&follower.source(), &follower);
     // A name that is taken or freed here changes what can be copied.
-    let mut local = store.watch(&[Topic::Queries]);
-
-    loop {
-        let meta = Meta {
-            datacenter: Some(primary.to_owned()),
-            min_index: index,
-            wait: Some(BLOCKING_QUERY_WAIT),
-            is_background: true,
-            hops: 1,
-            ..Meta::default()
+    let local = &tokio::sync::Mutex::new(follower.store().watch(&[Topic::Queries]));
+    let round = |after| async move {
+        let mut local = local.lock().await;
+        // Servers of release 0.1.0 find tokens only by their secrets.
+        let derived = servers_accept_derived_tokens(&follower.gateways.members.borrow());
+        let read = |after| {
+            list(
+                follower,
+                blocking_read(primary, after, BLOCKING_QUERY_WAIT),
+                derived,
+            )
         };
-
-        // Servers of the previous release find tokens only by their secrets.
-        let derived = servers_accept_derived_tokens(&gateways.members.borrow());
-        let response = tokio::select! {
-            response = list(gateways, &meta, BLOCKING_QUERY_WAIT + RESPONSE_TIMEOUT, derived) => response,
-            () = local.changed() => {
-                index = 0;
-                continue;
-            }
+        let reply = tokio::select! {
+            biased;
+            () = local.changed() => read(0).await,
+            reply = read(after) => reply,
         };
-
-        let mut delay = Duration::ZERO;
-        match response {
-            Ok((mut reply, answer)) => {
-                if derived {
-                    prepare_tokens(&mut reply.queries, store);
-                }
-                let differ = || changes(primary, &store.state().queries().0, &reply.queries);
-                let commands = differ();
-                let changed = !commands.is_empty();
-                for command in commands {
-                    propose(command).await;
-                }
-                if changed {
-                    // Ignores the changes made by the copies themselves.
-                    local = store.watch(&[Topic::Queries]);
-                }
-                // Failed writes show up as differences again.
-                let whole = !changed || differ().is_empty();
-                if changed {
-                    tracing::info!(
-                        primary,
-                        queries = reply.queries.len(),
-                        "replicated prepared queries"
-                    );
-                }
-                if whole {
-                    job.record_success(Instant::now());
-                } else {
-                    job.record_failure(Instant::now(), NOT_WRITTEN);
-                }
-                delay = query_delay(index, answer.index);
-                index = if whole { answer.index } else { 0 };
-                failures = if whole { 0 } else { failures.saturating_add(1) };
-            }
-            Err(status) => {
-                tracing::debug!(
-                    primary,
-                    error = status.message(),
-                    "cannot replicate prepared queries; retrying"
-                );
-                job.record_failure(Instant::now(), status.message());
-                failures = failures.saturating_add(1);
-            }
-        }
-
-        if failures > 0 {
-            delay = causeway_util::backoff::delay(
-                Duration::from_millis(200),
-                MAX_RETRY_DELAY,
-                failures,
-                rand::random(),
-            );
-        }
-        tokio::time::sleep(delay).await;
-    }
+        write(follower, reply?, derived, propose).await
+    };
+    follower.run(job, propose, round, |_| ()).await;
 }
 
 /// Makes the copies equal to the primary's queries once.
-pub(crate) async fn catch_up<F: Future<Output = ()>>(
-    primary: &str,
-    gateways: &Gateways,
-    store: &Store,
-    propose: impl Fn(Command) -> F,
-) -> Result<(), Status> {
-    let (mut reply, _) = list(gateways, &consistent_read(primary), RESPONSE_TIMEOUT, true).await?;
-    prepare_tokens(&mut reply.queries, store);
-    let differ = || changes(primary, &store.state().queries().0, &reply.queries);
-    for command in differ() {
-        propose(command).await;
+pub(crate) async fn catch_up<F: Future>(
+    follower: Follower<'_>,
+    propose: &impl Fn(Command) -> F,
+) -> Result<Round, Status> {
+    let reply = list(&follower, consistent_read(&follower.source()), true).await?;
+    write(&follower, reply, true, propose).await
+}
+
+async fn write<F: Future>(
+    follower: &Follower<'_>,
+    reply: Response<QueriesReply>,
+    derived: bool,
+    propose: &impl Fn(Command) -> F,
+) -> Result<Round, Status> {
+    let (primary, store) = (follower.source(), follower.store());
+    let index = ResponseMeta::from_response(&reply).index;
+    let mut theirs = reply.into_inner().queries;
+    if derived {
+        prepare_tokens(&mut theirs, store);
     }
-    differ()
-        .is_empty()
-        .then_some(())
-        .ok_or_else(|| Reason::Internal.status(NOT_WRITTEN))
+    follower
+        .converge(
+            || changes(&primary, &store.state().queries().0, &theirs),
+            propose,
+        )
+        .await?;
+    Ok(Round::complete(index))
 }
 
 /// Gives the primary's queries the tokens that their copies have here.
@@ -154,21 +95,20 @@ fn prepare_tokens(queries: &mut [PreparedQuery], store: &Store) {
 }
 
 async fn list(
-    gateways: &Gateways,
-    meta: &Meta,
-    within: Duration,
+    follower: &Follower<'_>,
+    meta: Meta,
     copies: bool,
-) -> Result<(QueriesReply, ResponseMeta), Status> {
-    let reply = gateways
+) -> Result<Response<QueriesReply>, Status> {
+    let within = meta.wait.unwrap_or_default() + RESPONSE_TIMEOUT;
+    follower
+        .gateways
         .call(
-            meta,
+            &meta,
             within,
             ListRequest { copies },
             client!(QueriesClient::list),
         )
-        .await?;
-    let answer = ResponseMeta::from_response(&reply);
-    Ok((reply.into_inner(), answer))
+        .await
 }
 
 #[cfg(test)]
@@ -187,6 +127,8 @@ mod tests {
     use super::*;
     use crate::access::acl::resolver::filter::answer;
     use crate::access::frame::body;
+    use crate::continuity::Continuity;
+    use crate::gateways::Gateways;
 
     /// The primary's blocking query is still waiting, so only the local change can trigger the
     /// copy.
@@ -200,7 +142,7 @@ mod tests {
                 ..PreparedQuery::default()
             }
         };
-        let store = Store::new();
+        let store = Arc::new(Store::new());
         let index = AtomicU64::new(1);
         let theirs = query(1);
         let write = |command: &Command| {
@@ -233,11 +175,14 @@ mod tests {
 
         let copied = Notify::new();
         let job = job("query-replication-test", "", 0);
-        let mut following = pin!(follow("dc1", &gateways, &store, &job, |command| {
+        let propose = |command| {
             write(&command);
             copied.notify_one();
             std::future::ready(())
-        }));
+        };
+        let continuity = Continuity::new(Arc::clone(&store));
+        let follower = Follower::new(&continuity, &gateways, "queries", "dc1", Some(0));
+        let mut following = pin!(follow(follower, &job, &propose));
 
         // Time is paused: after the response the loop waits a moment before the next query.
         for _ in 0..10 {

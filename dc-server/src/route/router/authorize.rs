@@ -163,7 +163,7 @@ impl Router {
             };
             let attempt = if call.method.kind == Kind::Read {
                 tokio::select! {
-                    attempt = self.with_token(&inner, proof) => attempt?,
+                    attempt = self.with_position(&inner, from, proof) => attempt?,
                     // `exports` changed: authorise the blocking query again.
                     Ok(()) = changes.changed() => continue,
                 }

@@ -13,7 +13,8 @@ fn access_control(default: DefaultPolicy) -> acl::Settings {
         ttl: Duration::ZERO,
         key_list: false,
         initial_management: Default::default(),
-        initial_tokens: Vec::new(),
+        initial_tokens: Default::default(),
+        standbys: Vec::new(),
         reset_file: None,
         tokens: Tokens::default(),
         proxy: Default::default(),
@@ -43,7 +44,7 @@ async fn memory_answers_tokens_that_see_some_nodes() {
         datacenters: Vec::new(),
     };
     config.acl = Some(acl::Settings {
-        initial_tokens: vec![reader],
+        initial_tokens: Arc::new(arc_swap::ArcSwap::from_pointee(vec![reader])),
         ..access
     });
     let members = watch::Sender::new(Members::default());

@@ -40,6 +40,7 @@ fn restore(log: &mut Log, saved: &[u8]) {
         offset: 0,
         bytes: saved.to_vec(),
         last: true,
+        ..RestoreRequest::default()
     };
     assert_eq!(
         log.apply(command::Command::Restore(request)).outcome.error,

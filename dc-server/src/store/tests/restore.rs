@@ -9,6 +9,7 @@ fn chunk(id: &str, offset: usize, bytes: &[u8], last: bool) -> command::Command 
         offset: offset as u64,
         bytes: bytes.to_vec(),
         last,
+        ..RestoreRequest::default()
     })
 }
 

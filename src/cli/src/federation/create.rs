@@ -195,6 +195,15 @@ fn servers(datacenters: &[Datacenter], secrets: &[Secrets]) -> Vec<Value> {
         first["acl"]["tokens"]["initial_management"] = json!(own.operators);
         first["acl"]["initial_tokens"] = initial_tokens(datacenters, secrets);
     }
+
+    // A holder of the CA key is trusted as much as the primary, so it gets the tokens' secrets, too.
+    let holders = datacenters.iter().filter(|datacenter| datacenter.authority);
+    let holders: Vec<&String> = holders.map(|datacenter| &datacenter.name).collect();
+    for (config, datacenter) in all.iter_mut().zip(datacenters) {
+        if holders.len() > 1 && datacenter.authority && datacenter.access.is_some() {
+            config["acl"]["standby_datacenters"] = json!(holders);
+        }
+    }
     all
 }
 

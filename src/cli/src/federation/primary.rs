@@ -1,5 +1,6 @@
 //! `federation promote`, its older name `acl primary move`, and `federation primary`: move and show
-//! the role of the primary datacenter. Consul has no such commands.
+//! the role of the primary datacenter. `federation accept` ends a hold of replicas. Consul has no such
+//! commands.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -27,6 +28,30 @@ const ACCEPT_LOSS: Flag = flag(
     "With -force: promote although other datacenters have writes that the new primary lacks.",
 );
 
+const ACCEPT_SPLIT: Flag = flag(
+    "accept-split",
+    "",
+    "With -force: promote although other datacenters will not accept the token, and so keep their primary.",
+);
+
+/// `federation accept`.
+pub static ACCEPT: Command = Command {
+    name: "federation accept",
+    operands: "",
+    rest: Rest::Flags,
+    about: "Make other datacenters replicate this one again, although it has lost data",
+    more: "Replicas hold their data when their source returns empty or with an old disk. Run this command in the source if you can\n\
+           neither restore it nor promote another datacenter. Without -accept-loss, it only lists what the replicas would lose, and\n\
+           exits with 1. Datacenters that are unreachable follow when they return.",
+    flags: &[flag(
+        "accept-loss",
+        "",
+        "Make the replicas follow, and lose what is listed.",
+    )],
+    http: true,
+    run: accept,
+};
+
 /// `federation promote`.
 pub static PROMOTE: Command = Command {
     name: "federation promote",
@@ -40,7 +65,7 @@ pub static PROMOTE: Command = Command {
            The move overrides primary_datacenter and needs no restart. Unreachable datacenters follow when they return. With access\n\
            control, use a token that has acl:write in all datacenters. Exit code 2 if the primary has moved, but a datacenter that\n\
            answers does not follow it.",
-    flags: &[FORCE, ACCEPT_LOSS],
+    flags: &[FORCE, ACCEPT_LOSS, ACCEPT_SPLIT],
     http: true,
     run: |input| match input.operands.as_slice() {
         [to] => promote(input, PATH, to, ExitCode::from(2)),
@@ -59,6 +84,7 @@ pub static MOVE: Command = Command {
         flag("to", "datacenter", "New primary datacenter."),
         FORCE,
         ACCEPT_LOSS,
+        ACCEPT_SPLIT,
     ],
     http: true,
     run: |input| match input.value("to").filter(|to| !to.is_empty()) {
@@ -74,7 +100,7 @@ pub static PRIMARY: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Show the primary of each datacenter, and the writes that this datacenter lost when another one was promoted",
-    more: "",
+    more: "The exit code is 2 if replicas hold, or if datacenters follow different primaries.",
     flags: &[FORMAT],
     http: true,
     run: show,
@@ -107,7 +133,12 @@ fn views(all: &[PrimaryView]) -> String {
         } else {
             it.term.to_string()
         };
-        [&it.datacenter, &it.primary, &term, &it.error]
+        let problem = if it.error.is_empty() {
+            &it.problem
+        } else {
+            &it.error
+        };
+        [&it.datacenter, &it.primary, &term, problem]
             .map(|text| or_dash(text))
             .to_vec()
     };
@@ -122,10 +153,16 @@ fn views(all: &[PrimaryView]) -> String {
 fn show(input: &Input) -> ExitCode {
     client::run(input, "Error reading the primary datacenter", |api| {
         let response = api.get(PATH)?;
-        if wants_json(input) {
-            return Ok(print_json(&response));
-        }
         let status: PrimaryStatus = document(&response)?;
+        let is_well = status
+            .datacenters
+            .iter()
+            .all(|view| view.problem.is_empty());
+        let code = ExitCode::from(if is_well { 0 } else { 2 });
+        if wants_json(input) {
+            print_json(&response);
+            return Ok(code);
+        }
         print_out(&views(&status.datacenters));
         if !status.dropped.is_empty() {
             print_out(&format!(
@@ -133,6 +170,53 @@ fn show(input: &Input) -> ExitCode {
                 writes(&status.dropped)
             ));
         }
+        Ok(code)
+    })
+}
+
+/// Sends a change, and reports the datacenters that were not compared. Also returns whether the
+/// change was refused because of its losses.
+fn request_change(api: &Api, path: &str) -> Result<(PrimaryMove, bool), ApiError> {
+    let mut answer = api.request("PUT", path, "")?;
+    let is_refused = answer.code == 409;
+    if is_refused {
+        answer.code = 200;
+    }
+    let moved: PrimaryMove = answer.document()?;
+    for PrimaryView {
+        datacenter, error, ..
+    } in &moved.not_compared
+    {
+        eprintln!(
+            "{}",
+            printable(&format!(
+                "Writes that only {datacenter} has are unknown, and will be undone: {error}"
+            ))
+        );
+    }
+    Ok((moved, is_refused))
+}
+
+fn accept(input: &Input) -> ExitCode {
+    if !input.operands.is_empty() {
+        return fail("Usage: causeway federation accept [-accept-loss]");
+    }
+    let switch = if input.bool("accept-loss") {
+        "&accept-loss"
+    } else {
+        ""
+    };
+    client::run(input, "Error accepting this datacenter's data", |api| {
+        let (accepted, is_refused) = request_change(api, &format!("{PATH}?accept-source{switch}"))?;
+        let losses = writes(&accepted.losses);
+        if is_refused {
+            return Ok(fail(&format!(
+                "Nothing was changed. The replicas have these changes, which this datacenter lacks:\n{losses}To undo them in all datacenters, add -accept-loss."
+            )));
+        }
+        print_out(&format!(
+            "The replicas may follow this datacenter again, which undoes these changes:\n{losses}A datacenter follows only if its replication token exists here. `causeway health` names those that do not.\n"
+        ));
         Ok(ExitCode::SUCCESS)
     })
 }
@@ -145,25 +229,14 @@ fn promote(input: &Input, path: &str, to: &str, if_partial: ExitCode) -> ExitCod
         (false, false) => "",
         (false, true) => return fail("-accept-loss goes with -force: a handover loses nothing"),
     };
-    let path = format!("{path}?to={}{switches}", escape(to, false));
+    let split = match (input.bool("force"), input.bool("accept-split")) {
+        (true, true) => "&accept-split",
+        (false, true) => return fail("-accept-split goes with -force"),
+        (_, false) => "",
+    };
+    let path = format!("{path}?to={}{switches}{split}", escape(to, false));
     client::run(input, "Error moving the primary datacenter", |api| {
-        let mut answer = api.request("PUT", &path, "")?;
-        let is_refused = answer.code == 409;
-        if is_refused {
-            answer.code = 200;
-        }
-        let moved: PrimaryMove = answer.document()?;
-        for PrimaryView {
-            datacenter, error, ..
-        } in &moved.not_compared
-        {
-            eprintln!(
-                "{}",
-                printable(&format!(
-                    "Writes that only {datacenter} has are unknown, and will be undone: {error}"
-                ))
-            );
-        }
+        let (moved, is_refused) = request_change(api, &path)?;
         if is_refused {
             return Ok(fail(&format!(
                 "Nothing was changed. These datacenters differ from {to}, and its promotion would undo the differences:\n{}\

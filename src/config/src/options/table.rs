@@ -214,8 +214,9 @@ options! {
     ACL_ENABLE_TOKEN_PERSISTENCE = "acl.enable_token_persistence", Flag, "false", None, Used, "Persist tokens set by `PUT /v1/agent/token/` in `data_dir` (`acl-tokens.json`, readable by its owner only).";
     ACL_ENABLE_KEY_LIST_POLICY = "acl.enable_key_list_policy", Flag, "false", None, Used, "Require `list` on the prefix to list keys.";
     ACL_DISABLED_TTL = "acl.disabled_ttl", Duration, "2m", None, NoEffect, "Not needed: agents do not cache that access control is off.";
-    ACL_TOKENS_INITIAL_MANAGEMENT = "acl.tokens.initial_management", Text, "", None, Used, "Secret (a UUID) of a management token that the servers of the primary datacenter create if it is missing.";
+    ACL_TOKENS_INITIAL_MANAGEMENT = "acl.tokens.initial_management", Text, "", None, Used, "Secret (a UUID) of a management token that the servers of the primary datacenter create once. If you delete the token, only a new secret creates another one.";
     ACL_TOKENS_MASTER = "acl.tokens.master", Text, "", None, Used, "Old spelling of `acl.tokens.initial_management`, from before Consul 1.11.";
+    ACL_STANDBY_DATACENTERS = "acl.standby_datacenters", List, "", None, Used, "Datacenters that replicate tokens with their secrets, so that a promotion by force loses none. Set the same list, which includes the primary, on the servers of each of them.";
     ACL_INITIAL_TOKENS = "acl.initial_tokens", Raw, "", None, Used, "Tokens that the servers of the primary datacenter create once, together with `acl.tokens.initial_management`. Blocks of `name`, `secret` (a UUID), `rules` and `datacenters` (where the rules apply; default: everywhere).";
     ACL_TOKENS_AGENT = "acl.tokens.agent", Text, "", None, Reloadable, "Token for registering this node; needs `node:write`.";
     ACL_TOKENS_AGENT_RECOVERY = "acl.tokens.agent_recovery", Text, "", None, Reloadable, "Token for the API of this agent that works while no server can be reached.";

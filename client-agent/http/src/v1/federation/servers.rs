@@ -36,8 +36,25 @@ pub(super) fn silent(own: &str, status: &Status) -> Finding {
     }
 }
 
+/// The findings on a datacenter's primary and on its ACL replication.
+pub(super) fn findings(at: &str, reply: &ReplicationReply) -> Vec<Finding> {
+    let problem = reply
+        .standing
+        .iter()
+        .filter(|standing| !standing.problem.is_empty())
+        .map(|standing| Finding {
+            at: at.to_owned(),
+            verdict: "FAIL",
+            check: "primary".to_owned(),
+            subject: at.to_owned(),
+            found: standing.problem.clone(),
+            advice: "`causeway federation primary` shows the state of all datacenters".to_owned(),
+        });
+    problem.chain(replication(at, reply)).collect()
+}
+
 /// A finding on ACL replication; `None`: the datacenter replicates nothing.
-pub(super) fn replication(at: &str, reply: &ReplicationReply) -> Option<Finding> {
+fn replication(at: &str, reply: &ReplicationReply) -> Option<Finding> {
     if !reply.enabled {
         return None;
     }

@@ -11,27 +11,28 @@ use causeway_proto::acl::{
 use causeway_proto::command::{Command, command};
 use causeway_proto::jobs::Job;
 use causeway_proto::member::{servers_accept_derived_tokens, servers_support_level};
-use causeway_proto::meta::{Meta, ResponseMeta};
+use causeway_proto::meta::ResponseMeta;
 use causeway_proto::rejection::Reason;
 use causeway_util::uuid::v4_from_bits;
+use parking_lot::Mutex;
 use tonic::Status;
 
 use super::super::copies::{TokenCopy, changes, have_legacy_secrets};
 use super::super::copy_plan::CopyPlan;
 use super::super::primary::{self, PrimaryStep};
 use super::super::write;
-use super::{Acls, MAINTENANCE_INTERVAL, ReplicationStatus, now_ms, now_ns, term};
+use super::{Acls, MAINTENANCE_INTERVAL, ReplicationStatus, now_ms, now_ns};
+use crate::continuity::Continuity;
 use crate::feature;
+use crate::gateways::Gateways;
 use crate::gateways::client::client;
-use crate::gateways::{Gateways, query_delay};
+use crate::replicate::follower::{Follower, RESPONSE_TIMEOUT, Round, blocking_read};
 use crate::store::Topic;
+use crate::store::credentials::FIRST_TOKEN;
+use crate::store::history::Progress;
 
 /// Timeout of a blocking query at the primary; so often an unchanged replica is confirmed.
 const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(2);
-/// Additional time for the response to such a query.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest delay between retries.
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Items in one log entry.
 const MAX_BATCH_ITEMS: usize = 256;
 /// Number of refused single writes after which a round ends.
@@ -68,7 +69,7 @@ impl Acls {
         let own = &self.0.datacenter;
         let standing = ReplicationReply {
             primary: of.clone().unwrap_or_else(|| own.clone()),
-            term: term(&state),
+            term: state.primary_term(),
             ..ReplicationReply::default()
         };
         let Some(primary) = of else { return standing };
@@ -86,7 +87,7 @@ impl Acls {
             error: copied.error,
             refused: copied.refused,
             lag_ms: u64::try_from(lag.as_millis()).unwrap_or(u64::MAX),
-            with_secrets: have_legacy_secrets(&state),
+            with_secrets: have_legacy_secrets(&state) && !self.is_standby(own),
             ..standing
         }
     }
@@ -95,89 +96,95 @@ impl Acls {
     /// once it is applied or has failed. `job` gets the result of each attempt.
     pub(crate) async fn copy<F: Future<Output = ()>>(
         &self,
+        continuity: &Continuity,
         gateways: &Gateways,
         job: &Job,
         propose: impl Fn(Command) -> F,
     ) {
-        let inner = &*self.0;
-        *inner.copied.lock() = ReplicationStatus::default();
-        let mut last = Comparison::default();
-        let mut failures = 0_u32;
-        let mut followed = None;
-        let mut last_reason = None;
-        // Every failure is followed by a complete comparison, which must not add to an overload.
-        let gateways = &gateways.for_repeated_read();
-
+        let store = &self.0.store;
+        let source = || {
+            let state = store.state();
+            Some((self.primary_of(&state)?, state.primary_term()))
+        };
         loop {
-            let mut changes = inner.store.watch(&[Topic::Acls]);
-            let primary = self.primary();
-            if followed != primary {
-                *inner.copied.lock() = ReplicationStatus::default();
-                (last, failures) = (Comparison::default(), 0);
-                followed.clone_from(&primary);
-            }
-
-            // Until another datacenter becomes the primary.
-            let Some(primary) = &primary else {
+            *self.0.copied.lock() = ReplicationStatus::default();
+            let mut changes = store.watch(&[Topic::Acls]);
+            let followed = source();
+            let Some((primary, term)) = &followed else {
                 changes.changed().await;
                 continue;
             };
-            let mut delay = Duration::ZERO;
-            let (error, reason) = match self.copy_once(primary, gateways, &last, &propose).await {
-                Ok(comparison) => {
-                    delay = query_delay(last.index, comparison.index);
-                    (last, failures) = (comparison, 0);
-                    (last.lacks.clone(), None)
-                }
-                Err(status) => {
-                    (last, failures) = (Comparison::default(), failures.saturating_add(1));
-                    (
-                        status.message().to_owned(),
-                        Some(Reason::from_status(&status)),
-                    )
+            let follower =
+                Follower::new(continuity, gateways, Progress::ACLS, primary, Some(*term));
+            let moved = async {
+                while source() == followed {
+                    changes.changed().await;
                 }
             };
-            let refused = reason == Some(Reason::Denied);
-            // The text of such a refusal has numbers, which change with each attempt.
-            let is_still_overloaded = [last_reason, reason] == [Some(Reason::Overloaded); 2];
-            last_reason = reason;
-
-            match error.as_str() {
-                "" => job.record_success(Instant::now()),
-                reason => job.record_failure(Instant::now(), reason),
+            tokio::select! {
+                () = self.follow(&follower, job, &propose) => {}
+                () = moved => tracing::info!(before = primary, primary = self.primary().as_ref().unwrap_or(&self.0.datacenter), "the primary datacenter has changed"),
             }
-            {
-                let mut copied = inner.copied.lock();
-                if error.is_empty() {
-                    (copied.index, copied.equal, copied.success_ms) =
-                        (last.index, Some(Instant::now()), now_ms());
-                } else {
-                    if copied.error != error && !is_still_overloaded {
-                        tracing::warn!(
-                            primary,
-                            error,
-                            "cannot replicate tokens, policies and roles"
-                        );
-                    }
-                    copied.error_ms = now_ms();
-                }
-                (copied.error, copied.refused) = (error, refused);
-            }
+        }
+    }
 
-            let lag = inner.copied.lock().equal.map(|at| at.elapsed());
-            if let Some(lag) = lag {
-                metrics::gauge!("causeway_acl_replication_lag_seconds").set(lag.as_secs_f64());
+    async fn follow<F: Future<Output = ()>>(
+        &self,
+        follower: &Follower<'_>,
+        job: &Job,
+        propose: &impl Fn(Command) -> F,
+    ) {
+        let primary = &follower.source();
+        let last = &Mutex::new(Comparison::default());
+        // A write that is left out shows up as a difference.
+        let write = &|command| async move {
+            if follower.advance(propose).await.is_ok() {
+                propose(command).await;
             }
-
-            if failures > 0 {
-                delay = causeway_util::backoff::delay(
-                    Duration::from_millis(200),
-                    MAX_RETRY_DELAY,
-                    failures,
-                    rand::random(),
+        };
+        let round = |after| async move {
+            let before = if after == 0 {
+                Comparison::default()
+            } else {
+                last.lock().clone()
+            };
+            let now = self
+                .copy_once(primary, &follower.gateways, &before, write)
+                .await?;
+            if !now.lacks.is_empty() && now.lacks != before.lacks {
+                tracing::warn!(
+                    primary,
+                    error = now.lacks,
+                    "cannot replicate all tokens, policies and roles"
                 );
             }
-            tokio::time::sleep(delay).await;
+            *last.lock() = now.clone();
+            Ok(Round {
+                lacks: now.lacks,
+                ..Round::complete(now.index)
+            })
+        };
+        follower
+            .run(job, propose, round, |result| self.report(result))
+            .await;
+    }
+
+    fn report(&self, result: Result<&Round, &Status>) {
+        let mut copied = self.0.copied.lock();
+        match result {
+            Ok(round) if round.lacks.is_empty() => {
+                (copied.index, copied.equal, copied.success_ms) =
+                    (round.index, Some(Instant::now()), now_ms())
+            }
+            _ => copied.error_ms = now_ms(),
+        }
+        copied.error = result.map_or_else(
+            |status| status.message().to_owned(),
+            |round| round.lacks.clone(),
+        );
+        copied.refused = result.is_err_and(|status| Reason::from_status(status) == Reason::Denied);
+        if let Some(at) = copied.equal {
+            metrics::gauge!("causeway_acl_replication_lag_seconds").set(at.elapsed().as_secs_f64());
         }
     }
 
@@ -189,14 +196,8 @@ impl Acls {
         last: &Comparison,
         propose: &impl Fn(Command) -> F,
     ) -> Result<Comparison, Status> {
-        let meta = Meta {
-            datacenter: Some(primary.to_owned()),
-            min_index: last.index,
-            wait: Some(BLOCKING_QUERY_WAIT),
-            is_background: true,
-            hops: 1,
-            ..Meta::default()
-        };
+        let meta = blocking_read(primary, last.index, BLOCKING_QUERY_WAIT);
+        let is_standby = self.is_standby(&self.0.datacenter);
 
         // Servers of the previous release find tokens only by their secrets.
         let may_derive = servers_accept_derived_tokens(&self.0.gateways.members.borrow());
@@ -215,7 +216,7 @@ impl Acls {
                 client!(AclClient::list),
             )
         };
-        let mut derived = may_derive && !have_legacy_secrets(&self.0.store.state());
+        let mut derived = may_derive && (is_standby || !have_legacy_secrets(&self.0.store.state()));
         let mut reply = list_items(derived).await;
         let without_secrets = match &reply {
             Ok(reply) => reply.get_ref().redacted,
@@ -267,11 +268,6 @@ impl Acls {
                 return Err(Reason::Draining.status(text));
             }
             PrimaryStep::Follow(primary_record) => {
-                tracing::info!(
-                    primary = primary_record.datacenter,
-                    term = primary_record.term,
-                    "another datacenter became the primary"
-                );
                 self.record_primary(primary_record, false, propose).await?;
                 return Ok(Comparison::default());
             }
@@ -293,7 +289,7 @@ impl Acls {
             return Err(Reason::Denied.status(text));
         }
 
-        let keep = if derived && step == PrimaryStep::Copy {
+        let keep = if derived && step == PrimaryStep::Copy && !is_standby {
             TokenCopy::Derived(own)
         } else {
             TokenCopy::Secret
@@ -351,11 +347,6 @@ impl Acls {
 
         if let PrimaryStep::Take(primary_record) = &step {
             self.record_primary(primary_record, true, propose).await?;
-            tracing::info!(
-                before = primary,
-                term = primary_record.term,
-                "this datacenter became the primary"
-            );
         }
         Ok(Comparison {
             index: at,
@@ -443,7 +434,7 @@ impl Acls {
             command: Some(command::Command::Acl(change)),
         })
         .await;
-        let written = term(&self.0.store.state()) >= primary_record.term;
+        let written = self.0.store.state().primary_term() >= primary_record.term;
         written
             .then_some(())
             .ok_or_else(|| Reason::Internal.status("cannot record the primary datacenter"))
@@ -458,7 +449,7 @@ impl Acls {
         }
         let missing =
             |token: &&super::super::InitialToken| state.acl_by_secret(&token.secret.0).is_none();
-        for token in self.0.settings.initial_tokens.iter().filter(missing) {
+        for token in self.0.settings.initial_tokens.load().iter().filter(missing) {
             tracing::info!(
                 name = token.name,
                 "a token of acl.initial_tokens does not exist; they are created at bootstrap only: use `causeway acl token create`"
@@ -470,11 +461,12 @@ impl Acls {
     pub(crate) async fn maintain<F: Future<Output = ()>>(&self, propose: impl Fn(Command) -> F) {
         let inner = &*self.0;
         self.log_missing_tokens();
+        let mut noted = (0, Vec::new());
         loop {
             let state = inner.store.state();
             let mut change = Change {
                 delete: state.acl_expired(now_ms()),
-                term: term(&state),
+                term: state.primary_term(),
                 ..Change::default()
             };
             let primary = self.primary_of(&state);
@@ -495,22 +487,24 @@ impl Acls {
                 }
 
                 if let Some(secret) = inner.settings.initial_management.get()
-                    && state.acl_by_secret(&secret.0).is_none()
+                    && state.is_new_secret(&secret.0)
                 {
                     let accessor = v4_from_bits(rand::random());
                     change.set.push(write::management(
                         accessor,
                         secret.0.clone(),
-                        "Initial Management Token",
+                        FIRST_TOKEN,
                         now_ns(),
                     ));
                     // Prevents another bootstrap.
                     change.bootstrap = (state.acl_bootstrap() == 0).then(Bootstrap::default);
                     if change.bootstrap.is_some() {
                         let id = || v4_from_bits(rand::random());
-                        let tokens = inner.settings.initial_tokens.iter();
+                        let tokens = inner.settings.initial_tokens.load();
                         change.set.extend(
-                            tokens.flat_map(|token| write::initial(token, id(), id(), now_ns())),
+                            tokens
+                                .iter()
+                                .flat_map(|token| write::initial(token, id(), id(), now_ns())),
                         );
                     }
                 }
@@ -524,6 +518,15 @@ impl Acls {
                 })
                 .await;
             }
+            let state = inner.store.state();
+            let inputs = (state.acl_index(Kind::Token), self.configured_secrets());
+            if noted != inputs {
+                match state.note_secrets(&inputs.1) {
+                    Some(command) => propose(command).await,
+                    None => noted = inputs,
+                }
+            }
+            drop(state);
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;
         }
     }

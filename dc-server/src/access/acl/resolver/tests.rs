@@ -28,7 +28,8 @@ fn settings() -> Settings {
         ttl: Duration::ZERO,
         key_list: false,
         initial_management: Default::default(),
-        initial_tokens: Vec::new(),
+        initial_tokens: Default::default(),
+        standbys: Vec::new(),
         reset_file: None,
         tokens: Tokens::default(),
         proxy: Default::default(),
@@ -597,6 +598,7 @@ async fn a_replication_that_is_refused_is_a_failed_job() {
             gateways.clone(),
         );
         let job = jobs::job(reason.as_str(), "tested", 0);
+        let continuity = crate::continuity::Continuity::new(Arc::clone(&acls.0.store));
         let notified = async {
             while acls.replication().error.is_empty() {
                 tokio::task::yield_now().await;
@@ -604,7 +606,7 @@ async fn a_replication_that_is_refused_is_a_failed_job() {
         };
         let copying = async {
             tokio::select! {
-                () = acls.copy(&gateways, &job, |_| std::future::ready(())) => {}
+                () = acls.copy(&continuity, &gateways, &job, |_| std::future::ready(())) => {}
                 () = notified => {}
             }
         };

@@ -1,0 +1,439 @@
+//! Keeps replicas from following a source that has lost or forgotten their data.
+//!
+//! A replica sends its [`Progress`] with each read. The source's leader compares it with its
+//! [history](crate::store::history), and either adds its own position to the response or refuses
+//! the read. A refused replica *holds*: it keeps and serves its data, and asks again. Both sides
+//! report that until an operator restores the source, promotes another datacenter, or accepts the
+//! source as it is. Earlier releases ignore the headers, and replicate without this protection.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "reads the clock, and draws the IDs of epochs"
+)]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
+use causeway_proto::command::Command;
+use causeway_proto::rejection::Reason;
+use causeway_util::clock::unix_ms;
+use http::HeaderMap;
+use parking_lot::Mutex;
+use prost::Message;
+use tonic::Status;
+use tonic::metadata::MetadataValue;
+
+use crate::store::Store;
+use crate::store::history::{Divergence, Position, Progress};
+
+/// Has a [`Progress`] in a request, and a [`Position`] in a response.
+const POSITION: &str = "causeway-position";
+/// Marks the refusal after which a replica holds.
+const HOLD: &str = "causeway-hold";
+const MAX_HEADER_BYTES: usize = 2048;
+/// A replica that holds asks again well within this time.
+const HOLDER_TTL: Duration = Duration::from_secs(30);
+/// Lists that are remembered for each datacenter that holds.
+const MAX_HELD_LISTS: usize = 64;
+/// A replica's generation is believed up to a century ahead, so that none can use up all numbers.
+const MAX_GENERATION_LEAD_MS: u64 = 100 * 365 * 86_400_000;
+
+/// Only data that is younger than a day may be that of a primary which came back empty.
+const MAX_EMPTY_AGE_MS: u64 = 86_400_000;
+
+/// Adds a progress to a request, or a position to a response.
+pub(crate) fn write_header(headers: &mut HeaderMap, value: &impl Message) {
+    if let Ok(value) = STANDARD_NO_PAD.encode(value.encode_to_vec()).try_into() {
+        headers.insert(POSITION, value);
+    }
+}
+
+/// Reads the value of [`write_header`].
+pub(crate) fn read_header<M: Message + Default>(headers: &HeaderMap) -> Option<M> {
+    let value = headers
+        .get(POSITION)
+        .filter(|value| value.len() <= MAX_HEADER_BYTES)?;
+    M::decode(STANDARD_NO_PAD.decode(value).ok()?.as_slice()).ok()
+}
+
+/// Whether the source told the replica to hold.
+pub(crate) fn is_hold(status: &Status) -> bool {
+    status.metadata().contains_key(HOLD)
+}
+
+/// Explains a hold, and the ways out of it.
+fn explain(source: &str, divergence: Divergence, is_primary: bool) -> String {
+    let promote = if is_primary {
+        " promote another datacenter (`causeway federation promote -force`),"
+    } else {
+        ""
+    };
+    format!(
+        "{source} {divergence}. Restore its latest snapshot (`causeway snapshot restore`),{promote} or run `causeway federation accept` in {source} to see what its replicas would lose"
+    )
+}
+
+fn hold(text: String) -> Status {
+    let mut status = Reason::Refused.status(text);
+    status
+        .metadata_mut()
+        .insert(HOLD, MetadataValue::from_static("1"));
+    status
+}
+
+/// The epoch of this server's leadership.
+#[derive(Debug, Clone, Copy)]
+struct Leadership {
+    raft_term: u64,
+    epoch: u64,
+    start: u64,
+    /// Whether a replica was ahead of this very leadership, as after the memory of a virtual
+    /// machine was rolled back. That begins another epoch, but only once.
+    is_rewound: bool,
+}
+
+/// A replica in another datacenter that does not follow this one.
+#[derive(Debug, Clone)]
+pub(crate) struct Holder {
+    pub(crate) datacenter: String,
+    pub(crate) progress: Progress,
+    divergence: Divergence,
+}
+
+/// The last refused read of each list, and its time.
+type RefusedReads = BTreeMap<String, (Progress, Instant)>;
+
+/// A server's knowledge of holds in both directions. Only the leader's is meaningful, and a new
+/// leader rebuilds it from the next reads.
+///
+/// For each read of a replica, the router calls [`Self::admit`] before it answers, and
+/// [`Self::keep_epoch`] and [`Self::admit`] afterwards, since a blocking query may span a restore.
+#[derive(Debug)]
+pub struct Continuity {
+    store: Arc<Store>,
+    leadership: Mutex<Option<Leadership>>,
+    /// By datacenter.
+    refused: Mutex<BTreeMap<String, RefusedReads>>,
+    /// The reasons for which this datacenter's own replicas hold, by list.
+    holds: Mutex<BTreeMap<String, String>>,
+}
+
+impl Continuity {
+    pub(crate) fn new(store: Arc<Store>) -> Self {
+        Self {
+            store,
+            leadership: Mutex::default(),
+            refused: Mutex::default(),
+            holds: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn store(&self) -> &Arc<Store> {
+        &self.store
+    }
+
+    /// Makes sure that the history ends with the epoch of this leadership. The store must be
+    /// current.
+    pub(crate) async fn keep_epoch<F: Future>(
+        &self,
+        raft_term: u64,
+        propose: impl Fn(Command) -> F,
+    ) -> Result<(), Status> {
+        let state = self.store.state();
+        let own = {
+            let mut leadership = self.leadership.lock();
+            leadership.take_if(|earlier| earlier.raft_term != raft_term);
+            *leadership.get_or_insert_with(|| Leadership {
+                raft_term,
+                epoch: rand::random(),
+                start: state.replicated_index(),
+                is_rewound: false,
+            })
+        };
+        let mut history = state.history();
+        if history.epoch() == Some(own.epoch) {
+            return Ok(());
+        }
+
+        if history.identity.is_empty() {
+            history.identity = format!("{:032x}", rand::random::<u128>());
+        }
+        history.begin_epoch(own.epoch, own.start);
+        propose(state.write_history(&history)).await;
+        let is_written = self.store.state().history().epoch() == Some(own.epoch);
+        is_written.then_some(()).ok_or_else(|| {
+            Reason::NoLeader.status("the leader has not recorded its leadership yet; retry")
+        })
+    }
+
+    /// Decides whether a replica in the datacenter `from` may follow, and returns the position that
+    /// it reaches. The store must be current.
+    pub(crate) fn admit(&self, from: &str, progress: &Progress) -> Result<Position, Status> {
+        let state = self.store.state();
+        let (own, history, index) = (
+            state.datacenter(),
+            state.history(),
+            state.replicated_index(),
+        );
+        let is_of_primary = progress.term.is_some();
+
+        if let Some(position) = &progress.position
+            && let Err(divergence) = history.continues(position, index)
+        {
+            if let Some(leadership) = self.leadership.lock().as_mut()
+                && leadership.epoch == position.epoch
+                && !std::mem::replace(&mut leadership.is_rewound, true)
+            {
+                (leadership.epoch, leadership.start) = (rand::random(), index);
+            }
+            let mut refused = self.refused.lock();
+            let lists = refused.entry(from.to_owned()).or_default();
+            if lists.is_empty() {
+                tracing::error!(
+                    replica = from,
+                    reason = explain(own, divergence, is_of_primary),
+                    "a replica does not follow this datacenter"
+                );
+            }
+            if lists.len() >= MAX_HELD_LISTS {
+                lists.pop_last();
+            }
+            lists.insert(progress.list.clone(), (progress.clone(), Instant::now()));
+            return Err(hold(explain(own, divergence, is_of_primary)));
+        }
+        if let Some(lists) = self.refused.lock().get_mut(from) {
+            lists.remove(&progress.list);
+        }
+
+        let Some(term) = progress.term else {
+            return Ok(history.position(index));
+        };
+        let forgot = |primary: &str| {
+            hold(format!(
+                "{primary} has forgotten its promotion to the primary. Restore a snapshot from after the promotion (`causeway snapshot restore`), or promote another datacenter (`causeway federation promote -force`)"
+            ))
+        };
+        if term > state.primary_term() {
+            return Err(match progress.position {
+                Some(_) => forgot(own),
+                None => Reason::Refused.status(format!(
+                    "{own} is to be the primary datacenter, and has not taken over yet"
+                )),
+            });
+        }
+        // A primary that has lost its data must not complete its promotion a second time.
+        if state
+            .promoted()
+            .is_some_and(|record| record.datacenter == from && term < record.term)
+            && state.has_followed_promotion()
+        {
+            return Err(forgot(from));
+        }
+        // A new replica would adopt the empty history, and then hold after the restore.
+        if self.awaits_restore() {
+            return Err(hold(explain(own, Divergence::OtherData, true)));
+        }
+        Ok(history.position(index))
+    }
+
+    /// Decides whether a replica may rely on this datacenter's word about a token. Every linked
+    /// datacenter may ask that, so the refusal leaves no trace.
+    pub(crate) fn may_vouch(&self, progress: &Progress) -> Result<(), Status> {
+        let state = self.store.state();
+        let check = |position| {
+            state
+                .history()
+                .continues(position, state.replicated_index())
+        };
+        progress
+            .position
+            .iter()
+            .try_for_each(check)
+            .map_err(|divergence| hold(explain(state.datacenter(), divergence, true)))
+    }
+
+    /// The replicas that were refused lately, and would be refused again.
+    pub(crate) fn holders(&self) -> Vec<Holder> {
+        let mut refused = self.refused.lock();
+        refused.retain(|_, lists| {
+            lists.retain(|_, (_, at)| at.elapsed() < HOLDER_TTL);
+            !lists.is_empty()
+        });
+        if refused.is_empty() {
+            return Vec::new();
+        }
+
+        let state = self.store.state();
+        let history = state.history();
+        let holder = |datacenter: &String, progress: &Progress| {
+            let divergence = history
+                .continues(progress.position.as_ref()?, state.replicated_index())
+                .err()?;
+            let is_current = progress
+                .term
+                .is_none_or(|term| term >= state.primary_term());
+            is_current.then(|| Holder {
+                datacenter: datacenter.clone(),
+                progress: progress.clone(),
+                divergence,
+            })
+        };
+        refused
+            .iter()
+            .flat_map(|(datacenter, lists)| {
+                lists
+                    .values()
+                    .filter_map(move |(progress, _)| holder(datacenter, progress))
+            })
+            .collect()
+    }
+
+    /// Whether others remember a primary of this name, although this data is new and nobody has
+    /// replicated it. After that, no claim of another datacenter can stop the primary's writes.
+    pub(crate) fn awaits_restore(&self) -> bool {
+        self.holders()
+            .iter()
+            .any(|holder| holder.progress.term.is_some())
+            && {
+                let state = self.store.state();
+                let history = state.history();
+                let age_ms = state
+                    .founded_ms()
+                    .map_or(0, |at| unix_ms(SystemTime::now()).saturating_sub(at));
+                age_ms < MAX_EMPTY_AGE_MS && history.epoch().is_none() && history.accepted == 0
+            }
+    }
+
+    /// The time for a new generation, which is later than those of all known replicas.
+    pub(crate) fn next_generation(&self) -> u64 {
+        let now = unix_ms(SystemTime::now());
+        let known = self
+            .holders()
+            .into_iter()
+            .filter_map(|holder| holder.progress.position);
+        known
+            .map(|position| position.generation.min(now + MAX_GENERATION_LEAD_MS) + 1)
+            .fold(now, u64::max)
+    }
+
+    /// Records why one of this datacenter's lists holds; `None`: it does not.
+    pub(crate) fn set_hold(&self, list: &str, reason: Option<&str>) {
+        let mut holds = self.holds.lock();
+        match reason {
+            Some(reason) => holds.insert(list.to_owned(), reason.to_owned()),
+            None => holds.remove(list),
+        };
+        metrics::gauge!("causeway_replication_holds").set(holds.len() as f64);
+    }
+
+    /// Describes a hold that concerns this datacenter, and its repair.
+    pub(crate) fn problem(&self) -> Option<String> {
+        let holders = self.holders();
+        let Some(first) = holders.first() else {
+            let reason = self.holds.lock().values().next()?.clone();
+            return Some(format!("its replicas hold, because {reason}"));
+        };
+        let datacenters: BTreeSet<&str> = holders.iter().map(|it| it.datacenter.as_str()).collect();
+        let is_primary = holders.iter().any(|it| it.progress.term.is_some());
+        Some(format!(
+            "its replicas in {} hold, because {}",
+            Vec::from_iter(datacenters).join(", "),
+            explain(
+                self.store.state().datacenter(),
+                first.divergence,
+                is_primary
+            )
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use causeway_proto::command::command;
+    use causeway_proto::kv::{ApplyRequest, Verb};
+
+    use super::*;
+
+    fn empty() -> Continuity {
+        Continuity::new(Arc::new(Store::of("dc1")))
+    }
+
+    fn apply(source: &Continuity, command: &Command) {
+        source
+            .store
+            .apply(source.store.state().index() + 1, command);
+    }
+
+    fn write(source: &Continuity, key: &str) {
+        let request = ApplyRequest {
+            verb: Verb::Set.into(),
+            key: key.into(),
+            ..ApplyRequest::default()
+        };
+        apply(
+            source,
+            &Command {
+                call: None,
+                command: Some(command::Command::Kv(request)),
+            },
+        );
+    }
+
+    /// Makes the calls that the router makes.
+    async fn read(
+        source: &Continuity,
+        from: &str,
+        position: Option<&Position>,
+    ) -> Result<Position, Status> {
+        let progress = Progress {
+            term: Some(0),
+            position: position.cloned(),
+            ..Progress::default()
+        };
+        let admitted = source.admit(from, &progress);
+        if admitted.is_ok() || source.store.state().history().epoch().is_some() {
+            source
+                .keep_epoch(1, |command| async move { apply(source, &command) })
+                .await?;
+        }
+        admitted.and_then(|_| source.admit(from, &progress))
+    }
+
+    #[tokio::test]
+    async fn only_a_source_that_nobody_follows_waits_for_a_restore() {
+        let position = read(&empty(), "dc2", None).await.unwrap();
+
+        let wiped = empty();
+        assert!(is_hold(
+            &read(&wiped, "dc2", Some(&position)).await.unwrap_err()
+        ));
+        assert!(wiped.awaits_restore());
+        assert!(is_hold(&read(&wiped, "dc3", None).await.unwrap_err()));
+
+        let followed = empty();
+        read(&followed, "dc3", None).await.unwrap();
+        assert!(read(&followed, "dc2", Some(&position)).await.is_err());
+        assert!(!followed.awaits_restore());
+        assert!(followed.problem().unwrap().contains("in dc2 hold"));
+    }
+
+    #[tokio::test]
+    async fn a_leader_whose_memory_was_rolled_back_does_not_catch_up_by_new_writes() {
+        let source = empty();
+        read(&source, "dc2", None).await.unwrap();
+        let mut image = Vec::new();
+        Store::write_snapshot(&source.store.state(), &mut image).unwrap();
+        write(&source, "lost");
+        let position = read(&source, "dc2", None).await.unwrap();
+
+        source.store.restore(&mut image.as_slice()).unwrap();
+        for key in ["a", "b", "c"] {
+            assert!(is_hold(
+                &read(&source, "dc2", Some(&position)).await.unwrap_err()
+            ));
+            write(&source, key);
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Restores a snapshot, on the leader.
+//!
+//! The snapshot comes from an agent ([`upload`]) or from the data directory ([`startup`]). The leader
+//! [merges](crate::store::restore::plan) it with the current state, and writes the result through the
+//! log in the form that every release can apply. Nothing changes before the last entry.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "reads the clock, draws an ID, and reads the snapshot of an empty server"
+)]
+
+pub mod startup;
+pub(crate) mod upload;
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use causeway_proto::command::Outcome;
+use causeway_proto::command::command::Command;
+use causeway_proto::operator::SetDrainRequest;
+use causeway_proto::rejection::Reason;
+use causeway_proto::snapshot::{RestoreReply, RestoreRequest};
+use causeway_util::clock::unix_ms;
+use tonic::Status;
+
+use crate::primary::Primary;
+use crate::store::restore::plan::{Circumstances, Saved, plan, still_holds};
+use crate::store::{MAX_CHUNK_BYTES, Refusal, Store};
+
+fn refused(reason: impl Into<String>) -> Status {
+    Reason::Refused.status(Refusal::Restore(reason.into()).to_string())
+}
+
+/// Gathers this server's part of the circumstances.
+pub(crate) fn circumstances(primary: &Primary) -> Circumstances {
+    let parts = &primary.parts;
+    let holders = primary.continuity.holders().into_iter();
+    Circumstances {
+        configured_primary: parts.configured.clone(),
+        copies_queries: parts.copies_queries,
+        secrets: parts
+            .acls
+            .iter()
+            .flat_map(|acls| acls.configured_secrets())
+            .collect(),
+        has_initial_tokens: parts
+            .acls
+            .as_ref()
+            .is_some_and(|acls| !acls.settings().initial_tokens.load().is_empty()),
+        awaited: holders
+            .filter_map(|holder| Some(holder.progress.position?.identity))
+            .collect(),
+        now_ms: unix_ms(SystemTime::now()),
+        generation: primary.continuity.next_generation(),
+        ..Circumstances::default()
+    }
+}
+
+/// Restores a saved state, or with `is_dry_run` only describes the effect. The store must be
+/// current. `write` fails if the store refuses the command.
+pub(crate) async fn restore<F: Future<Output = Result<Outcome, Status>>>(
+    store: &Store,
+    saved: Vec<u8>,
+    with: Circumstances,
+    is_dry_run: bool,
+    write: impl Fn(Command) -> F,
+) -> Result<RestoreReply, Status> {
+    let (before, now_ms) = (store.state(), with.now_ms);
+    let live = Arc::clone(&before);
+    let planned = tokio::task::spawn_blocking(move || {
+        let mut bytes = saved;
+        let plan =
+            Saved::read(&bytes, live.datacenter()).and_then(|saved| plan(&live, &saved, &with));
+        let plan = plan.map_err(|refusal| Reason::Refused.status(refusal.to_string()))?;
+        bytes.clear();
+        Store::write_snapshot(&plan.state, &mut bytes)
+            .map_err(|error| refused(error.to_string()))?;
+        Ok::<_, Status>((bytes, plan.drains, plan.summary))
+    });
+    let (bytes, drains, summary) = planned
+        .await
+        .map_err(|error| refused(error.to_string()))??;
+    let mut reply = RestoreReply {
+        index: 0,
+        summary: Some(summary),
+    };
+    if is_dry_run {
+        return Ok(reply);
+    }
+
+    let id = format!("{:032x}", rand::random::<u128>());
+    for (offset, chunk) in (0..)
+        .step_by(MAX_CHUNK_BYTES)
+        .zip(bytes.chunks(MAX_CHUNK_BYTES))
+    {
+        let last = offset + chunk.len() == bytes.len();
+        if last && !still_holds(&before, &store.state()) {
+            return Err(refused(
+                "the federation's primary, members or tokens changed meanwhile; start again",
+            ));
+        }
+        let request = RestoreRequest {
+            id: id.clone(),
+            offset: offset as u64,
+            bytes: chunk.to_vec(),
+            last,
+            ..RestoreRequest::default()
+        };
+        reply.index = write(Command::Restore(request)).await?.index;
+    }
+    tracing::warn!(index = reply.index, "restored a snapshot");
+
+    for drain in drains {
+        let datacenter = drain.datacenter.clone();
+        write(Command::Drain(SetDrainRequest { drain: Some(drain), now_ms })).await.map_err(|status| {
+            Reason::Refused.status(format!("the snapshot was restored, but not its drain of {datacenter}: {}. Repeat `causeway federation drain`", status.message()))
+        })?;
+    }
+    Ok(reply)
+}

@@ -1,0 +1,326 @@
+//! The history of a datacenter that others replicate, and the positions of its replicas. Pure.
+//!
+//! A name does not show that a source still has the data that a replica got from it. So each
+//! leadership of the source begins an *epoch* with a random ID, and a replica stores the epoch and
+//! the index that it has reached. An empty disk has no history. An old disk or a clone lacks the
+//! replica's epoch, or ended it earlier, however much is written afterwards.
+//!
+//! Both records are entries of the federation's state, which every release can store. They need no
+//! feature level, so the protection does not end the way back to an earlier release.
+
+use causeway_proto::command::Command;
+use prost::Message;
+
+use super::state::State;
+
+/// Epochs that are kept. A replica that has missed more elections of its source holds.
+const MAX_EPOCHS: usize = 1024;
+/// Name of the [`History`] in the federation's state.
+pub(super) const HISTORY: &str = "history";
+/// Prefix of the names of [`Progress`] records.
+pub(crate) const POSITIONS: &str = "positions/";
+/// Name of the identity that the gateways generate.
+pub(super) const IDENTITY: &str = "identity";
+
+/// The past of a source. It has no epochs until the first replica reads.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct History {
+    /// Identifies the data, and travels with its snapshots.
+    #[prost(string, tag = "1")]
+    pub(crate) identity: String,
+    /// Rises with each restore and each acceptance. It is at least the Unix time in milliseconds,
+    /// since an old snapshot does not know the generations that came after it.
+    #[prost(uint64, tag = "2")]
+    pub(crate) generation: u64,
+    /// The generation in which an operator last told replicas of any identity to follow.
+    #[prost(uint64, tag = "3")]
+    pub(crate) accepted: u64,
+    /// The oldest comes first.
+    #[prost(message, repeated, tag = "4")]
+    epochs: Vec<Epoch>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Epoch {
+    #[prost(fixed64, tag = "1")]
+    id: u64,
+    /// The [`State::replicated_index`] at which the previous epoch ended.
+    #[prost(uint64, tag = "2")]
+    start: u64,
+}
+
+/// A point in a [`History`].
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Position {
+    #[prost(string, tag = "1")]
+    pub(crate) identity: String,
+    #[prost(uint64, tag = "2")]
+    pub(crate) generation: u64,
+    #[prost(fixed64, tag = "3")]
+    pub(crate) epoch: u64,
+    #[prost(uint64, tag = "4")]
+    pub(crate) index: u64,
+}
+
+/// The progress of one replicated list. The replica stores it, and sends it with each read.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Progress {
+    /// Names the list among those of the replica.
+    #[prost(string, tag = "1")]
+    pub(crate) list: String,
+    /// The datacenter that has the originals.
+    #[prost(string, tag = "2")]
+    pub(crate) source: String,
+    /// The term in which the source is the primary; `None`: the list has keys, which do not depend
+    /// on that role.
+    #[prost(uint64, optional, tag = "3")]
+    pub(crate) term: Option<u64>,
+    /// `None`: the replica has met no history yet, and adopts the first one.
+    #[prost(message, optional, tag = "4")]
+    pub(crate) position: Option<Position>,
+}
+
+/// The reason why a replica must not follow its source.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Divergence {
+    #[error("has lost its data, or has the data of another cluster")]
+    OtherData,
+    #[error("has gone back to older data without a restore")]
+    OlderData,
+}
+
+impl History {
+    /// The ID of the current epoch; `None`: no replica has ever read.
+    pub(crate) fn epoch(&self) -> Option<u64> {
+        self.epochs.last().map(|epoch| epoch.id)
+    }
+
+    /// Whether the oldest epochs may have been dropped.
+    pub(super) fn is_truncated(&self) -> bool {
+        self.epochs.len() >= MAX_EPOCHS
+    }
+
+    /// Ends the current epoch at an index.
+    pub(crate) fn begin_epoch(&mut self, id: u64, start: u64) {
+        self.epochs.push(Epoch { id, start });
+        self.epochs
+            .drain(..self.epochs.len().saturating_sub(MAX_EPOCHS));
+    }
+
+    /// Records a restore, which the replicas of this identity follow.
+    pub(crate) fn restore(&mut self, now_ms: u64) {
+        self.generation = now_ms.max(self.generation.saturating_add(1));
+    }
+
+    /// Records an acceptance, which all replicas follow.
+    pub(crate) fn accept(&mut self, now_ms: u64) {
+        self.restore(now_ms);
+        self.accepted = self.generation;
+    }
+
+    /// The position of data at this index.
+    pub(crate) fn position(&self, index: u64) -> Position {
+        Position {
+            identity: self.identity.clone(),
+            generation: self.generation,
+            epoch: self.epoch().unwrap_or_default(),
+            index,
+        }
+    }
+
+    /// Checks whether a replica may follow a source that is at this index.
+    pub(crate) fn continues(&self, replica: &Position, index: u64) -> Result<(), Divergence> {
+        if self.accepted > replica.generation {
+            return Ok(());
+        }
+        if self.identity != replica.identity {
+            return Err(Divergence::OtherData);
+        }
+        if self.generation > replica.generation {
+            return Ok(());
+        }
+
+        let is_contained = self.generation == replica.generation && self.contains(replica, index);
+        is_contained.then_some(()).ok_or(Divergence::OlderData)
+    }
+
+    /// Whether a source that is at this index has passed through a position.
+    pub(super) fn contains(&self, position: &Position, index: u64) -> bool {
+        let at = self
+            .epochs
+            .iter()
+            .rposition(|epoch| epoch.id == position.epoch);
+        at.is_some_and(|at| {
+            position.index <= self.epochs.get(at + 1).map_or(index, |next| next.start)
+        })
+    }
+}
+
+impl Progress {
+    /// The list of tokens, policies and roles.
+    pub(crate) const ACLS: &str = "ACLs";
+    /// The list of config entries.
+    pub(crate) const CONFIG_ENTRIES: &str = "config entries";
+    /// The list of prepared queries.
+    pub(crate) const QUERIES: &str = "prepared queries";
+}
+
+impl State {
+    /// The index of the last change of a table that others can replicate. Unlike the index of the
+    /// log, it does not advance when a server merely starts.
+    pub(crate) fn replicated_index(&self) -> u64 {
+        let i = &self.indexes;
+        [
+            i.acl_tokens,
+            i.acl_policies,
+            i.acl_roles,
+            i.configs,
+            i.queries,
+            i.kv,
+            i.tombstones,
+        ]
+        .into_iter()
+        .fold(0, u64::max)
+    }
+
+    /// This datacenter's history. It takes the identity of the gateways at first, which snapshots of
+    /// earlier releases have as well; the identity is empty if there is none.
+    pub(crate) fn history(&self) -> History {
+        self.fact(HISTORY).unwrap_or_else(|| History {
+            identity: self
+                .fact_entry(IDENTITY)
+                .map(|entry| String::from_utf8_lossy(&entry.value).into_owned())
+                .unwrap_or_default(),
+            ..History::default()
+        })
+    }
+
+    /// The Unix time in milliseconds at which a gateway first wrote to this data; 0: long ago.
+    pub(crate) fn founded_ms(&self) -> Option<u64> {
+        self.fact_entry(IDENTITY).map(|entry| entry.modify_time_ms)
+    }
+
+    /// The command that replaces the history, unless it changes first.
+    pub(crate) fn write_history(&self, history: &History) -> Command {
+        self.write_fact(HISTORY, history)
+    }
+
+    /// The progress of a list. A promotion voids the position: the operator chose the new source.
+    pub(crate) fn progress(&self, list: &str, source: &str, term: Option<u64>) -> Progress {
+        let stored = self.fact::<Progress>(&format!("{POSITIONS}{list}"));
+        stored
+            .filter(|it| it.source == source && it.term == term)
+            .unwrap_or_else(|| Progress {
+                list: list.to_owned(),
+                source: source.to_owned(),
+                term,
+                position: None,
+            })
+    }
+
+    /// The command that stores the progress of a list.
+    pub(crate) fn write_progress(&self, progress: &Progress) -> Command {
+        self.write_fact(&format!("{POSITIONS}{}", progress.list), progress)
+    }
+
+    /// Whether this datacenter has replicated from the promoted primary, which therefore has taken
+    /// over once.
+    pub(crate) fn has_followed_promotion(&self) -> bool {
+        self.promoted().is_some_and(|record| {
+            [Progress::ACLS, Progress::CONFIG_ENTRIES]
+                .iter()
+                .any(|list| {
+                    self.progress(list, &record.datacenter, Some(record.term))
+                        .position
+                        .is_some()
+                })
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::SmallRng;
+    use rand::{RngExt, SeedableRng};
+
+    use super::*;
+
+    /// A source's disk. Each write is a unique number.
+    #[derive(Clone, Default)]
+    struct Disk {
+        history: History,
+        writes: Vec<u64>,
+    }
+
+    impl Disk {
+        fn index(&self) -> u64 {
+            self.writes.len() as u64
+        }
+
+        fn start(&mut self, unique: u64) {
+            if self.history.identity.is_empty() {
+                self.history.identity = unique.to_string();
+            }
+            self.history.begin_epoch(unique, self.index());
+        }
+    }
+
+    #[test]
+    fn a_replica_loses_writes_only_on_request_and_holds_only_after_a_fault() {
+        let (mut holds, mut losses) = (0, 0);
+        for seed in 0..2000 {
+            let mut rng = SmallRng::seed_from_u64(seed);
+            let mut disk = Disk::default();
+            disk.start(0);
+            let mut images = vec![disk.clone()];
+            let (mut position, mut copied) = (disk.history.position(0), Vec::new());
+            let mut is_faulty = false;
+            // The times of the operator's orders that the replica has not followed yet.
+            let mut orders = Vec::new();
+
+            for now in 1..80 {
+                let image = images[rng.random_range(0..images.len())].clone();
+                match rng.random_range(0..16) {
+                    0 => disk.start(now),
+                    1 | 2 => images.push(disk.clone()),
+                    step @ (3 | 4) => {
+                        disk = if step == 3 { Disk::default() } else { image };
+                        disk.start(now);
+                        is_faulty = true;
+                    }
+                    5 => {
+                        disk = image;
+                        disk.history.restore(now);
+                        disk.start(now);
+                        orders.push(now);
+                        is_faulty = disk.history.identity != position.identity;
+                    }
+                    6 => {
+                        disk.history.accept(now);
+                        orders.push(now);
+                        is_faulty = false;
+                    }
+                    7..12 => disk.writes.push(now),
+                    _ if disk.history.continues(&position, disk.index()).is_err() => {
+                        assert!(is_faulty, "seed {seed}, step {now}");
+                        holds += 1;
+                    }
+                    _ => {
+                        if !disk.writes.starts_with(&copied) {
+                            assert!(
+                                orders.contains(&disk.history.generation),
+                                "seed {seed}, step {now}"
+                            );
+                            losses += 1;
+                        }
+                        orders.retain(|order| *order != disk.history.generation);
+                        position = disk.history.position(disk.index());
+                        copied.clone_from(&disk.writes);
+                        is_faulty = false;
+                    }
+                }
+            }
+        }
+        assert!(holds > 1000 && losses > 1000, "{holds} and {losses}");
+    }
+}

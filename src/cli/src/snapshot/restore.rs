@@ -1,0 +1,151 @@
+//! `snapshot restore`: through an agent, as a dry run, or into an empty data directory.
+
+use std::io::ErrorKind;
+use std::path::Path;
+use std::process::ExitCode;
+
+use causeway_api::archive;
+use causeway_api::documents::snapshot::RestoreSummary;
+use causeway_proto::name::STARTUP_SNAPSHOT_FILE;
+use causeway_util::files;
+
+use super::{describe, file, origin, unopened};
+use crate::args::{Input, columns, fail, print_out};
+use crate::client;
+
+pub(super) fn run(input: &Input) -> ExitCode {
+    let path = match file(input) {
+        Ok(path) => path,
+        Err(code) => return code,
+    };
+    let bytes = match std::fs::read(path) {
+        Ok(bytes) => bytes,
+        Err(error) => return fail(&unopened(path, &error)),
+    };
+    let (is_dry_run, is_forced) = (input.bool("dry-run"), input.bool("force"));
+    if let Some(directory) = input.value("data-dir") {
+        if directory.is_empty() || is_dry_run || is_forced || input.value("datacenter").is_some() {
+            return fail(
+                "-data-dir needs a path, and does not go with -dry-run, -force or -datacenter",
+            );
+        }
+        return prepare(Path::new(directory), &bytes);
+    }
+
+    client::run(input, "Error restoring snapshot", |api| {
+        if is_dry_run {
+            let answer = api.request(
+                "PUT",
+                &format!("/v1/snapshot/dry-run?force={is_forced}"),
+                bytes,
+            )?;
+            if answer.code == 404 {
+                return Ok(fail(
+                    "This agent does not support -dry-run, and nothing was changed. Upgrade it",
+                ));
+            }
+            print_out(&match summary(&answer.document()?) {
+                changes if changes.is_empty() => {
+                    "Nothing was changed. A restore would change nothing either.\n".to_owned()
+                }
+                changes => {
+                    format!("Nothing was changed. A restore would make these changes:\n{changes}")
+                }
+            });
+            return Ok(ExitCode::SUCCESS);
+        }
+
+        let body = api
+            .request(
+                "PUT",
+                &format!("/v1/snapshot?summary&force={is_forced}"),
+                bytes,
+            )?
+            .ok()?;
+        // Programs compare the standard output with Consul's. Earlier releases send no summary.
+        print_out("Restored snapshot\n");
+        if let Ok(changes) = serde_json::from_slice(&body) {
+            eprint!("{}", summary(&changes));
+        }
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn summary(summary: &RestoreSummary) -> String {
+    if summary.changes.is_empty() {
+        return String::new();
+    }
+    let mut rows = vec![
+        ["Data", "Added", "Changed", "Removed"]
+            .map(str::to_owned)
+            .to_vec(),
+    ];
+    rows.extend(summary.changes.iter().map(|it| {
+        vec![
+            it.kind.clone(),
+            it.added.to_string(),
+            it.changed.to_string(),
+            it.removed.to_string(),
+        ]
+    }));
+    let mut text = columns(&rows);
+    for (heading, tokens) in [
+        (
+            "These tokens become valid. Delete again those that you had revoked:",
+            &summary.revived_tokens,
+        ),
+        ("These tokens stop working:", &summary.deleted_tokens),
+    ] {
+        if !tokens.is_empty() {
+            let rows: Vec<_> = tokens.iter().map(|token| vec![token.clone()]).collect();
+            text += &format!("\n{heading}\n{}", columns(&rows));
+        }
+    }
+    text
+}
+
+/// Puts the state where a server finds it at its next start.
+fn prepare(directory: &Path, bytes: &[u8]) -> ExitCode {
+    let failed = |reason: String| {
+        fail(&format!(
+            "Error preparing {}: {reason}",
+            directory.display()
+        ))
+    };
+    let (meta, state) = match archive::unpack_ours(bytes) {
+        Ok(unpacked) => unpacked,
+        Err(error) => return failed(error.to_string()),
+    };
+    match std::fs::read_dir(directory) {
+        Ok(entries) => {
+            // A new volume has `lost+found`, and an operator may choose another snapshot.
+            let mut names = entries.flatten().map(|entry| entry.file_name());
+            if let Some(name) =
+                names.find(|name| name != "lost+found" && name != STARTUP_SNAPSHOT_FILE)
+            {
+                return failed(format!(
+                    "it is not empty (it has {name:?}), and nothing was changed. If the datacenter runs, restore without -data-dir. Otherwise stop the server, and move its data away"
+                ));
+            }
+        }
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        Err(error) => return failed(error.to_string()),
+    }
+
+    let written = std::fs::create_dir_all(directory).and_then(|()| {
+        files::replace(
+            &directory.join(STARTUP_SNAPSHOT_FILE),
+            &state,
+            files::PRIVATE,
+        )
+    });
+    if let Err(error) = written {
+        return failed(error.to_string());
+    }
+    print_out(&format!(
+        "{}\nPrepared {}. Start this server, and the datacenter's other servers with empty data directories.\n",
+        describe(&origin(&meta, &state)),
+        directory.display()
+    ));
+    ExitCode::SUCCESS
+}
