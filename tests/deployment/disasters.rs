@@ -52,11 +52,15 @@ pub(crate) fn add_standby(
     let [configure, check] = ["standby-configure", "standby-check"]
         .map(code_block)
         .map(|step| with_names(&step, primary, standby));
-    for server in deployment.servers(standby) {
-        fs::write(server.config_dir.join(CA_KEY), key).unwrap();
-        server.shell(&configure).unwrap();
+    for datacenter in [primary, standby] {
+        for server in deployment.servers(datacenter) {
+            fs::write(server.config_dir.join(CA_KEY), key).unwrap();
+            server
+                .shell(&format!("cd {datacenter}\n{configure}"))
+                .unwrap();
+        }
+        restart_servers(deployment, datacenter);
     }
-    restart_servers(deployment, standby);
 
     let server = deployment.server(standby);
     bring_token(server, token);

@@ -26,6 +26,7 @@ mod postgres;
 mod programs;
 mod promotion;
 mod quorum;
+mod recovery;
 mod resolver;
 mod tokens;
 mod zones;

@@ -248,12 +248,11 @@ impl Round<'_> {
         }
     }
 
-    /// Follows "The primary datacenter is gone" with this standby, and returns the new token.
-    fn promote(&self, standby: &str, other: &str) -> String {
-        let [show, promote, create_token, remove] = [
+    /// Follows "The primary datacenter is gone" with this standby.
+    fn promote(&self, standby: &str, other: &str) {
+        let [show, promote, remove] = [
             "primary-gone-show",
             "primary-gone-promote",
-            "primary-gone-token",
             "primary-gone-remove",
         ]
         .map(code_block)
@@ -277,13 +276,8 @@ impl Round<'_> {
             began.elapsed()
         );
 
-        server.shell(&create_token).unwrap();
         server.shell(&remove).unwrap();
         self.await_removal();
-        fs::read_to_string(server.home.join("new-admin-token"))
-            .unwrap()
-            .trim()
-            .to_owned()
     }
 
     /// Follows "A datacenter is gone".
@@ -386,23 +380,13 @@ fn each_datacenter_is_drained_cut_off_and_lost_under_load() {
         spare: "dc2",
         third: "dc3",
     };
-    let mut token = String::new();
+    let token = first_token.trim().to_owned();
     round.run(|| {
-        token = round.promote("dc2", "dc3");
+        round.promote("dc2", "dc3");
         round.admit("dc2", "dc4", "-listen 0.0.0.0:443 -public 198.51.100.9");
     });
     await_renewal(deployment.server("dc3"), &authority, Kind::Gateway);
     add_standby(deployment, "dc4", "dc2", &key, &token);
-
-    // dc4 has no copies of the tokens that dc1 made, so it cannot replace dc2 while dc3 needs them.
-    let refused = deployment
-        .server("dc4")
-        .cli_as(&token, &["federation", "promote", "-force", "dc4"]);
-    let refused = succeeded(&refused).unwrap_err();
-    assert!(
-        refused.contains("Nothing was changed") && refused.contains("dc3-servers"),
-        "{refused}"
-    );
 
     // A datacenter behind two NATs is lost.
     let round = Round {

@@ -1,0 +1,286 @@
+//! A datacenter that comes back empty, old or wrong harms no other, and the runbooks of
+//! `docs/disasters.md` repair it.
+
+mod pairs;
+mod world;
+
+use causeway_testkit::harness::earlier_release;
+use causeway_testkit::manual::code_block;
+use serde_json::json;
+
+use self::world::{World, contains, until};
+use crate::fixture::{Deployment, Machine, Options, printed};
+
+#[test]
+fn replicas_hold_against_an_empty_primary_until_it_is_accepted() {
+    let mut world = World::start("empty-primary");
+    let token = world.deployment.create_token("");
+    let [one, three] = ["dc1", "dc3"].map(|name| world.server(name));
+
+    // The empty primary accepts writes until it has a link.
+    let others = ["dc2", "dc3"].map(|name| world.server(name));
+    others.iter().for_each(|server| server.kill());
+    world.wipe("dc1");
+    one.start();
+    for n in 0..60 {
+        world.write_rule(&format!("lonely-{}", n % 2), n);
+    }
+    others.iter().for_each(|server| server.start());
+
+    world.await_hold();
+    world.assert_replicas_are_whole();
+    three.get("/v1/acl/token/self", &token.secret).ok().unwrap();
+    let refused = one.put("/v1/acl/token", &world.admin, "{}").text();
+    assert!(refused.contains("waiting for a restore"), "{refused}");
+    let refused = world
+        .run("dc1", "causeway federation promote dc2")
+        .unwrap_err();
+    assert!(refused.contains("has lost its data"), "{refused}");
+    until("the doctor's finding", || {
+        let findings = three
+            .get("/v1/federation/doctor/dc3", &world.admin)
+            .json()?;
+        let is_found = findings
+            .as_array()
+            .unwrap()
+            .iter()
+            .any(|it| it["Check"] == "primary" && it["Verdict"] == "FAIL");
+        is_found.then_some(()).ok_or(findings.to_string())
+    });
+
+    until("the list of losses", || {
+        let listed = world.run("dc1", &code_block("accept-preview")).unwrap_err();
+        ["service-resolver/kept", "keys shared/", &token.accessor]
+            .iter()
+            .try_for_each(|name| contains(&listed, name))
+    });
+    world.assert_replicas_are_whole();
+
+    world.run("dc1", &code_block("accept")).unwrap();
+    for path in ["/v1/config/service-resolver/kept", "/v1/kv/shared/kept"] {
+        until("the deletion", || {
+            (three.get(path, &world.admin).code == 404)
+                .then_some(())
+                .ok_or(path.to_owned())
+        });
+    }
+    world.revoked.push(token.secret);
+    world.await_health();
+}
+
+#[test]
+fn an_empty_primary_follows_the_standby_and_is_restored_as_a_secondary() {
+    let mut world = World::start("empty-follows");
+    world.back_up("dc1");
+    world.wipe("dc1");
+    world.server("dc1").start();
+    world.await_hold();
+
+    // The operators of dc2 have no permissions elsewhere.
+    let refused = printed(&world.server("dc2").cli(&[
+        "federation",
+        "promote",
+        "-force",
+        "-accept-loss",
+        "dc2",
+    ]));
+    assert!(
+        refused.contains("there would be two primaries"),
+        "{refused}"
+    );
+    until("the promotion", || {
+        world.run("dc2", &code_block("primary-gone-promote"))
+    });
+    world.primary = "dc2";
+    until("the restore", || {
+        world.run("dc1", &code_block("restore-latest"))
+    });
+    world.await_health();
+    world.assert_replicas_are_whole();
+}
+
+#[test]
+fn three_empty_servers_start_from_a_snapshot_on_one_of_them() {
+    let world = World::create(Deployment::on_loopback("from-file", &[3, 1, 1]));
+    world.back_up("dc1");
+    world.back_up("dc2");
+    let refused = world.prepare_from_backup("dc1").unwrap_err();
+    assert!(refused.contains("it is not empty"), "{refused}");
+
+    world.wipe("dc1");
+    let wrong = "causeway snapshot restore -data-dir dc1/data ../dc2-server-1/backups/*.snap
+        causeway agent -config-dir dc1";
+    let refused = world.run("dc1", wrong).unwrap_err();
+    assert!(refused.contains("it was saved in dc2"), "{refused}");
+
+    world.rebuild("dc1");
+    world.await_health();
+    world.assert_replicas_are_whole();
+    until("three voters", || {
+        let peers = world
+            .server("dc1")
+            .get("/v1/operator/raft/configuration", &world.admin)
+            .text();
+        (peers.matches("\"Voter\":true").count() == 3)
+            .then_some(())
+            .ok_or(peers)
+    });
+    assert!(
+        !world
+            .server("dc1")
+            .config_dir
+            .join("data/restore.state")
+            .exists()
+    );
+}
+
+#[test]
+fn a_restore_is_shown_first_and_locks_nobody_out() {
+    let mut world = World::start("dry-run");
+    let revoked = world.deployment.create_token("");
+    world.back_up("dc1");
+    world.back_up("dc2");
+    let delete = format!(
+        "causeway acl token delete -id {}\ncauseway kv put later 1",
+        revoked.accessor
+    );
+    world.run("dc1", &delete).unwrap();
+
+    let shown = world.run("dc1", &code_block("restore-preview")).unwrap();
+    let words = shown.split_whitespace().collect::<Vec<_>>().join(" ");
+    for expected in [
+        "Datacenter dc1",
+        "Role primary",
+        "Saved 20",
+        "keys 0 0 1",
+        &format!("revoked: {}", revoked.accessor),
+    ] {
+        contains(&words, expected).unwrap();
+    }
+    assert_eq!(world.run("dc1", "causeway kv get later").unwrap(), "1\n");
+
+    // The first token is replaced by hand, and neither the leader nor a restore brings it back.
+    let one = world.server("dc1");
+    let second = json!({ "Description": "dc1-operators", "Policies": [{ "Name": "global-management" }, { "Name": "dc1-operators" }] });
+    one.put(
+        "/v1/acl/policy",
+        &world.admin,
+        r#"{"Name": "dc1-operators"}"#,
+    )
+    .ok()
+    .unwrap();
+    let second = one
+        .put("/v1/acl/token", &world.admin, &second.to_string())
+        .json()
+        .unwrap();
+    let first = one.get("/v1/acl/token/self", &world.admin).json().unwrap();
+    world.revoked.push(std::mem::replace(
+        &mut world.admin,
+        second["SecretID"].as_str().unwrap().to_owned(),
+    ));
+    world
+        .run(
+            "dc1",
+            &format!("causeway acl token delete -id {}", first["AccessorID"]),
+        )
+        .unwrap();
+
+    world
+        .run(
+            "dc1",
+            "causeway snapshot restore -force ../dc2-server-1/backups/*.snap",
+        )
+        .unwrap();
+    world.run("dc1", &code_block("restore-latest")).unwrap();
+    world.restart("dc1");
+    world.await_health();
+    until("the revived token", || {
+        world
+            .server("dc3")
+            .get("/v1/acl/token/self", &revoked.secret)
+            .ok()
+    });
+}
+
+#[test]
+fn the_only_hub_is_replaced_and_its_successor_is_promoted_without_a_standby() {
+    let deployment = Deployment::on_loopback("only-hub", &[1, 1, 1]);
+    let [one, two, three] = ["dc1", "dc2", "dc3"].map(|name| deployment.server(name));
+    let prepare = |machine: &Machine| {
+        if machine.datacenter != "dc1" {
+            machine.edit_config("this-machine.json", |config| {
+                config["gateway"] = json!({ "listen": "none" })
+            });
+            machine.edit_config("server.json", |config| {
+                config["gateway"]["peers"] = json!([format!("{}:8443", one.address)])
+            });
+        }
+    };
+    let create = format!(
+        "causeway federation create dc1={}:8443 dc2={}:8444 dc3={}:8444",
+        one.address, two.address, three.address
+    );
+    deployment.create(
+        &create,
+        &Options {
+            prepare: &prepare,
+            ..Options::default()
+        },
+    );
+    deployment.publish();
+    deployment.create_token("");
+    let admin = &deployment.token("dc1");
+    one.kill();
+
+    let address = format!("{}:8443", two.address);
+    for (server, step) in [(two, "new-hub-listen"), (three, "new-hub-dial")] {
+        let step = code_block(step)
+            .replace("0.0.0.0:443", &address)
+            .replace("198.51.100.5:443", &address);
+        server
+            .shell(&format!(
+                "echo {admin} > admin-token; cd {}; {step}",
+                server.datacenter
+            ))
+            .unwrap();
+        server.terminate();
+        server.start();
+    }
+    until("a link", || two.get("/v1/catalog/nodes?dc=dc3", admin).ok());
+    until("the promotion", || {
+        two.shell(&code_block("primary-gone-promote"))
+    });
+    until("a write", || three.put("/v1/acl/token", admin, "{}").ok());
+}
+
+#[test]
+#[ignore = "needs release 0.3.0"]
+fn an_upgrade_turns_the_protection_on_and_keeps_the_way_back() {
+    let deployment = Deployment::on_loopback("upgraded", &[1, 1, 1]);
+    deployment
+        .machines
+        .iter()
+        .for_each(|machine| machine.install(earlier_release()));
+    let world = World::create(deployment);
+    world.back_up("dc1");
+    for datacenter in ["dc3", "dc1", "dc2"] {
+        world
+            .server(datacenter)
+            .install(causeway_testkit::harness::causeway());
+        world.restart(datacenter);
+        world.await_health();
+    }
+
+    world.wipe("dc1");
+    world.server("dc1").start();
+    world.await_hold();
+    world.run("dc1", &code_block("restore-latest")).unwrap();
+    world.await_health();
+
+    for datacenter in ["dc1", "dc2", "dc3"] {
+        world.server(datacenter).install(earlier_release());
+        world.restart(datacenter);
+        world.await_health();
+    }
+    world.assert_replicas_are_whole();
+}
