@@ -474,8 +474,8 @@ async fn half_a_removal_of_the_leader_is_taken_back() {
     );
 }
 
-/// Gives up the removal of a voter while `stays` holds it up, and lets the leader's rules mend
-/// that.
+/// Writes the joint configuration with which leaders up to release 0.3.0 begin to remove a voter,
+/// and lets the leader's rules mend that.
 async fn voters_after_half_a_removal(
     leader: &Member,
     stays: &Member,
@@ -483,6 +483,14 @@ async fn voters_after_half_a_removal(
 ) -> BTreeSet<u64> {
     let consensus = &leader.consensus;
     let mut metrics = leader.consensus.metrics();
+    let before = configuration(consensus);
+    let mut remaining = before.voters.clone();
+    remaining.remove(&leaves);
+    let half = super::types::Membership::new(vec![before.voters, remaining], before.peers).unwrap();
+    let removal = consensus
+        .raft()
+        .append_membership(half, openraft::EntryPayload::Blank, []);
+
     stays.gate.hold(false);
     let mut joint = async |expected: bool| {
         while configuration(consensus).is_joint != expected {
@@ -490,7 +498,7 @@ async fn voters_after_half_a_removal(
         }
     };
     tokio::select! {
-        done = change(consensus, Change::Remove(leaves)) => panic!("without a quorum: {done:?}"),
+        done = removal => panic!("without a quorum: {done:?}"),
         () = soon("a joint configuration", joint(true)) => {}
     }
     stays.gate.let_all_go();

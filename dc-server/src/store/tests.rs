@@ -131,7 +131,7 @@ impl Log {
         assert_eq!(
             applied.outcome,
             Outcome {
-                index: self.index,
+                index: self.index + self.state().shift,
                 done: true,
                 ..Outcome::default()
             }
