@@ -48,7 +48,7 @@ pub static CREATE: Command = Command {
         flag(
             "standby",
             "name",
-            "Give this datacenter the CA key, too, so that it can replace the first one; repeatable. It can then make certificates for all datacenters.",
+            "Give this datacenter the CA key and the secrets of tokens, too, so that it can replace the first one; repeatable. It can then make certificates for all datacenters.",
         ),
         flag(
             "offline-ca",
