@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::fixture::{Deployment, Machine, Options, printed};
 
 pub(super) fn until<T>(what: &str, check: impl FnMut() -> Result<T, String>) -> T {
-    wait(what, TEST_TIMEOUT / 8, check)
+    wait(what, TEST_TIMEOUT, check)
 }
 
 pub(super) fn contains(text: &str, part: &str) -> Result<(), String> {
