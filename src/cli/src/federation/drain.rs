@@ -146,8 +146,13 @@ fn ask_all(
 
 /// The drain is written all the same: a rule may follow, and prepared queries need none.
 fn warn_without_rule(api: &Api, service: &str) {
-    let Ok(entries) = api.read::<Vec<Value>>("/v1/config/service-resolver?stale") else {
-        return;
+    let entries = match api.read::<Vec<Value>>("/v1/config/service-resolver?stale") {
+        Ok(entries) => entries,
+        Err(error) => {
+            return eprintln!(
+                "Warning: cannot check whether {service:?} has a failover rule: {error}"
+            );
+        }
     };
     let mut names = entries.iter().filter_map(|entry| entry["Name"].as_str());
     if !names.any(|name| name == "*" || name.eq_ignore_ascii_case(service)) {
