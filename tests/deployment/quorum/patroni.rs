@@ -3,16 +3,18 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use causeway_agent::tunnel::address;
 use causeway_agent::tunnel::host::{Host, Kind};
-use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use causeway_testkit::harness::{StopOnDrop, TEST_TIMEOUT, poll_delay, wait};
 use causeway_testkit::manual::code_block;
 use serde_json::json;
+use tempfile::TempDir;
 
 use super::{DATACENTERS, PORT, Quorum};
-use crate::fixture::{Machine, copy_directory, succeeded};
+use crate::fixture::{Machine, copy_directory, printed, succeeded};
 use crate::postgres;
 use crate::programs::Daemon;
 
@@ -70,15 +72,11 @@ fn primary(machines: &[&Machine; 3]) -> Result<usize, String> {
     }
 }
 
-/// `CUTS` sets another number of cuts.
-#[test]
-#[ignore = "needs clients and root"]
-fn one_primary_is_writable_through_twenty_cuts() {
-    let quorum = Quorum::start(
-        "quorum-patroni",
-        ["dc1-agent", "dc2-agent", "dc3-agent"],
-        &|host| drop(host.run(&["reach", "enable"])),
-    );
+/// Starts a quorum, and defines the services of the manual. The directory is for the databases.
+fn prepare(name: &str) -> (Quorum, TempDir) {
+    let quorum = Quorum::start(name, ["dc1-agent", "dc2-agent", "dc3-agent"], &|host| {
+        drop(host.run(&["reach", "enable"]))
+    });
     let deployment = &quorum.deployment;
     deployment.publish();
     let directory = tempfile::tempdir().unwrap();
@@ -105,6 +103,97 @@ fn one_primary_is_writable_through_twenty_cuts() {
         .unwrap();
         machine.signal("HUP");
     }
+    (quorum, directory)
+}
+
+#[test]
+#[ignore = "needs clients and root"]
+fn an_empty_primary_and_drains_fail_no_write_and_no_lookup() {
+    let (quorum, directory) = prepare("quorum-wipe");
+    let deployment = &quorum.deployment;
+    let (one, two, three) = (
+        deployment.server("dc1"),
+        deployment.agent("dc2"),
+        deployment.agent("dc3"),
+    );
+    let root = &deployment.token("dc1");
+    let _database = start_member(&quorum, two, directory.path());
+    let rule = json!({ "Kind": "service-resolver", "Name": "*", "Failover": { "*": { "Nearest": true } } });
+    one.put("/v1/config", root, &rule.to_string()).ok().unwrap();
+    one.shell("mkdir backups; causeway snapshot save -retain 1 backups")
+        .unwrap();
+
+    let probe = || {
+        for machine in [two, three] {
+            for name in [
+                "web.service.consul",
+                "web.service.dc2.consul",
+                "web.service.dc3.consul",
+            ] {
+                machine.resolve(name)?;
+            }
+            let member = machine.resolve("quorum-global.service.consul")?;
+            assert_eq!(member.ip(), machine.address, "the quorum's name has moved");
+            let database = machine.resolve("pg-primary.service.any.consul")?;
+            sql(
+                machine,
+                &database.ip().to_string(),
+                "create table if not exists t (v int); insert into t values (1)",
+            )?;
+        }
+        Ok(())
+    };
+    wait("the database", TEST_TIMEOUT, probe);
+
+    // Patroni gives up a lock that it cannot renew before a session of the same TTL ends.
+    let outlast_the_lock = || {
+        let path = format!(
+            "/v1/session/info/{}",
+            quorum.session(1, std::time::Duration::from_secs(10))
+        );
+        wait("a session to expire", TEST_TIMEOUT, || {
+            let found = quorum.members[1].get(&path, &quorum.token).json()?;
+            (found == json!([])).then_some(()).ok_or(found.to_string())
+        });
+    };
+    let stop = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let _ends = StopOnDrop(&stop);
+        scope.spawn(|| {
+            while !stop.load(Ordering::Relaxed) {
+                probe().unwrap();
+                poll_delay();
+            }
+        });
+
+        one.kill();
+        one.shell("rm -r dc1/data").unwrap();
+        one.start();
+        wait("the replicas to hold", TEST_TIMEOUT, || {
+            let shown = printed(&one.cli(&["federation", "primary"]));
+            shown
+                .contains("in dc2, dc3 hold")
+                .then_some(())
+                .ok_or(shown)
+        });
+        outlast_the_lock();
+        one.shell(&code_block("restore-latest")).unwrap();
+
+        for name in DATACENTERS {
+            one.run(&["federation", "drain", "-for", "1h", name]);
+            outlast_the_lock();
+            one.run(&["federation", "drain", "-undo", name]);
+        }
+    });
+}
+
+/// `CUTS` sets another number of cuts.
+#[test]
+#[ignore = "needs clients and root"]
+fn one_primary_is_writable_through_twenty_cuts() {
+    let (quorum, directory) = prepare("quorum-patroni");
+    let deployment = &quorum.deployment;
+    let machines = DATACENTERS.map(|name| deployment.agent(name));
     let _members = machines.map(|machine| start_member(&quorum, machine, directory.path()));
 
     // Returns the primary once it has two replicas, and every datacenter finds it by name.

@@ -8,13 +8,15 @@ use std::{fs, thread};
 use causeway_testkit::harness::{StopOnDrop, TEST_TIMEOUT, dns, poll_delay};
 use causeway_testkit::manual::code_block;
 use hickory_proto::rr::RecordType;
+use serde_json::json;
 
 use self::Operation::{
-    Drain, HandOver, Join, PromoteByForce, Remove, Restart, Restore, RestoreForeign, RollBack,
-    RotateAuthority, RotateTokens, Wipe,
+    Drain, Duplicate, HandOver, Join, PromoteByForce, Remove, Restart, Restore, RestoreForeign,
+    RollBack, RotateAuthority, RotateTokens, Wipe,
 };
 use self::Role::{Primary, Secondary};
 use super::world::{OPTIONS, World, contains, until};
+use crate::fixture::printed;
 
 /// The role that dc1 or dc2 has at that moment.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -32,6 +34,8 @@ enum Operation {
     Wipe(Role),
     /// Goes back to the disk from before the pair.
     RollBack(Role),
+    /// Starts a clone of the server on another machine, and stops it again.
+    Duplicate(Role),
     Restart(Role),
     HandOver,
     PromoteByForce,
@@ -67,6 +71,35 @@ fn recover(world: &World, name: &str) {
     }
 }
 
+/// Copies a directory of a running server as it is at one moment.
+fn take_image(world: &World, name: &str, from: &str, to: &str) {
+    world.server(name).signal("STOP");
+    until("an image", || {
+        world.run(name, &format!("rm -rf {to}; cp -a {from} {to}"))
+    });
+    world.server(name).signal("CONT");
+}
+
+fn duplicate(world: &World, name: &str) {
+    let clone = world.deployment.agent(name);
+    take_image(world, name, name, &format!("../{}/{name}", clone.name));
+    clone.edit_config("this-machine.json", |config| {
+        config["bind_addr"] = json!(clone.address);
+        config["client_addr"] = json!(clone.address);
+    });
+    (OPTIONS.prepare)(clone);
+    clone.start();
+    until("the doctor to find the clone", || {
+        contains(
+            &printed(&world.server("dc3").cli(&["federation", "doctor", name])),
+            "a clone",
+        )
+    });
+    // The replicas go on following the original.
+    world.await_health();
+    clone.kill();
+}
+
 fn perform(world: &mut World, operation: Operation) {
     let (primary, secondary) = (datacenter(world, Primary), datacenter(world, Secondary));
     let must = |name: &str, command: &str| until(command, || world.run(name, command));
@@ -95,6 +128,7 @@ fn perform(world: &mut World, operation: Operation) {
             }
             recover(world, name);
         }
+        Duplicate(role) => duplicate(world, datacenter(world, role)),
         Restart(role) => world.restart(datacenter(world, role)),
         HandOver => {
             must(primary, &format!("causeway federation promote {secondary}"));
@@ -163,14 +197,7 @@ fn run(pair: [Operation; 2]) {
     {
         // The images are taken during a leadership that goes on afterwards.
         for name in ["dc1", "dc2"] {
-            world.server(name).signal("STOP");
-            until("an image", || {
-                world.run(
-                    name,
-                    &format!("rm -rf first-disk; cp -a {name}/data first-disk"),
-                )
-            });
-            world.server(name).signal("CONT");
+            take_image(&world, name, &format!("{name}/data"), "first-disk");
         }
         world.await_health();
     }
@@ -280,6 +307,7 @@ fn every_pair() {
     let all = [
         &heavy[..],
         &at_both(Restart),
+        &at_both(Duplicate),
         &[RotateTokens, RotateAuthority, Join, Remove, Drain],
     ]
     .concat();
