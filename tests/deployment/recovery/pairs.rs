@@ -100,6 +100,33 @@ fn duplicate(world: &World, name: &str) {
     clone.kill();
 }
 
+/// The rotation waits until an operator has brought the new key to the standby.
+fn rotate_authority(world: &World, primary: &str, standby: &str) {
+    let [new, old] = [primary, standby].map(|name| {
+        world
+            .server(name)
+            .config_dir
+            .join("consul-agent-ca-key.pem")
+    });
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            world
+                .run(primary, "causeway federation rotate authority")
+                .unwrap()
+        });
+        until("a new key", || {
+            (fs::read(&new).unwrap() != fs::read(&old).unwrap())
+                .then_some(())
+                .ok_or_else(String::new)
+        });
+        until("the request for it", || {
+            contains(&world.server(standby).log(), "put the new key into")
+        });
+        fs::copy(&new, &old).unwrap();
+        until("a reload", || world.run(standby, "causeway reload"));
+    });
+}
+
 fn perform(world: &mut World, operation: Operation) {
     let (primary, secondary) = (datacenter(world, Primary), datacenter(world, Secondary));
     let must = |name: &str, command: &str| until(command, || world.run(name, command));
@@ -156,11 +183,7 @@ fn perform(world: &mut World, operation: Operation) {
             new.trim().clone_into(&mut world.admin);
             world.revoked.extend(old);
         }
-        RotateAuthority => drop(
-            world
-                .run(primary, "causeway federation rotate authority")
-                .unwrap(),
-        ),
+        RotateAuthority => rotate_authority(world, primary, secondary),
         Join => {
             let command = format!(
                 "causeway federation join -servers {} TOKEN",
