@@ -65,13 +65,13 @@ pub(crate) fn is_hold(status: &Status) -> bool {
 
 /// Explains a hold, and the ways out of it.
 fn explain(source: &str, divergence: Divergence, is_primary: bool) -> String {
-    let promote = if is_primary {
-        " promote another datacenter (`causeway federation promote -force`),"
+    let first = if is_primary {
+        "Promote another datacenter (`causeway federation promote -force`) to keep what the replicas have, go"
     } else {
-        ""
+        "Go"
     };
     format!(
-        "{source} {divergence}. Restore its latest snapshot (`causeway snapshot restore`),{promote} or run `causeway federation accept` in {source} to see what its replicas would lose"
+        "{source} {divergence}. {first} back to its last good snapshot (`causeway snapshot restore`), or run `causeway federation accept` in {source} to see what its replicas would lose"
     )
 }
 
@@ -296,14 +296,17 @@ impl Continuity {
         self.holders()
             .iter()
             .any(|holder| holder.progress.term.is_some())
-            && {
-                let state = self.store.state();
-                let history = state.history();
-                let age_ms = state
-                    .founded_ms()
-                    .map_or(0, |at| unix_ms(SystemTime::now()).saturating_sub(at));
-                age_ms < MAX_EMPTY_AGE_MS && history.epoch().is_none() && history.accepted == 0
-            }
+            && self.is_new()
+    }
+
+    /// Whether this data began lately with an empty disk, and nobody has replicated or accepted it.
+    pub(crate) fn is_new(&self) -> bool {
+        let state = self.store.state();
+        let history = state.history();
+        let age_ms = state
+            .founded_ms()
+            .map_or(0, |at| unix_ms(SystemTime::now()).saturating_sub(at));
+        age_ms < MAX_EMPTY_AGE_MS && history.epoch().is_none() && history.accepted == 0
     }
 
     /// The time for a new generation, which is later than those of all known replicas.

@@ -76,6 +76,11 @@ fn an_empty_primary_follows_the_standby_and_is_restored_as_a_secondary() {
     world.server("dc1").start();
     world.await_hold();
 
+    until("the empty primary to refuse a backup", || {
+        let (Ok(shown) | Err(shown)) = world.run("dc1", "causeway snapshot save empty.snap");
+        contains(&shown, "waiting for a restore")
+    });
+
     // The operators of dc2 have no permissions elsewhere.
     let refused = printed(&world.server("dc2").cli(&[
         "federation",
@@ -92,6 +97,16 @@ fn an_empty_primary_follows_the_standby_and_is_restored_as_a_secondary() {
         world.run("dc2", &code_block("primary-gone-promote"))
     });
     world.primary = "dc2";
+    let shown = until("dc1 to follow", || {
+        let shown = world
+            .server("dc1")
+            .get("/v1/federation/primary", &world.admin)
+            .json()?;
+        (shown["Datacenters"][0]["Primary"] == "dc2")
+            .then(|| shown["Dropped"].to_string())
+            .ok_or(shown.to_string())
+    });
+    assert!(!shown.contains("deleted"), "{shown}");
     until("the restore", || {
         world.run("dc1", &code_block("restore-latest"))
     });

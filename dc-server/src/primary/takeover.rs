@@ -36,6 +36,12 @@ impl Primary {
             let held = inventory::of(&self.parts.store.state());
             let items: Vec<_> = held.iter().map(|held| held.item.clone()).collect();
             stored.dropped = inventory::differences(own, &items, &record.baseline);
+            // An empty datacenter has deleted nothing, and operators repeat the listed deletions.
+            if self.continuity.is_new() {
+                stored
+                    .dropped
+                    .retain(|item| item.difference() != Difference::Deleted);
+            }
             for item in stored
                 .dropped
                 .iter()

@@ -124,11 +124,14 @@ fn prepare(directory: &Path, bytes: &[u8]) -> ExitCode {
                 names.find(|name| name != "lost+found" && name != STARTUP_SNAPSHOT_FILE)
             {
                 return failed(format!(
-                    "it is not empty (it has {name:?}), and nothing was changed. If the datacenter runs, restore without -data-dir. Otherwise stop the server, and move its data away"
+                    "it is not empty (it has {name:?}), and nothing was changed. Check that this is the server's data_dir, and not its configuration directory. If the datacenter runs, restore without -data-dir. Otherwise stop the server, and move its data away"
                 ));
             }
         }
-        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        Err(error) if error.kind() == ErrorKind::NotFound => eprintln!(
+            "{} does not exist, and is created. Check that it is the server's data_dir.",
+            directory.display()
+        ),
         Err(error) => return failed(error.to_string()),
     }
 
