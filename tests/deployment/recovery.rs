@@ -19,12 +19,23 @@ fn replicas_hold_against_an_empty_primary_until_it_is_accepted() {
 
     // The empty primary accepts writes until it has a link.
     let others = ["dc2", "dc3"].map(|name| world.server(name));
+    world.back_up("dc1");
     others.iter().for_each(|server| server.kill());
     world.wipe("dc1");
     one.start();
     for n in 0..60 {
         world.write_rule(&format!("lonely-{}", n % 2), n);
     }
+    // Its scheduled backups do not displace the last good one.
+    world.back_up("dc1");
+    world.back_up("dc1");
+    let kept = world
+        .run(
+            "dc1",
+            "cat backups/before-loss-* | causeway snapshot decode -",
+        )
+        .unwrap();
+    assert!(kept.contains(&token.accessor));
     others.iter().for_each(|server| server.start());
 
     world.await_hold();
@@ -161,6 +172,8 @@ fn a_restore_is_shown_first_and_locks_nobody_out() {
     );
     world.run("dc1", &delete).unwrap();
 
+    let piped = "causeway snapshot save - | causeway snapshot restore -dry-run -";
+    contains(&world.run("dc1", piped).unwrap(), "Nothing was changed").unwrap();
     let shown = world.run("dc1", &code_block("restore-preview")).unwrap();
     let words = shown.split_whitespace().collect::<Vec<_>>().join(" ");
     for expected in [

@@ -1,9 +1,10 @@
 //! `snapshot save | restore | inspect | decode`.
 
-mod restore;
+pub(crate) mod restore;
 mod retention;
 
 use std::collections::BTreeMap;
+use std::io::{IsTerminal, Read, Write};
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::SystemTime;
@@ -28,7 +29,7 @@ pub static SAVE: Command = Command {
     operands: "FILE",
     rest: Rest::Flags,
     about: "Save a snapshot of the servers' state",
-    more: "The snapshot is verified before it replaces FILE.",
+    more: "The snapshot is verified before it replaces FILE. With - as FILE, it goes to standard output.",
     flags: &[
         flag(
             "retain",
@@ -52,7 +53,7 @@ pub static RESTORE: Command = Command {
     about: "Restore a snapshot of the servers' state",
     more: "Replaces the catalog, keys, sessions, and the datacenter's own tokens, queries and config entries. It keeps the primary,\n\
            removals, drains, the CA, and the tokens of machines and operators. A summary goes to standard error. A damaged file\n\
-           changes nothing.",
+           changes nothing. With - as FILE, the snapshot comes from standard input.",
     flags: &[
         flag(
             "dry-run",
@@ -121,6 +122,18 @@ fn file(input: &Input) -> Result<&Path, ExitCode> {
     }
 }
 
+/// Reads the snapshot that the operand names; `-` is standard input.
+fn read(input: &Input) -> Result<Vec<u8>, ExitCode> {
+    let path = file(input)?;
+    let bytes = if path == Path::new("-") {
+        let mut bytes = Vec::new();
+        std::io::stdin().read_to_end(&mut bytes).map(|_| bytes)
+    } else {
+        std::fs::read(path)
+    };
+    bytes.map_err(|error| fail(&unopened(path, &error)))
+}
+
 fn save(input: &Input) -> ExitCode {
     let path = match file(input) {
         Ok(path) => path,
@@ -137,24 +150,48 @@ fn save(input: &Input) -> ExitCode {
         }
         Some(_) => return fail("-retain must be a number from 1"),
     };
+    let is_piped = path == Path::new("-") && retain.is_none();
+    if is_piped && std::io::stdout().is_terminal() {
+        return fail(
+            "A snapshot is not written to a terminal. Redirect the output to a file, and leave out -t of kubectl or docker",
+        );
+    }
     client::run(input, "Error saving snapshot", |api| {
         let body = api.request("GET", "/v1/snapshot", Bytes::new())?.ok()?;
-        let index = match archive::unpack(&body[..]) {
-            Ok((Meta { index, .. }, _)) => index,
+        let meta = match archive::unpack(&body[..]) {
+            Ok((meta, _)) => meta,
             Err(error) => return Ok(fail(&format!("Error verifying snapshot file: {error}"))),
         };
+        let index = meta.index;
         let seconds = unix_ms(SystemTime::now()) / 1000;
         let saved = match retain {
             Some(_) => path.join(retention::file_name(seconds, index)),
             None => path.to_owned(),
         };
-        if let Err(error) = files::replace(&saved, &body, files::PRIVATE) {
+        let written = if is_piped {
+            let mut output = std::io::stdout();
+            output.write_all(&body).and_then(|()| output.flush())
+        } else if retain.is_some() {
+            retention::keep_before_loss(path, &meta)
+                .and_then(|()| files::replace(&saved, &body, files::PRIVATE))
+        } else {
+            files::replace(&saved, &body, files::PRIVATE)
+        };
+        if let Err(error) = written {
             return Ok(fail(&format!(
                 "Error writing snapshot file {}: {error}",
                 saved.display()
             )));
         }
-        print_out(&format!("Saved and verified snapshot to index {index}\n"));
+        let done = format!("Saved and verified snapshot to index {index}\n");
+        if is_piped {
+            eprint!("{done}");
+        } else {
+            print_out(&done);
+        }
+        if retain.is_some() {
+            eprintln!("The file is {}", saved.display());
+        }
 
         if let Some(count) = retain
             && let Err(error) = retention::prune(path, &saved, count)
@@ -204,16 +241,12 @@ fn describe(rows: &[(&str, String)]) -> String {
 }
 
 fn inspect(input: &Input) -> ExitCode {
-    let path = match file(input) {
-        Ok(path) => path,
+    let bytes = match read(input) {
+        Ok(bytes) => bytes,
         Err(code) => return code,
     };
-    let opened = match std::fs::File::open(path) {
-        Ok(opened) => opened,
-        Err(error) => return fail(&unopened(path, &error)),
-    };
 
-    match archive::unpack(opened) {
+    match archive::unpack(&bytes[..]) {
         Ok((meta, state)) => {
             let rows = [
                 ("ID", meta.id.clone()),
@@ -244,15 +277,11 @@ fn inspect(input: &Input) -> ExitCode {
 }
 
 fn decode(input: &Input) -> ExitCode {
-    let path = match file(input) {
-        Ok(path) => path,
+    let bytes = match read(input) {
+        Ok(bytes) => bytes,
         Err(code) => return code,
     };
-    let opened = match std::fs::File::open(path) {
-        Ok(opened) => opened,
-        Err(error) => return fail(&unopened(path, &error)),
-    };
-    let state = match archive::unpack(opened) {
+    let state = match archive::unpack(&bytes[..]) {
         Ok((_, state)) => state,
         Err(error) => return fail(&format!("Error verifying snapshot: {error}")),
     };

@@ -9,18 +9,14 @@ use causeway_api::documents::snapshot::RestoreSummary;
 use causeway_proto::name::STARTUP_SNAPSHOT_FILE;
 use causeway_util::files;
 
-use super::{describe, file, origin, unopened};
+use super::{describe, origin, read};
 use crate::args::{Input, columns, fail, print_out};
 use crate::client;
 
 pub(super) fn run(input: &Input) -> ExitCode {
-    let path = match file(input) {
-        Ok(path) => path,
-        Err(code) => return code,
-    };
-    let bytes = match std::fs::read(path) {
+    let bytes = match read(input) {
         Ok(bytes) => bytes,
-        Err(error) => return fail(&unopened(path, &error)),
+        Err(code) => return code,
     };
     let (is_dry_run, is_forced) = (input.bool("dry-run"), input.bool("force"));
     if let Some(directory) = input.value("data-dir") {
@@ -29,7 +25,15 @@ pub(super) fn run(input: &Input) -> ExitCode {
                 "-data-dir needs a path, and does not go with -dry-run, -force or -datacenter",
             );
         }
-        return prepare(Path::new(directory), &bytes);
+        return match prepare(Path::new(directory), &bytes) {
+            Ok(origin) => {
+                print_out(&format!(
+                    "{origin}\nPrepared {directory}. Start this server, and the datacenter's other servers with empty data directories.\n"
+                ));
+                ExitCode::SUCCESS
+            }
+            Err(reason) => fail(&format!("Error preparing {directory}: {reason}")),
+        };
     }
 
     client::run(input, "Error restoring snapshot", |api| {
@@ -104,18 +108,9 @@ fn summary(summary: &RestoreSummary) -> String {
     text
 }
 
-/// Puts the state where a server finds it at its next start.
-fn prepare(directory: &Path, bytes: &[u8]) -> ExitCode {
-    let failed = |reason: String| {
-        fail(&format!(
-            "Error preparing {}: {reason}",
-            directory.display()
-        ))
-    };
-    let (meta, state) = match archive::unpack_ours(bytes) {
-        Ok(unpacked) => unpacked,
-        Err(error) => return failed(error.to_string()),
-    };
+/// Puts the state where a server finds it at its next start, and describes its origin.
+pub(crate) fn prepare(directory: &Path, bytes: &[u8]) -> Result<String, String> {
+    let (meta, state) = archive::unpack_ours(bytes).map_err(|error| error.to_string())?;
     match std::fs::read_dir(directory) {
         Ok(entries) => {
             // A new volume has `lost+found`, and an operator may choose another snapshot.
@@ -123,7 +118,7 @@ fn prepare(directory: &Path, bytes: &[u8]) -> ExitCode {
             if let Some(name) =
                 names.find(|name| name != "lost+found" && name != STARTUP_SNAPSHOT_FILE)
             {
-                return failed(format!(
+                return Err(format!(
                     "it is not empty (it has {name:?}), and nothing was changed. Check that this is the server's data_dir, and not its configuration directory. If the datacenter runs, restore without -data-dir. Otherwise stop the server, and move its data away"
                 ));
             }
@@ -132,7 +127,7 @@ fn prepare(directory: &Path, bytes: &[u8]) -> ExitCode {
             "{} does not exist, and is created. Check that it is the server's data_dir.",
             directory.display()
         ),
-        Err(error) => return failed(error.to_string()),
+        Err(error) => return Err(error.to_string()),
     }
 
     let written = std::fs::create_dir_all(directory).and_then(|()| {
@@ -142,13 +137,6 @@ fn prepare(directory: &Path, bytes: &[u8]) -> ExitCode {
             files::PRIVATE,
         )
     });
-    if let Err(error) = written {
-        return failed(error.to_string());
-    }
-    print_out(&format!(
-        "{}\nPrepared {}. Start this server, and the datacenter's other servers with empty data directories.\n",
-        describe(&origin(&meta, &state)),
-        directory.display()
-    ));
-    ExitCode::SUCCESS
+    written.map_err(|error| error.to_string())?;
+    Ok(describe(&origin(&meta, &state)))
 }
