@@ -16,6 +16,7 @@ use self::Operation::{
 };
 use self::Role::{Primary, Secondary};
 use super::world::{OPTIONS, World, contains, until};
+use crate::fixture::Slot;
 use crate::fixture::printed;
 
 /// The role that dc1 or dc2 has at that moment.
@@ -281,13 +282,13 @@ fn run(pair: [Operation; 2]) {
     }
 }
 
-/// Runs as many pairs at a time as the fixture allows, and names all that fail.
-fn run_all(pairs: Vec<[Operation; 2]>) {
+/// Runs up to six pairs at a time, and names all that fail.
+fn run_all(run: fn([Operation; 2]), pairs: Vec<[Operation; 2]>) {
     assert!(!pairs.is_empty(), "no pair is selected");
     let (queue, failed) = (Mutex::new(pairs), Mutex::new(Vec::new()));
     let next = || queue.lock().unwrap().pop();
     thread::scope(|scope| {
-        for _ in 0..8 {
+        for _ in 0..6 {
             scope.spawn(|| {
                 while let Some(pair) = next() {
                     let has_passed = catch_unwind(|| run(pair)).is_ok();
@@ -303,14 +304,17 @@ fn run_all(pairs: Vec<[Operation; 2]>) {
 
 #[test]
 fn a_sample_of_pairs() {
-    run_all(vec![
-        [RotateTokens, Restore(Primary)],
-        [HandOver, Restore(Secondary)],
-        [PromoteByForce, Wipe(Primary)],
-        [Join, RollBack(Primary)],
-        [Remove, Restore(Primary)],
-        [Drain, Wipe(Secondary)],
-    ]);
+    run_all(
+        run,
+        vec![
+            [RotateTokens, Restore(Primary)],
+            [HandOver, Restore(Secondary)],
+            [PromoteByForce, Wipe(Primary)],
+            [Join, RollBack(Primary)],
+            [Remove, Restore(Primary)],
+            [Drain, Wipe(Secondary)],
+        ],
+    );
 }
 
 /// Every pair in which at least one operation replaces data or moves the primary. `PAIRS` selects
@@ -338,7 +342,9 @@ fn every_pair() {
     let pairs = all
         .iter()
         .flat_map(|first| all.iter().map(|second| [*first, *second]));
+    // These deployments are small and mostly wait, and no other test runs beside them.
     run_all(
+        |pair| Slot::exempt(|| run(pair)),
         pairs
             .filter(|pair| {
                 pair.iter().any(|it| heavy.contains(it)) && selected.is_match(&format!("{pair:?}"))
