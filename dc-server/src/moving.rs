@@ -12,6 +12,8 @@
 //! 3. The store accepts the takeover only in `Holding`, and writes resume only after the log has
 //!    left that phase. So a takeover whose outcome was unknown cannot follow a later write.
 
+pub(crate) mod late;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -41,6 +43,12 @@ pub(crate) struct Progress {
     pub(crate) holding_since: Option<Instant>,
     /// The time for which writes were held.
     pub(crate) held: Option<Duration>,
+    /// Whether the lock delays that Consul had at the takeover have ended.
+    pub(crate) are_delays_over: bool,
+    /// The signs that Consul was used after the takeover.
+    pub(crate) late_uses: Vec<String>,
+    /// Consul's data at the takeover, if this leader made it.
+    pub(crate) baseline: Option<Arc<late::Baseline>>,
 }
 
 /// A server's part in a move.

@@ -397,6 +397,51 @@ impl Site {
         });
     }
 
+    /// Switches Consul's ACLs off, and moves a datacenter that has one machine of each kind.
+    pub(crate) fn move_without_acls(&self) {
+        let (old, new, agent) = (&self.old[0], &self.new[0], &self.agents[0]);
+        for machine in [old, agent] {
+            machine.stop("KILL");
+            let path = machine.home.join("etc/consul.d/consul.json");
+            let mut config: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+            config.as_object_mut().unwrap().remove("acl");
+            fs::write(path, config.to_string().replace(APP, "")).unwrap();
+            machine.restart();
+        }
+        if self.mock.is_none() {
+            agent.put(
+                "/v1/agent/service/register",
+                "",
+                &json!({"Name": "web", "Port": 80}),
+            );
+            agent.put("/v1/agent/check/deregister/service:web", "", &"");
+        }
+        agent.put("/v1/kv/open", "", &"1");
+        wait("the refusal", TEST_TIMEOUT, || {
+            match self.command(&Self::line("start")) {
+                Err(text) if text.contains("acl.default_policy") => Ok(()),
+                Err(text) => Err(text),
+                Ok(text) => panic!("the move has started: {text}"),
+            }
+        });
+
+        new.stop("KILL");
+        run(&new.home, &block("move-allow")).unwrap();
+        new.restart();
+        self.step("start");
+        agent.stop("TERM");
+        agent.start(&below(&agent.home, &block("move-agent")));
+        until(old, "/v1/health/service/web?passing", "", |found| {
+            found.to_string().contains("mirroredSerfHealth")
+        });
+        agent.put("/v1/kv/open", "", &"2");
+        self.step("finish");
+        assert_eq!(agent.get("/v1/kv/open?raw", ""), 2);
+        until(agent, "/v1/health/service/web?passing", "", |found| {
+            column(found, "/Node/Node") == ["agent1"]
+        });
+    }
+
     pub(crate) fn mock(&self) -> &Mock {
         self.mock.as_ref().unwrap()
     }

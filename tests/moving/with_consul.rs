@@ -347,3 +347,9 @@ fn a_datacenter_goes_back_after_the_finish() {
     });
     site.wait_for_instances(agent);
 }
+
+#[test]
+#[ignore = "needs Consul"]
+fn a_datacenter_without_acls_moves() {
+    Site::with_consul("move-real-open", &SMALLEST).move_without_acls();
+}

@@ -517,3 +517,41 @@ fn no_acquisition_skips_a_lock_delay() {
     });
     assert!(site.mock().count("PUT /v1/txn") >= before + 2);
 }
+
+#[test]
+fn a_finish_undoes_no_revocation_and_consul_is_watched_afterwards() {
+    let site = Site::with_mock("move-revoked", &size(1, 0));
+    let (old, new) = (&site.old[0], &site.new[0]);
+    let start = format!(
+        "{} -valid-datacenter dc1 -valid-datacenter dc7",
+        Site::line("start")
+    );
+    wait("the start", TEST_TIMEOUT, || site.command(&start));
+    let accessor = &new.get("/v1/acl/token/self", APP)["AccessorID"];
+    site.command(&format!("causeway acl token delete -id {accessor}"))
+        .unwrap();
+    site.command(r#"causeway acl policy update -name agent -rules 'operator = "read"'"#)
+        .unwrap();
+
+    site.step("finish");
+    assert_eq!(new.http("GET", "/v1/acl/token/self", APP, "").code, 403);
+    let policy = |name: &str| new.get(&format!("/v1/acl/policy/name/{name}"), &site.token());
+    assert_eq!(policy("agent")["Rules"], r#"operator = "read""#);
+    assert_eq!(policy("dns")["Datacenters"], json!(["dc1", "dc7"]));
+
+    site.command("causeway move status").unwrap();
+    assert!(old.acquire("leader", ROOT, &old.session(ROOT, &json!({}))));
+    wait("the warnings", TEST_TIMEOUT, || {
+        match site.command("causeway move status") {
+            Err(text) if text.contains("new sessions of old1") && text.contains("only: leader") => {
+                Ok(())
+            }
+            other => Err(format!("{other:?}")),
+        }
+    });
+}
+
+#[test]
+fn a_datacenter_without_acls_moves() {
+    Site::with_mock("move-open", &size(1, 1)).move_without_acls();
+}

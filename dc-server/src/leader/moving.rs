@@ -11,6 +11,7 @@
 mod mirror;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_proto::catalog::{DeregisterRequest, NodeInventory};
@@ -31,6 +32,7 @@ use tonic::Status;
 
 use self::mirror::{Plan, Push};
 use crate::consensus::Consensus;
+use crate::moving::late::Baseline;
 use crate::moving::{Mover, Progress, some_of, unmirror_checks};
 use crate::store::{MAX_LOCK_DELAY_MS, Store, Topic, is_own_key};
 
@@ -44,6 +46,8 @@ const MAX_HOLD: Duration = Duration::from_secs(5);
 /// The time without Consul's catalog after which the copies of its nodes get a warning. It is longer
 /// than an election among Consul's servers.
 const MAX_CUT: Duration = Duration::from_secs(30);
+/// The time without a response after which Consul counts as stopped, once the move is finished.
+const GONE_AFTER: Duration = Duration::from_secs(60);
 /// The size at which a log entry with copies is full.
 const BATCH_BYTES: usize = 512 << 10;
 /// Nodes that are written to Consul at a time.
@@ -113,8 +117,11 @@ impl Duty<'_> {
                     .await
             }
             Phase::Finished => {
-                // Consul is asked for its lock delays until they are over.
-                tokio::time::sleep(Duration::from_millis(MAX_LOCK_DELAY_MS)).await;
+                let delays = async {
+                    tokio::time::sleep(Duration::from_millis(MAX_LOCK_DELAY_MS)).await;
+                    self.mover.progress.lock().are_delays_over = true;
+                };
+                tokio::join!(delays, self.watch_until_gone());
                 self.propose(end).await
             }
             Phase::Aborting => {
@@ -130,6 +137,39 @@ impl Duty<'_> {
                 Ok(())
             }
         }
+    }
+
+    /// Reports the uses of Consul after the takeover, until it no longer responds.
+    async fn watch_until_gone(&self) {
+        let mut seen_at = Instant::now();
+        while seen_at.elapsed() < GONE_AFTER {
+            let began = Instant::now();
+            if self.find_late_uses().await.is_ok() {
+                seen_at = Instant::now();
+            }
+            tokio::time::sleep((began.elapsed() * 10).clamp(MAX_PAUSE, MAX_CUT)).await;
+        }
+        self.mover.progress.lock().baseline = None;
+    }
+
+    async fn find_late_uses(&self) -> Result<(), Status> {
+        let consul = self.mover.consul(&self.store.state())?;
+        let (entries, sessions, _) = keys_and_sessions(&*consul).await?;
+        let members = consul.catalog().await?.members;
+
+        let mut progress = self.mover.progress.lock();
+        let baseline = progress
+            .baseline
+            .get_or_insert_with(|| Arc::new(Baseline::new(&entries, &sessions)));
+        let uses = baseline.uses(&entries, &sessions, &members);
+        if !uses.is_empty() && uses != progress.late_uses {
+            tracing::error!(
+                uses = uses.join(". "),
+                "Consul was used after the move was finished"
+            );
+        }
+        progress.late_uses = uses;
+        Ok(())
     }
 
     async fn write(&self, command: command::Command) -> Result<(), Status> {
@@ -301,6 +341,11 @@ impl Duty<'_> {
             futures::future::try_join(keys_and_sessions(consul), consul.catalog()).await?;
         check_obstacles(&there, &sessions, force)?;
         self.pull(&there).await?;
+        {
+            let mut progress = self.mover.progress.lock();
+            progress.baseline = Some(Arc::new(Baseline::new(&entries, &sessions)));
+            progress.are_delays_over = false;
+        }
         sessions.iter_mut().for_each(unmirror_checks);
         Ok(TakeOver {
             sessions,

@@ -63,9 +63,11 @@ impl<L: Log> Handlers<L> {
         let mut status = MoveStatus {
             phase: record.phase,
             addresses: (record.source.iter())
+                .filter(|_| state.is_moving() || !progress.are_delays_over)
                 .flat_map(|source| source.addresses.clone())
                 .collect(),
             failure: record.failure.clone(),
+            obstacles: progress.late_uses,
             held_ms: progress.held.or(held_so_far).map(millis),
             ..MoveStatus::default()
         };
@@ -282,8 +284,11 @@ impl<L: Log> Handlers<L> {
                 return false;
             };
             let entry = state.kv_get(key).0;
-            if entry
-                .is_some_and(|it| !it.session.is_empty() || it.modify_index > record.finished_at)
+            let are_over = !state.is_moving() && self.mover.progress.lock().are_delays_over;
+            if are_over
+                || entry.is_some_and(|it| {
+                    !it.session.is_empty() || it.modify_index > record.finished_at
+                })
             {
                 return false;
             }

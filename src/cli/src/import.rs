@@ -16,6 +16,7 @@ pub(super) mod permissions;
 pub(super) mod read;
 mod record;
 mod report;
+mod scope;
 mod write;
 
 use std::process::ExitCode;

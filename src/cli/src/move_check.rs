@@ -93,3 +93,46 @@ fn inspect_configuration(input: &Input, findings: &mut Findings) {
         Err(error) => findings.add(Topic::InvalidConfiguration, error.to_string()),
     }
 }
+
+/// Prints the blockers of a move from `consul` to the servers behind `own`, and returns whether there
+/// are any.
+pub(super) fn report_blockers(input: &Input, consul: &Api, own: &Api) -> Result<bool, ImportError> {
+    let end = End::open(consul, true, "-other-token", None)?;
+    let mut findings = Findings::default();
+    let nodes = end.list("/v1/internal/ui/nodes")?;
+    data::inspect(&end, &nodes, &mut findings)?;
+    agents::inspect(
+        input,
+        &end,
+        &consul.read("/v1/agent/self")?,
+        &nodes,
+        &mut findings,
+    )?;
+    let (theirs, ours) = (default_policy(consul)?, default_policy(own)?);
+    if theirs != ours {
+        findings.add(
+            Topic::DefaultPolicy,
+            format!("Consul has {theirs:?}, and Causeway has {ours:?}"),
+        );
+    }
+
+    findings.keep_blockers();
+    if findings.has_blockers() {
+        print_out(&findings.to_string());
+    }
+    Ok(findings.has_blockers())
+}
+
+/// What an agent does with a request that no rule covers.
+fn default_policy(api: &Api) -> Result<String, ApiError> {
+    // This status means that ACLs are disabled.
+    if api.request("GET", "/v1/acl/token/self", "")?.code == 401 {
+        return Ok("allow".to_owned());
+    }
+    let agent = api.get("/v1/agent/self")?;
+    let config = &agent["DebugConfig"];
+    // Later releases of Consul have these settings in a block.
+    let config = config.get("ACLResolverSettings").unwrap_or(config);
+    let policy = config["ACLDefaultPolicy"].as_str();
+    Ok(policy.unwrap_or("an unknown policy").to_owned())
+}

@@ -14,6 +14,7 @@ use super::args::{Command, FORMAT, Flag, Input, Rest, columns, flag, pretty, pri
 use super::client::{self, Api, ApiError};
 use super::import::error::ImportError;
 use super::import::{self, flags};
+use super::move_check::report_blockers;
 
 const PATH: &str = "/v1/operator/move";
 /// The time for which a command waits for the servers.
@@ -55,6 +56,11 @@ pub static START: Command = Command {
         flags::OVERWRITE_SHARED,
         flags::VALID_DATACENTER,
         IGNORE_CONFLICTS,
+        flag(
+            "ignore-blockers",
+            "",
+            "Start although `causeway move check` would report blockers, or the default policies differ.",
+        ),
     ],
     http: true,
     run: |input| run(input, "Error starting the move", start),
@@ -66,7 +72,7 @@ pub static STATUS: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Show the machines that still run Consul, and the state of the mirror",
-    more: "Exit code 2: the mirror is not current.",
+    more: "Exit code 2: the mirror is not current, or Consul was used after the move was finished.",
     flags: &[FORMAT],
     http: true,
     run: |input| run(input, "Error reading the state of the move", status),
@@ -139,6 +145,10 @@ enum MoveError {
         "some items were not copied, and their clients would fail. Resolve the conflicts above and repeat the command, or add -ignore-conflicts"
     )]
     Conflicts,
+    #[error(
+        "something would stop working. Resolve the blockers above and repeat the command, or add -ignore-blockers"
+    )]
+    Blockers,
     #[error("{0}. Consul still owns the keys and sessions, and the command can be repeated")]
     NotFinished(String),
     #[error("the servers are not done yet: {0}. They keep trying; see `causeway move status`")]
@@ -162,21 +172,27 @@ fn say(text: &str) {
     print_out(&format!("{text}\n"));
 }
 
-/// Copies what the servers do not mirror, from the first of Consul's servers that responds.
-fn copy(input: &Input, api: &Api) -> Result<(), MoveError> {
-    say("Copying ACLs, prepared queries and config entries");
-    let mut outcome = Err(MoveError::NoSource);
+/// The first of Consul's servers that responds.
+fn consul(input: &Input) -> Result<Api, MoveError> {
+    let mut failure = MoveError::NoSource;
     for address in input.values("from") {
         let consul = flags::other(input, address)?;
-        if let Err(error) = consul.request("GET", "/v1/status/leader", "") {
-            outcome = Err(error.into());
-        } else if import::for_move(input, api, &consul)? || input.bool("ignore-conflicts") {
-            return Ok(());
-        } else {
-            return Err(MoveError::Conflicts);
+        match consul.request("GET", "/v1/status/leader", "") {
+            Ok(_) => return Ok(consul),
+            Err(error) => failure = error.into(),
         }
     }
-    outcome
+    Err(failure)
+}
+
+/// Copies what the servers do not mirror.
+fn copy(input: &Input, api: &Api) -> Result<(), MoveError> {
+    say("Copying ACLs, prepared queries and config entries");
+    if import::for_move(input, api, &consul(input)?)? || input.bool("ignore-conflicts") {
+        Ok(())
+    } else {
+        Err(MoveError::Conflicts)
+    }
 }
 
 /// Reads the status until `done` accepts it. Reads that fail, as during an election, are repeated,
@@ -219,6 +235,13 @@ fn start(input: &Input, api: &Api) -> Result<ExitCode, MoveError> {
         "ServerName": input.value(flags::SERVER_NAME.name).unwrap_or_default(),
     });
 
+    // A running move must be able to replace its credentials, whatever has changed in Consul.
+    if phase == MovePhase::None && !input.bool("ignore-blockers") {
+        say("Checking Consul");
+        if report_blockers(input, &consul(input)?, api)? {
+            return Err(MoveError::Blockers);
+        }
+    }
     copy(input, api)?;
     say("Starting the mirror");
     api.put(PATH, order.to_string())?;
@@ -239,7 +262,12 @@ fn status(input: &Input, api: &Api) -> Result<ExitCode, MoveError> {
         }
     }
     let is_behind = status.phase == MovePhase::Mirroring && !is_current(&status);
-    Ok(ExitCode::from(if is_behind { 2 } else { 0 }))
+    let is_still_used = status.phase == MovePhase::Finished && !status.obstacles.is_empty();
+    Ok(ExitCode::from(if is_behind || is_still_used {
+        2
+    } else {
+        0
+    }))
 }
 
 fn finish(input: &Input, api: &Api) -> Result<ExitCode, MoveError> {
@@ -290,6 +318,9 @@ fn print_finished(status: &MoveStatus) {
     say("The move is finished. Causeway owns the keys and sessions.");
     if let Some(ms) = status.held_ms {
         say(&format!("Writes were held for {ms} ms."));
+    }
+    for late in &status.obstacles {
+        say(&format!("WARNING: {}.", cell(late)));
     }
     say(if status.addresses.is_empty() {
         "Stop Consul's servers now, and keep their data."

@@ -316,14 +316,20 @@ impl Consul {
                 .take(bases.len())
             {
                 let result = request.send_to(base).await;
-                // A server that is cut off from its leader answers with status 500.
-                if !result
+                let is_limited = result
                     .as_ref()
-                    .is_ok_and(|(head, ..)| !head.status.is_server_error())
+                    .is_ok_and(|(head, ..)| head.status == StatusCode::TOO_MANY_REQUESTS);
+                // A server that is cut off from its leader answers with status 500.
+                if is_limited
+                    || !result
+                        .as_ref()
+                        .is_ok_and(|(head, ..)| !head.status.is_server_error())
                 {
                     current.store((at + 1) % bases.len(), Ordering::Relaxed);
                 }
                 match result {
+                    // The request had no effect, and the limit is that server's own.
+                    Ok((head, body, _)) if is_limited => last = refusal(head.status, &body),
                     Ok(response) => return Ok(response),
                     Err(failure) if failure.may_repeat => last = failure.status,
                     Err(failure) => return Err(failure.status),

@@ -212,7 +212,11 @@ impl ConsulServers for Servers {
             name: member.name,
         };
         Ok(ConsulCatalog {
-            nodes: nodes.into_iter().map(Into::into).collect(),
+            nodes: nodes
+                .into_iter()
+                .filter(|node| node.peer_name.is_empty())
+                .map(Into::into)
+                .collect(),
             members: members.into_iter().map(machine).collect(),
             index: answer.index,
         })

@@ -99,6 +99,16 @@ impl Watches {
 enum Trigger {
     Change(Change),
     PollTurn,
+    /// The next poll, without a turn. The holder of a lock must hear of its loss within the lock
+    /// delay, however many other keys are watched.
+    Poll,
+}
+
+/// Whether a response has a locked key or a session. Consul omits `Session` from other keys, and
+/// escapes the quotes in users' text.
+fn has_lock_or_session(body: &[u8]) -> bool {
+    str::from_utf8(body)
+        .is_ok_and(|text| text.contains(r#""Session":"#) || text.contains(r#""LockDelay":"#))
 }
 
 /// What tells a watch of a change at the moment.
@@ -163,6 +173,10 @@ impl Watch {
             match &mut trigger {
                 None => false,
                 Some(Trigger::Change(change)) => change.happened().await,
+                Some(Trigger::Poll) => {
+                    sleep(POLL_INTERVAL).await;
+                    false
+                }
                 Some(Trigger::PollTurn) => {
                     sleep(POLL_INTERVAL).await;
                     let _turn = poll_turn.lock().await;
@@ -183,6 +197,8 @@ impl Watch {
         let found = consul.read(&self.read, &self.meta).await?;
         if let Trigger::Change(change) = &mut next {
             change.was_read(&found.meta);
+        } else if found.content.as_deref().is_some_and(has_lock_or_session) {
+            next = Trigger::Poll;
         }
         self.trigger = Some(next);
         if found.meta.index <= index {

@@ -16,6 +16,7 @@ use super::permissions::{Scope, adapt, grants, merged_anonymous};
 use super::read::{NOT_A_UUID, config_kinds, read, secret};
 use super::record::Record;
 use super::report::{Report, progress};
+use super::scope;
 use super::write::{MAX_OPERATIONS, Write, delete, write, write_keys};
 use crate::args::printable::cell;
 use crate::client::ApiError;
@@ -117,7 +118,17 @@ impl<'a> Import<'a> {
             self.existing.insert(kind, read(self.destination, kind)?);
         }
 
-        let valid = match self.options.valid.as_slice() {
+        let named = if self.options.is_for_move {
+            scope::of_move(
+                self.source,
+                self.destination,
+                &self.options.valid,
+                self.is_federated,
+            )?
+        } else {
+            self.options.valid.clone()
+        };
+        let valid = match named.as_slice() {
             [] => self
                 .is_federated
                 .then(|| vec![self.destination.datacenter.clone()]),
@@ -320,12 +331,34 @@ impl<'a> Import<'a> {
         let written = self.record.get(kind, key);
         let returned = self.returned.get(kind, key);
         let is_anonymous = kind == Kind::Token && key == ANONYMOUS;
+        // On a switched machine, `consul acl` reaches Causeway. No flag of a move undoes what it did.
+        let edited = written.filter(|entry| {
+            self.options.is_for_move
+                && kind.is_acl()
+                && replaces.is_none_or(|copy| copy.version != entry.destination)
+        });
+        if edited.is_some_and(|entry| {
+            replaces.is_none() || (entry.source == item.version && !is_anonymous)
+        }) {
+            let done = if replaces.is_some() {
+                "changed"
+            } else {
+                "deleted"
+            };
+            eprintln!(
+                "{}: {} was {done} in Causeway, and stays so. Do the same in Consul, for the machines that still use it",
+                kind.name(),
+                cell(&item.name)
+            );
+            return false;
+        }
+        let overwrite = self.may_overwrite(kind) && (edited.is_none() || is_anonymous);
         let missing = item
             .references()
             .into_iter()
             .find(|reference| self.failed.contains(reference));
         let reason = match (
-            decide(item, replaces, written, returned, self.may_overwrite(kind)),
+            decide(item, replaces, written, returned, overwrite),
             missing,
         ) {
             (Decision::Same, None) => {

@@ -142,6 +142,13 @@ impl<'a> End<'a> {
         if answer.is_filtered {
             return Err(self.hidden(path));
         }
+        // A secondary of Consul that replicates no tokens has no auth methods and no binding rules.
+        if answer.code == 500
+            && String::from_utf8_lossy(&answer.body)
+                .contains("Token replication is required for auth methods")
+        {
+            return Ok(Vec::new());
+        }
         // A prefix without keys.
         if answer.code == 404 && answer.body.is_empty() && path.starts_with("/v1/kv/") {
             return Ok(Vec::new());

@@ -24,6 +24,7 @@ pub(super) enum Topic {
     Peerings,
     Windows,
     Refused,
+    DefaultPolicy,
     InvalidConfiguration,
     ConfigurationWarnings,
     MeshSettings,
@@ -62,6 +63,10 @@ impl Topic {
                 Blocker,
                 "`causeway import` cannot copy these. Change or delete them in Consul.",
             ),
+            Self::DefaultPolicy => (
+                Blocker,
+                "A caller without a token would have other permissions on a switched machine. Change acl.default_policy in server.json of the new servers, and restart them.",
+            ),
             Self::InvalidConfiguration => (
                 Blocker,
                 "Causeway does not start with this configuration. Correct it and check again, since further errors may follow.",
@@ -80,7 +85,7 @@ impl Topic {
             ),
             Self::Sessions => (
                 Note,
-                "Sessions and their locks are not copied, and both products would grant the same lock. Stop the programs that share a lock while their machines are switched.",
+                "These sessions end when their machines are switched, so their locks change hands. Switch the machines that hold locks last.",
             ),
             Self::Logins => (
                 Note,
@@ -129,6 +134,11 @@ impl Findings {
             .iter()
             .filter(|(topic, _)| topic.describe().0 == severity);
         found.map(|(_, items)| items.len()).sum()
+    }
+
+    pub(super) fn keep_blockers(&mut self) {
+        self.0
+            .retain(|topic, _| topic.describe().0 == Severity::Blocker);
     }
 
     pub(super) fn has_blockers(&self) -> bool {

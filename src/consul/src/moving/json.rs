@@ -29,6 +29,8 @@ pub(super) fn entry(entry: kv::Entry) -> Result<Entry, Status> {
 pub(super) struct NodeJson {
     #[serde(flatten)]
     node: catalog::Node,
+    /// The cluster peer from which the node was imported; empty: it is the datacenter's own.
+    pub(super) peer_name: String,
     #[serde(deserialize_with = "nullable")]
     services: Vec<ListedService>,
     #[serde(deserialize_with = "nullable")]

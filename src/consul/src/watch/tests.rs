@@ -163,3 +163,22 @@ async fn a_change_is_read_again_if_the_server_did_not_have_it_yet() {
     let found = timeout(TEST_TIMEOUT, watches.answer(read, &meta)).await;
     assert_eq!(found.unwrap().unwrap().meta.index, 8);
 }
+
+#[tokio::test]
+async fn the_holder_of_a_lock_does_not_wait_behind_other_watchers() {
+    let reads = AtomicU64::new(0);
+    let (watches, _agent) = agent(move |_| match reads.fetch_add(1, Relaxed) {
+        0 => Some((200, 7, r#"[{"Key":"a","Session":"s"}]"#.to_owned())),
+        _ => Some((200, 8, r#"[{"Key":"a"}]"#.to_owned())),
+    })
+    .await;
+    let connections = &watches.consul.connections;
+    let _places = Vec::from_iter(std::iter::from_fn(|| {
+        connections.for_blocking(&Subject::Keys, "")
+    }));
+    let _endless_queue = watches.poll_turn.lock().await;
+
+    let meta = blocking(7, 2 * TEST_TIMEOUT);
+    let found = timeout(TEST_TIMEOUT, watches.answer(Read::keys("a"), &meta)).await;
+    assert_eq!(found.unwrap().unwrap().meta.index, 8);
+}
