@@ -3,6 +3,7 @@
 
 use std::str::FromStr;
 
+use hickory_proto::rr::rdata::svcb::SvcParamValue;
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, HINFO, HTTPS, MX, NAPTR, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, RecordType};
 use hickory_proto::serialize::txt::parse_ttl;
@@ -156,13 +157,50 @@ impl<'a> Fields<'a> {
     }
 
     fn txt(&mut self) -> Result<RData, LineError> {
-        let mut strings = vec![self.string()?];
+        let is_generic = matches!(self.tokens, [mark, length, ..] if mark.text == br"\#" && length.text.iter().all(u8::is_ascii_digit));
+        let mut strings = if is_generic {
+            self.generic_strings()?
+        } else {
+            vec![self.string()?]
+        };
         while self.peek().is_some() {
             strings.push(self.string()?);
         }
         TXT::try_new(strings.into_iter())
             .map(RData::TXT)
             .map_err(|error| self.invalid_data(error))
+    }
+
+    /// Reads character strings in the generic form `\# LENGTH HEX` (RFC 3597).
+    fn generic_strings(&mut self) -> Result<Vec<Box<[u8]>>, LineError> {
+        self.token("\\#")?;
+        let length = usize::from(self.number()?);
+        let mut digits = Vec::new();
+        while self.peek().is_some() {
+            let token = self.token("hexadecimal digits")?;
+            for byte in token.text {
+                let digit = char::from(*byte)
+                    .to_digit(16)
+                    .and_then(|digit| u8::try_from(digit).ok());
+                digits.push(digit.ok_or_else(|| token.invalid("hexadecimal"))?);
+            }
+        }
+        if length == 0 || digits.len() != 2 * length {
+            return Err(
+                self.invalid_data("the generic data is empty, or does not have the stated length")
+            );
+        }
+
+        let bytes = Vec::from_iter(digits.chunks(2).map(|pair| (pair[0] << 4) | pair[1]));
+        let (mut strings, mut rest) = (Vec::new(), bytes.as_slice());
+        while let Some((size, after)) = rest.split_first() {
+            let (string, later) = after
+                .split_at_checked(usize::from(*size))
+                .ok_or_else(|| self.invalid_data("the generic data ends within a string"))?;
+            strings.push(string.into());
+            rest = later;
+        }
+        Ok(strings)
     }
 
     fn naptr(&mut self) -> Result<RData, LineError> {
@@ -227,7 +265,12 @@ impl<'a> Fields<'a> {
                     .invalid("a parameter without blanks, semicolons, parentheses and escapes"));
             }
             text.push(' ');
-            text.push_str(&parameter.to_text());
+            // hickory knows the key of RFC 9461 only by its number.
+            let parameter = parameter.to_text();
+            text.push_str(&match parameter.split_once('=') {
+                Some(("dohpath" | "mandatory", _)) => parameter.replacen("dohpath", "key7", 1),
+                _ => parameter,
+            });
         }
 
         let mut data = self.by_hickory(record_type, &text)?;
@@ -235,6 +278,11 @@ impl<'a> Fields<'a> {
             binding.target_name = target;
             // Files may have the parameters in any order, but messages may not.
             binding.svc_params.sort_by_key(|(key, _)| u16::from(*key));
+            for (_, value) in &mut binding.svc_params {
+                if let SvcParamValue::Mandatory(keys) = value {
+                    keys.0.sort_by_key(|key| u16::from(*key));
+                }
+            }
         }
         Ok(data)
     }

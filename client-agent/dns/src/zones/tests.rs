@@ -177,6 +177,12 @@ fn rarer_record_types_have_their_wire_format() {
             b"\x04\x02\x0a\xff\x10",
         ),
         (RecordType::TLSA, "3 1 1 0a ff", b"\x03\x01\x01\x0a\xff"),
+        (RecordType::TXT, r"\# 4 0361 6263", b"\x03abc"),
+        (
+            RecordType::SVCB,
+            "1 . mandatory=port,alpn port=1 alpn=h2 dohpath=/q",
+            b"\0\x01\0\0\0\0\x04\0\x01\0\x03\0\x01\0\x03\x02h2\0\x03\0\x02\0\x01\0\x07\0\x02/q",
+        ),
         (RecordType::SVCB, "0 lb", b"\0\0\x02lb\x04corp\x07example\0"),
         (
             RecordType::HTTPS,
