@@ -9,11 +9,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
+use hyper_util::client::proxy::matcher::Matcher;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::{core::v1 as core_v1, discovery::v1 as discovery_v1};
 use kube::api::{Api, ListParams, PostParams, WatchEvent, WatchParams};
 use kube::core::{ListMeta, Request};
-use kube::{Client, Resource};
+use kube::{Client, Config, Resource};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Runtime;
@@ -60,7 +61,7 @@ impl Connection {
                 }
             });
         }
-        let client = runtime.block_on(Box::pin(Client::try_default()));
+        let client = runtime.block_on(Box::pin(client()));
         let client = client.map_err(|error| ClusterError::Settings(describe(&error)))?;
         Ok(Self { client, runtime })
     }
@@ -122,6 +123,20 @@ impl ApiServer for Connection {
             Ok(true)
         })
     }
+}
+
+/// Creates a client that obeys `NO_PROXY`. `kube` compares that list with the proxy's host, and not
+/// with the API server's.
+async fn client() -> kube::Result<Client> {
+    let mut config = Config::infer().await.map_err(kube::Error::InferConfig)?;
+    let is_from_environment = ["HTTPS_PROXY", "https_proxy"]
+        .into_iter()
+        .filter_map(|name| std::env::var(name).ok())
+        .any(|url| url.parse().ok() == config.proxy_url);
+    if is_from_environment && Matcher::from_env().intercept(&config.cluster_url).is_none() {
+        config.proxy_url = None;
+    }
+    Client::try_from(config)
 }
 
 fn files_of(secret: &core_v1::Secret) -> Files {

@@ -55,6 +55,24 @@ impl Instance {
     }
 }
 
+/// The reason why the objects of a namespace are not known.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Gap {
+    /// A list is missing or a watch is interrupted, but not for long yet.
+    Pending,
+    /// The namespace has not been watched for long, for this reason.
+    Stale(String),
+}
+
+impl Gap {
+    pub(crate) fn reason(&self) -> Option<&str> {
+        match self {
+            Self::Pending => None,
+            Self::Stale(reason) => Some(reason),
+        }
+    }
+}
+
 /// The content that the catalog should have.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Desired {
@@ -62,6 +80,8 @@ pub struct Desired {
     pub(crate) instances: BTreeMap<String, Instance>,
     /// A sentence for each marked Service or annotation that is left out.
     pub(crate) problems: Vec<String>,
+    /// The namespaces that are not known. They keep their instances and their names.
+    pub(crate) gaps: BTreeMap<String, Gap>,
     /// The marked Services with their names in the catalog in lower case, the oldest first.
     claims: Vec<(Key, String)>,
 }
@@ -77,7 +97,16 @@ impl Desired {
             !held.contains(&(name.clone(), namespace.as_str()))
         });
 
-        let mut owners: BTreeMap<&str, &str> = BTreeMap::new();
+        let kept = registered
+            .iter()
+            .filter(|(_, it)| self.gaps.contains_key(it.name_and_namespace().1));
+        self.instances
+            .extend(kept.map(|(id, instance)| (id.clone(), instance.clone())));
+        let mut owners: BTreeMap<&str, &str> = held
+            .iter()
+            .filter(|(_, namespace)| self.gaps.contains_key(*namespace))
+            .map(|(name, namespace)| (name.as_str(), *namespace))
+            .collect();
         for ((namespace, service), name) in claims {
             let owner = *owners.entry(name.as_str()).or_insert(namespace.as_str());
             if owner != namespace.as_str() {
@@ -105,7 +134,8 @@ struct Marked<'a> {
     /// The fields that all its instances share.
     template: Instance,
     port: PortChoice<'a>,
-    /// The primary address family. A pod with two addresses is still one instance.
+    /// The address family. A pod with two addresses is one instance, with its IPv4 address, which
+    /// connections from other datacenters need.
     family: Option<&'a str>,
     /// The reasons why annotations have no effect.
     ignored: Vec<String>,
@@ -236,7 +266,11 @@ fn read_annotations(service: &Object<Service>) -> Result<Option<Marked<'_>>, Str
     }
     let namespace = metadata.namespace.clone();
     template.meta.insert(NAMESPACE_KEY.to_owned(), namespace);
-    let family = spec.ip_families.first().map(String::as_str);
+    let family = spec
+        .ip_families
+        .iter()
+        .map(String::as_str)
+        .min_by_key(|family| *family != "IPv4");
     Ok(Some(Marked {
         template,
         port,

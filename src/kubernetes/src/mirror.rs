@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::instances::{Desired, desired};
+use crate::instances::{Desired, Gap, desired};
 use crate::objects::{EndpointSlice, Key, Object, Service};
 
 /// The time without a new watch after which the copy is stale. Watches are renewed twice as often.
@@ -59,10 +59,30 @@ pub(crate) struct Scope {
     pub(crate) slices: Source<EndpointSlice>,
 }
 
+impl Scope {
+    /// Says why these objects may be outdated; `None`: they are current.
+    fn gap(&self, started: Instant, now: Instant) -> Option<Gap> {
+        let mut gap = None;
+        for (watched_at, error) in [
+            (self.services.watched_at, &self.services.error),
+            (self.slices.watched_at, &self.slices.error),
+        ] {
+            if now.saturating_duration_since(watched_at.unwrap_or(started)) > STALE_AFTER {
+                let reason = error.as_deref().unwrap_or("it does not answer");
+                return Some(Gap::Stale(reason.to_owned()));
+            }
+            if watched_at.is_none() || error.is_some() {
+                gap = Some(Gap::Pending);
+            }
+        }
+        gap
+    }
+}
+
 /// The state of the cluster, as far as the sync may rely on it.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Knowledge {
-    /// All lists are complete and watched.
+    /// The lists of at least one namespace are complete and watched.
     Current(Desired),
     /// A list is missing or a watch is interrupted, but not for long yet.
     Pending,
@@ -91,28 +111,30 @@ impl Mirror {
 
     /// Says what the catalog should hold, or why that is not known.
     pub fn knowledge(&self, now: Instant) -> Knowledge {
-        let scopes = || self.scopes.values();
-        let states = scopes().flat_map(|Scope { services, slices }| {
-            [
-                (services.watched_at, &services.error),
-                (slices.watched_at, &slices.error),
-            ]
-        });
-        let mut is_current = true;
-        for (watched_at, error) in states {
-            if now.saturating_duration_since(watched_at.unwrap_or(self.started)) > STALE_AFTER {
-                let reason = error.as_deref().unwrap_or("it does not answer");
-                return Knowledge::Stale(reason.to_owned());
+        let (mut current, mut gaps) = (Vec::new(), BTreeMap::new());
+        for (namespace, scope) in &self.scopes {
+            match scope.gap(self.started, now) {
+                Some(gap) => drop(gaps.insert(namespace.clone().unwrap_or_default(), gap)),
+                None => current.push(scope),
             }
-            is_current &= watched_at.is_some() && error.is_none();
         }
-        if !is_current {
-            return Knowledge::Pending;
+        if current.is_empty() {
+            let reason = gaps.values().find_map(Gap::reason);
+            return reason.map_or(Knowledge::Pending, |reason| {
+                Knowledge::Stale(reason.to_owned())
+            });
         }
-        Knowledge::Current(desired(
-            scopes().flat_map(|scope| scope.services.objects.values()),
-            scopes().flat_map(|scope| scope.slices.objects.values()),
-        ))
+
+        let mut desired = desired(
+            current
+                .iter()
+                .flat_map(|scope| scope.services.objects.values()),
+            current
+                .iter()
+                .flat_map(|scope| scope.slices.objects.values()),
+        );
+        desired.gaps = gaps;
+        Knowledge::Current(desired)
     }
 }
 

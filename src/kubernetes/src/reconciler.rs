@@ -109,7 +109,16 @@ impl Round<'_> {
 
         let refused = self.refused.iter();
         problems.extend(refused.map(|(name, reason)| format!("{name} is not synced: {reason}.")));
-        if problems.is_empty() {
+        let stale = Vec::from_iter(desired.gaps.iter().filter_map(|(namespace, gap)| {
+let reason = gap.reason()?;
+Some(format!("The instances of the namespace {namespace} are stale. Remove it from sync.namespaces if it is gone, and run `helm upgrade`. It cannot be watched: {reason}"))
+}));
+        if !stale.is_empty() {
+            self.report(true, "critical", &[stale, problems].concat())
+        } else if !desired.gaps.is_empty() {
+            // The check keeps its status until the outcome is known.
+            Ok(())
+        } else if problems.is_empty() {
             let text = "All marked Services are synced.".to_owned();
             self.report(false, "passing", &[text])
         } else {

@@ -457,17 +457,53 @@ fn only_marked_nodes_and_instances_count_as_written_by_the_sync() {
 }
 
 #[test]
-fn every_named_namespace_must_be_listed() {
-    let now = Instant::now();
-    let mut mirror = Mirror::new(&["a".to_owned(), "b".to_owned()], now);
-    for name in ["a", "b"] {
-        assert_eq!(mirror.knowledge(now), Knowledge::Pending);
-        let scope = mirror.scopes.get_mut(&Some(name.to_owned())).unwrap();
-        scope.services.watched(now);
-        scope.slices.watched(now);
-    }
+fn a_lost_namespace_keeps_its_instances_and_holds_up_no_other() {
+    let mut run = Run::new(0);
+    run.mirror = Mirror::new(&["a".to_owned(), "b".to_owned()], run.now);
+    let list = |run: &mut Run, namespace: &str, address: &str, more: &[(&str, &str)]| {
+        let scope = run
+            .mirror
+            .scopes
+            .get_mut(&Some(namespace.to_owned()))
+            .unwrap();
+        scope
+            .services
+            .replace(vec![service(namespace, "web", more)]);
+        scope.slices.replace(vec![slice(
+            (namespace, "web"),
+            0,
+            &[(address.to_owned(), json!({}))],
+        )]);
+        scope.services.watched(run.now);
+        scope.slices.watched(run.now);
+        run.round(0.0);
+        Vec::from_iter(run.health().into_keys())
+    };
+    assert_eq!(run.round(0.0), []);
+    assert_eq!(list(&mut run, "a", "10.0.0.1", &[]), ["web.a.10.0.0.1"]);
+    assert_eq!(run.catalog.content.is_stale, Some(true));
+    list(&mut run, "b", "10.0.0.2", &[]);
+    assert_eq!(run.catalog.content.is_stale, Some(false));
+
+    run.now += 2 * STALE_AFTER;
     assert_eq!(
-        mirror.knowledge(now),
-        Knowledge::Current(Desired::default())
+        list(&mut run, "a", "10.0.0.3", &[]),
+        ["web.a.10.0.0.3", "web.b.10.0.0.2"]
     );
+    let own = &run.catalog.content.own[OWN_SERVICE];
+    assert!(
+        own.status == "critical" && own.output.contains("namespace b"),
+        "{own:?}"
+    );
+    assert_eq!(
+        list(&mut run, "a", "10.0.0.3", &[("name", "web-b")]),
+        ["web.b.10.0.0.2"]
+    );
+}
+
+#[test]
+fn a_pod_with_two_families_has_its_ipv4_address() {
+    let mut service = service("shop", "web", &[]);
+    service.body.spec.ip_families.reverse();
+    assert_eq!(one_pod(&service, json!({})).instances.len(), 1);
 }
