@@ -56,6 +56,7 @@ finish() {
   # Processes and mounts end with the namespaces. The containers' cgroups would stay.
   # shellcheck disable=SC2046  # several IDs
   kill -KILL $(jobs -p)
+  [[ -z ${CONTAINERS_CONF:-} ]] || podman rm --all --force --time 0 >/dev/null
   local runc=(runc --root /run/containerd/runc/k8s.io)
   for container in $("${runc[@]}" list --quiet); do "${runc[@]}" delete --force "$container"; done
 }

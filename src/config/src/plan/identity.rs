@@ -23,7 +23,10 @@ pub(super) struct Identity {
 pub(super) fn identity(s: &Settings) -> Result<Identity, ConfigError> {
     let datacenter =
         name::own_datacenter(&s.string(&t::DATACENTER)).map_err(|e| s.error(&t::DATACENTER, e))?;
-    let node_name = s.optional_string(&t::NODE_NAME).unwrap_or_else(host_name);
+    let node_name = s
+        .optional_string(&t::NODE_NAME)
+        .or_else(|| kept_node_name(s))
+        .unwrap_or_else(host_name);
     name::node(&node_name).map_err(|e| s.error(&t::NODE_NAME, e))?;
     let node_id = s
         .optional_string(&t::NODE_ID)
@@ -51,6 +54,18 @@ pub(super) fn identity(s: &Settings) -> Result<Identity, ConfigError> {
         node_id,
         data_dir,
     })
+}
+
+/// The name in the data directory, if the environment asks for it. The container image does, since
+/// each new container has another host name. On a machine, another host name suggests a copied disk.
+fn kept_node_name(s: &Settings) -> Option<String> {
+    std::env::var_os("CAUSEWAY_KEEP_NODE_NAME").filter(|value| value == "1")?;
+    let directory = own_directory(s.optional_string(&t::DATA_DIR)?.into());
+    let identity = fs::read_to_string(directory.join("identity")).ok()?;
+    identity
+        .lines()
+        .find_map(|line| line.strip_prefix("node_name "))
+        .map(str::to_owned)
 }
 
 /// The directory for this node's state. In the data directory of a Consul agent it is a
