@@ -39,9 +39,13 @@ sync:
 gateway:
   # The address (host:port) at which other datacenters reach this one. Without it, the gateways only dial out.
   public: ""
-  # The Service behind that address.
+  # The Service behind that address: LoadBalancer, NodePort, or None if you bring your own.
   serviceType: LoadBalancer
   serviceAnnotations: {}
+  loadBalancerClass: ""
+  # Some controllers need None, or a single protocol.
+  sessionAffinity: ClientIP
+  protocols: [UDP, TCP]
   # An HTTP proxy for links: http://user:password@host:port.
   proxy: ""
 
@@ -49,6 +53,22 @@ dns:
   # A fixed address for the DNS Service, for the configuration of CoreDNS.
   clusterIP: ""
 clusterDomain: cluster.local
+
+backup:
+  # A schedule in the format of cron, such as "0 * * * *". Without it, there are no backups.
+  schedule: ""
+  # An existing claim for the snapshots, which all nodes can mount.
+  claim: ""
+  retain: 48
+
+# Starts the datacenter again after most of its volumes were lost. Set one of these for one upgrade.
+recover:
+  # The name of a file in backup.claim.
+  snapshot: ""
+  # The pod whose volume is left.
+  survivor: ""
+# Allows an upgrade although the datacenter cannot spare a server.
+repair: false
 
 # More configuration of the servers, with the keys of docs/reference/config.md.
 extraConfig: {}
@@ -63,6 +83,11 @@ resources:
   requests: { cpu: 100m, memory: 256Mi }
 # Lets several servers run on one node. The loss of that node then stops the datacenter.
 shareNodes: false
+# Makes the even spread over zones a requirement instead of a preference.
+requireZones: false
+# More labels for all objects and pods.
+labels: {}
+podAnnotations: {}
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""

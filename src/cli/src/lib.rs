@@ -129,6 +129,7 @@ pub static COMMANDS: &[&Command] = &[
     &membership::JOIN,
     &keygen::COMMAND,
     &keyring::COMMAND,
+    &kubernetes::check::COMMAND,
     &kubernetes::init::COMMAND,
     &kubernetes::ready::COMMAND,
     &kubernetes::sync::COMMAND,

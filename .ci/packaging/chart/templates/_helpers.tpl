@@ -3,6 +3,10 @@ app.kubernetes.io/name: causeway
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
+{{- define "causeway.labels" -}}
+{{- mustMerge (include "causeway.selector" . | fromYaml) .Values.labels | toYaml }}
+{{- end }}
+
 {{- define "causeway.podNetworks" -}}
 {{- if not .Values.podNetworks }}
   {{- fail "Set podNetworks to the networks of the pods, such as {10.244.0.0/16}: imports and connections to pods need them." }}
@@ -44,6 +48,62 @@ i-{{ printf "%s %v" .service (.listenerPort | default .port) | sha256sum | trunc
 {{- end }}
 {{- /* An empty list would close the datacenter, which the absence of the key does not. */}}
 {{- ternary (dict) (dict "exports" $blocks) (empty $blocks) | toJson }}
+{{- end }}
+
+{{- /* The files of the servers' configuration, as the data of a Secret. */}}
+{{- define "causeway.config" -}}
+{{- if and .Values.recover.snapshot .Values.recover.survivor }}
+  {{- fail "Set either recover.snapshot or recover.survivor, not both." }}
+{{- end }}
+{{- with .Values.recover.survivor }}
+  {{- if not (regexMatch (printf "^%s-[0-%d]$" $.Release.Name (sub (int $.Values.replicas) 1)) .) }}
+    {{- fail (printf "Set recover.survivor to the name of a server's pod, such as %s-0." $.Release.Name) }}
+  {{- end }}
+{{- end -}}
+settings.json: {{ include "causeway.settings" . | b64enc }}
+exports.json: {{ include "causeway.exports" . | b64enc }}
+{{- with or .Values.recover.snapshot .Values.recover.survivor }}
+recover: {{ b64enc . }}
+{{- end }}
+{{- end }}
+
+{{- /* The arguments for the imports, which contain the pod's address. */}}
+{{- define "causeway.listeners" -}}
+{{- range .Values.imports }}
+- {{ printf "-hcl=listeners { service = %q address = \"$(POD_IP):%d\" allow_from = %s }" .service (.listenerPort | default .port | int) (include "causeway.podNetworks" $) | quote }}
+{{- end }}
+{{- end }}
+
+{{- define "causeway.backups" -}}
+- name: backups
+  persistentVolumeClaim: { claimName: {{ required "Set backup.claim to the name of the claim for the snapshots." .Values.backup.claim | quote }} }
+{{- end }}
+
+{{- /* The fields that all pods share. */}}
+{{- define "causeway.pod" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false
+imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+nodeSelector: {{ toJson .Values.nodeSelector }}
+tolerations: {{ toJson .Values.tolerations }}
+priorityClassName: {{ quote .Values.priorityClassName }}
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  # Otherwise each start would make the private keys readable for the group.
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: { type: RuntimeDefault }
+  # For port 443 of the gateway, and for imports with low ports.
+  sysctls: [{ name: net.ipv4.ip_unprivileged_port_start, value: "0" }]
+{{- end }}
+
+{{- /* The metadata of a job's pod, for a list of the chart's context and the job's name. The servers' Services must not select it. */}}
+{{- define "causeway.jobPod" -}}
+{{- $chart := first . -}}
+labels: {{ mustMerge (dict "app.kubernetes.io/name" (last .)) (include "causeway.labels" $chart | fromYaml) | toJson }}
+annotations: {{ toJson $chart.Values.podAnnotations }}
 {{- end }}
 
 {{- /* The fields that the containers share. The variables let `kubectl exec` run the command line. */}}

@@ -19,7 +19,7 @@ metadata:
   name: {{ quote $name }}
   labels:
     causeway/import: "true"
-    {{- include "causeway.selector" $ | nindent 4 }}
+    {{- include "causeway.labels" $ | nindent 4 }}
 spec:
   selector: {{- include "causeway.selector" $ | nindent 4 }}
   ports: [{ port: {{ int .port }}, targetPort: {{ include "causeway.importPort" . }} }]
@@ -32,7 +32,7 @@ metadata:
   namespace: {{ quote .namespace }}
   labels:
     causeway/import: "true"
-    {{- include "causeway.selector" $ | nindent 4 }}
+    {{- include "causeway.labels" $ | nindent 4 }}
 spec:
   type: ExternalName
   externalName: {{ $name }}.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}

@@ -2,14 +2,14 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ .Release.Name }}
-  labels: {{- include "causeway.selector" . | nindent 4 }}
+  labels: {{- include "causeway.labels" . | nindent 4 }}
 automountServiceAccountToken: false
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ .Release.Name }}-files
-  labels: {{- include "causeway.selector" . | nindent 4 }}
+  labels: {{- include "causeway.labels" . | nindent 4 }}
 rules:
   - { apiGroups: [""], resources: [secrets], resourceNames: [{{ .Release.Name }}-files], verbs: [get, update] }
 ---
@@ -17,7 +17,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: {{ .Release.Name }}-files
-  labels: {{- include "causeway.selector" . | nindent 4 }}
+  labels: {{- include "causeway.labels" . | nindent 4 }}
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ .Release.Name }}-files }
 subjects: [{ kind: ServiceAccount, name: {{ .Release.Name }}, namespace: {{ .Release.Namespace | quote }} }]
 {{- /* The sync gets a Role in each of its namespaces, or else one ClusterRole. */}}
@@ -32,7 +32,7 @@ metadata:
   {{- with $namespace }}
   namespace: {{ quote . }}
   {{- end }}
-  labels: {{- include "causeway.selector" $ | nindent 4 }}
+  labels: {{- include "causeway.labels" $ | nindent 4 }}
 rules:
   - { apiGroups: [""], resources: [services], verbs: [list, watch] }
   - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
@@ -44,7 +44,7 @@ metadata:
   {{- with $namespace }}
   namespace: {{ quote . }}
   {{- end }}
-  labels: {{- include "causeway.selector" $ | nindent 4 }}
+  labels: {{- include "causeway.labels" $ | nindent 4 }}
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: {{ $kind }}, name: {{ $name }} }
 subjects: [{ kind: ServiceAccount, name: {{ $.Release.Name }}, namespace: {{ $.Release.Namespace | quote }} }]
 {{- end }}

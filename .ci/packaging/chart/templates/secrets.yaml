@@ -5,9 +5,6 @@
 {{- end }}
 {{- if and .Values.join.token .Values.join.existingSecret }}
   {{- fail "Set either join.token or join.existingSecret, not both." }}
-{{- end }}
-{{- if and .Release.IsInstall (not .Values.create) (not $hasToken) (not (lookup "v1" "Secret" .Release.Namespace $files)) }}
-  {{- fail "Set join.token to a token from `causeway federation token create`, or create=true for a new federation." }}
 {{- end -}}
 # The pods fill this Secret with the datacenter's certificates and tokens. The chart creates it, so that they need no permission to
 # create Secrets. Like the volumes, it outlives the release.
@@ -15,7 +12,7 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ $files }}
-  labels: {{- include "causeway.selector" . | nindent 4 }}
+  labels: {{- include "causeway.labels" . | nindent 4 }}
   annotations: { helm.sh/resource-policy: keep }
 ---
 # The configuration is a Secret because it may hold tokens and the password of a proxy.
@@ -23,10 +20,9 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ .Release.Name }}-config
-  labels: {{- include "causeway.selector" . | nindent 4 }}
+  labels: {{- include "causeway.labels" . | nindent 4 }}
 data:
-  settings.json: {{ include "causeway.settings" . | b64enc }}
-  exports.json: {{ include "causeway.exports" . | b64enc }}
+  {{- include "causeway.config" . | nindent 2 }}
   {{- with .Values.gateway.proxy }}
   proxy: {{ b64enc . }}
   {{- end }}
@@ -36,7 +32,7 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ $.Release.Name }}-join
-  labels: {{- include "causeway.selector" $ | nindent 4 }}
+  labels: {{- include "causeway.labels" $ | nindent 4 }}
 data:
   token: {{ b64enc . }}
 {{- end }}

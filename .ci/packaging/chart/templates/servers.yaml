@@ -3,7 +3,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ .Release.Name }}
-  labels: {{- include "causeway.selector" . | nindent 4 }}
+  labels: {{- include "causeway.labels" . | nindent 4 }}
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ .Release.Name }}-servers
@@ -13,17 +13,20 @@ spec:
     matchLabels: {{- include "causeway.selector" . | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "causeway.selector" . | nindent 8 }}
+      labels: {{- include "causeway.labels" . | nindent 8 }}
       annotations:
+        {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
         kubectl.kubernetes.io/default-container: server
         causeway/settings: {{ include "causeway.settings" . | sha256sum | quote }}
     spec:
       serviceAccountName: {{ .Release.Name }}
-      enableServiceLinks: false
-      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-      nodeSelector: {{ toJson .Values.nodeSelector }}
-      tolerations: {{ toJson .Values.tolerations }}
-      priorityClassName: {{ quote .Values.priorityClassName }}
+      {{- include "causeway.pod" . | nindent 6 }}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: {{ ternary "DoNotSchedule" "ScheduleAnyway" .Values.requireZones }}
+          labelSelector:
+            matchLabels: {{- include "causeway.selector" . | nindent 14 }}
       terminationGracePeriodSeconds: 45
       {{- if not .Values.shareNodes }}
       affinity:
@@ -33,16 +36,6 @@ spec:
               labelSelector:
                 matchLabels: {{- include "causeway.selector" . | nindent 18 }}
       {{- end }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        # Otherwise each start would make the private keys readable for the group.
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: { type: RuntimeDefault }
-        # For port 443 of the gateway, and for imports with low ports.
-        sysctls: [{ name: net.ipv4.ip_unprivileged_port_start, value: "0" }]
       initContainers:
         - name: init
           {{- include "causeway.container" . | nindent 10 }}
@@ -61,10 +54,20 @@ spec:
             {{- if .Values.gateway.proxy }}
             - -proxy=$(PROXY)
             {{- end }}
+            {{- with .Values.recover.snapshot }}
+            - {{ printf "-snapshot=/backups/%s" . | quote }}
+            {{- end }}
+            {{- with .Values.recover.survivor }}
+            - -survivor={{ . }}
+            - -address=$(POD_IP)
+            {{- end }}
           resources: {{ toJson .Values.sync.resources }}
           volumeMounts:
             - { name: data, mountPath: /var/lib/causeway }
             - { name: join, mountPath: /etc/causeway-join, readOnly: true }
+            {{- if .Values.recover.snapshot }}
+            - { name: backups, mountPath: /backups, readOnly: true }
+            {{- end }}
             - { name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true }
       containers:
         - name: server
@@ -76,9 +79,7 @@ spec:
             - -config-file=/etc/causeway/exports.json
             - -node=$(POD_NAME)
             - -advertise=$(POD_IP)
-            {{- range .Values.imports }}
-            - {{ printf "-hcl=listeners { service = %q address = \"$(POD_IP):%d\" allow_from = %s }" .service (.listenerPort | default .port | int) (include "causeway.podNetworks" $) | quote }}
-            {{- end }}
+            {{- include "causeway.listeners" . | nindent 12 }}
           ports:
             - { name: https, containerPort: 8501 }
             {{- range .Values.imports }}
@@ -128,6 +129,7 @@ spec:
             - { name: data, mountPath: /var/lib/causeway, readOnly: true }
             - { name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true }
       volumes:
+        {{- if .Values.recover.snapshot }}{{ include "causeway.backups" . | nindent 8 }}{{ end }}
         - name: config
           secret: { secretName: {{ .Release.Name }}-config }
         - name: join
@@ -152,7 +154,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ .Release.Name }}
-  labels: {{- include "causeway.selector" . | nindent 4 }}
+  labels: {{- include "causeway.labels" . | nindent 4 }}
 spec:
   # Unlike maxUnavailable, this also protects the remaining servers of a StatefulSet that was scaled down.
   minAvailable: {{ sub (int .Values.replicas) 1 }}

@@ -37,3 +37,18 @@ pub(super) fn write(dir: &Path, all: &Files) -> Result<(), String> {
     }
     Ok(())
 }
+
+/// Refuses the files of another datacenter, which an earlier installation may have left.
+pub(super) fn check_owner(
+    all: &Files,
+    place: &str,
+    datacenter: &str,
+    domain: &str,
+) -> Result<(), String> {
+    if all.contains_key(&format!("{datacenter}-server-{domain}-0.pem")) {
+        return Ok(());
+    }
+    Err(format!(
+        "{place} does not belong to the datacenter {datacenter} in the domain {domain}; restore the earlier names, or delete the Secret and the volumes to start again"
+    ))
+}

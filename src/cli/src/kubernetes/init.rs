@@ -10,6 +10,7 @@ use causeway_proto::name;
 use serde_json::Value;
 
 use super::files::{self, SETTINGS};
+use super::recover;
 use crate::args::{self, Command, Input, Rest, fail, flag, print_out};
 use crate::federation::{create, join};
 
@@ -43,6 +44,13 @@ pub static COMMAND: Command = Command {
             "url",
             "HTTP proxy for the join, as for `federation join`.",
         ),
+        recover::SNAPSHOT,
+        recover::SURVIVOR,
+        flag(
+            "address",
+            "ip",
+            "Address of this pod. Required with -survivor.",
+        ),
     ],
     http: false,
     run: |input| match prepare(input) {
@@ -70,7 +78,10 @@ struct Server<'a> {
 
 fn prepare(input: &Input) -> Result<String, String> {
     let cluster = causeway_kubernetes::connect().map_err(|error| error.to_string())?;
-    Server::read(input)?.prepare(&*cluster)
+    let server = Server::read(input)?;
+    let prepared = server.prepare(&*cluster)?;
+    recover::prepare(input, &server.dir)?;
+    Ok(prepared)
 }
 
 impl<'a> Server<'a> {
@@ -129,15 +140,9 @@ impl<'a> Server<'a> {
         Ok(format!("{dir} has the files of the Secret {secret}."))
     }
 
-    /// Refuses the files of another datacenter, which an earlier installation may have left.
     fn check(&self, all: &Files, place: &str) -> Result<(), String> {
         let (datacenter, domain) = (&self.datacenter, self.domain);
-        if all.contains_key(&format!("{datacenter}-server-{domain}-0.pem")) {
-            return Ok(());
-        }
-        Err(format!(
-            "{place} does not belong to the datacenter {datacenter} in the domain {domain}; restore the earlier names, or delete the Secret and the volumes to start again"
-        ))
+        files::check_owner(all, place, datacenter, domain)
     }
 
     /// Joins or creates the federation. The result stays in `work` until the Secret has it, because
@@ -150,11 +155,7 @@ impl<'a> Server<'a> {
                 None => self.create(work)?,
             }
         }
-        let mut all = files::read(&made)?;
-        if let Some(settings) = all.get_mut(SETTINGS) {
-            *settings = without_addresses(settings)?;
-        }
-        Ok(all)
+        generated_files(&made)
     }
 
     fn join(&self, token_file: &str, work: &Path) -> Result<(), String> {
@@ -190,15 +191,29 @@ impl<'a> Server<'a> {
         if self.domain != "consul" {
             return Err("a new federation has the domain consul".to_owned());
         }
-        remove(work)?;
-        // `federation create` writes to the working directory.
-        std::fs::create_dir_all(work)
-            .and_then(|()| std::env::set_current_dir(work))
-            .map_err(|error| format!("cannot create {}: {error}", work.display()))?;
-        let words = [format!("{}=localhost", self.datacenter)];
-        let created = create::created(&input_of(&create::CREATE, &words)?);
-        created.map(drop).map_err(|error| error.to_string())
+        create_in(work, &self.datacenter)
     }
+}
+
+/// Creates a federation of one datacenter in the directory `work`, which it empties first.
+pub(super) fn create_in(work: &Path, datacenter: &str) -> Result<(), String> {
+    remove(work)?;
+    // `federation create` writes to the working directory.
+    std::fs::create_dir_all(work)
+        .and_then(|()| std::env::set_current_dir(work))
+        .map_err(|error| format!("cannot create {}: {error}", work.display()))?;
+    let words = [format!("{datacenter}=localhost")];
+    let created = create::created(&input_of(&create::CREATE, &words)?);
+    created.map(drop).map_err(|error| error.to_string())
+}
+
+/// Reads a generated directory, in the form in which the pods share it.
+pub(super) fn generated_files(dir: &Path) -> Result<Files, String> {
+    let mut all = files::read(dir)?;
+    if let Some(settings) = all.get_mut(SETTINGS) {
+        *settings = without_addresses(settings)?;
+    }
+    Ok(all)
 }
 
 fn input_of(command: &Command, words: &[String]) -> Result<Input, String> {
