@@ -1,6 +1,6 @@
 //! DNS over UDP with hickory's codec.
 
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -11,11 +11,23 @@ use hickory_proto::rr::{Name, RData, RecordType};
 pub struct Reply {
     pub code: ResponseCode,
     pub answers: Vec<RData>,
+    /// The IPv4 addresses in the additional section, with their names.
+    pub glue: Vec<(Name, Ipv4Addr)>,
     /// TTL of the first answer, seconds.
     pub ttl: Option<u32>,
 }
 
 impl Reply {
+    /// The lowest port of the SRV answers whose target has this address, or no known one.
+    pub fn port_at(&self, address: Ipv4Addr) -> Option<u16> {
+        let port = |record: &RData| {
+            let RData::SRV(srv) = record else { return None };
+            let known = || self.glue.iter().filter(|(name, _)| *name == srv.target);
+            (known().next().is_none() || known().any(|(_, at)| *at == address)).then_some(srv.port)
+        };
+        self.answers.iter().filter_map(port).min()
+    }
+
     /// Ports of the SRV answers, sorted.
     pub fn ports(&self) -> Vec<u16> {
         let mut ports: Vec<u16> = self
@@ -82,7 +94,15 @@ pub fn query_at(
     }
     let ttl = reply.answers.first().map(|record| record.ttl);
     let answers = reply.answers.iter().map(|r| r.data.clone()).collect();
+    let glue = reply
+        .additionals
+        .iter()
+        .filter_map(|record| match &record.data {
+            RData::A(address) => Some((record.name.clone(), address.0)),
+            _ => None,
+        });
     Ok(Reply {
+        glue: glue.collect(),
         code: reply.metadata.response_code,
         answers,
         ttl,
