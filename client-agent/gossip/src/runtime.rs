@@ -5,6 +5,7 @@
     reason = "owns sockets and tasks, reads the clock and draws random numbers"
 )]
 
+mod discover;
 mod file;
 pub mod join;
 mod keyring;

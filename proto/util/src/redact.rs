@@ -105,8 +105,14 @@ pub fn text(text: &str) -> String {
 }
 
 /// The value of an option: a [`text`], or arguments of cloud auto-join, of which only the harmless
-/// ones remain.
+/// ones remain. A program of `retry_join` loses all its arguments.
 pub fn setting(value: &str) -> String {
+    if let Some((program, _)) = value
+        .split_once(char::is_whitespace)
+        .filter(|_| value.starts_with("exec="))
+    {
+        return format!("{program} {HIDDEN}");
+    }
     if !value
         .split_whitespace()
         .any(|word| word.starts_with("provider="))
@@ -168,6 +174,7 @@ mod tests {
             setting("provider=aws secret_access_key=\"s3 cret\" region=eu"),
             "provider=aws region=eu ***"
         );
+        assert_eq!(setting("exec=list s3cret"), "exec=list ***");
         assert_eq!(setting("provider=aws tag_key=a"), "provider=aws tag_key=a");
         assert_eq!(setting("10.0.0.1:8301"), "10.0.0.1:8301");
     }

@@ -88,8 +88,11 @@ fn inspect_configuration(input: &Input, findings: &mut Findings) {
         findings.add(Topic::NoConfiguration, "no file or directory was named");
         return;
     }
-    match validate::warnings(input) {
-        Ok(warnings) => findings.extend(Topic::ConfigurationWarnings, warnings),
+    match validate::check(input) {
+        Ok((plan, warnings)) => {
+            findings.extend(Topic::CloudJoin, plan.cloud_join_replacement());
+            findings.extend(Topic::ConfigurationWarnings, warnings);
+        }
         Err(error) => findings.add(Topic::InvalidConfiguration, error.to_string()),
     }
 }

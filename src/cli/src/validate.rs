@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use causeway_config::options::ConfigError;
+use causeway_config::plan::Plan;
 use causeway_config::plan::sources::Sources;
 
 use super::agent::{CONFIG_FORMAT, config_format};
@@ -30,8 +31,8 @@ fn run(input: &Input) -> ExitCode {
         return ExitCode::FAILURE;
     }
 
-    match warnings(input) {
-        Ok(warnings) => {
+    match check(input) {
+        Ok((_, warnings)) => {
             if !input.bool("quiet") {
                 for warning in warnings {
                     eprintln!("warning: {warning}");
@@ -48,7 +49,8 @@ fn run(input: &Input) -> ExitCode {
 }
 
 /// Checks the files and directories that the operands name, as the configuration of one agent.
-pub(super) fn warnings(input: &Input) -> Result<Vec<String>, ConfigError> {
+/// Returns its plan and the warnings.
+pub(super) fn check(input: &Input) -> Result<(Plan, Vec<String>), ConfigError> {
     let mut plan = Sources {
         paths: input.operands.iter().map(PathBuf::from).collect(),
         format: config_format(input)?,
@@ -70,7 +72,7 @@ pub(super) fn warnings(input: &Input) -> Result<Vec<String>, ConfigError> {
                 format!("{path} has no .json or .hcl file, and its subdirectories are not read")
             }),
     );
-    Ok(warnings)
+    Ok((plan, warnings))
 }
 
 fn is_without_configuration(directory: &str) -> bool {

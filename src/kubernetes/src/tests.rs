@@ -16,7 +16,7 @@ use crate::instances::{Desired, Instance, OWN_SERVICE, desired};
 use crate::mirror::{STALE_AFTER, Scope};
 use crate::objects::{EndpointSlice, Object, Service};
 use crate::reconciler::REREAD_INTERVAL;
-use crate::{Knowledge, Mirror, Reconciler};
+use crate::{Mirror, Reconciler};
 
 /// A marked Service with the ports `http` and `admin`, and more annotations without their prefix.
 fn service(namespace: &str, name: &str, more: &[(&str, &str)]) -> Object<Service> {

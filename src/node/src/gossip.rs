@@ -41,6 +41,25 @@ pub(super) async fn start(
     }
 
     let plan = &shared.plan;
+    if let Some(replacement) = plan.cloud_join_replacement() {
+        let mut members = gossip.members();
+        shared.spawn(async move {
+            let mut delay = std::time::Duration::from_secs(5);
+            while tokio::time::timeout(
+                delay,
+                members.wait_for(|all| all.iter().filter(|it| it.is_alive()).count() > 1),
+            )
+            .await
+            .is_err()
+            {
+                tracing::error!(
+                    replacement,
+                    "this agent cannot join its datacenter, because Causeway has no cloud auto-join"
+                );
+                delay = causeway_gossip::retry_join::MAX_RETRY_DELAY;
+            }
+        });
+    }
     if !plan.join.is_empty() {
         let retry = RetryJoin {
             addrs: plan.join.clone(),

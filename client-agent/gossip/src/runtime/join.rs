@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::{Command, Gossip, Link, tcp};
+use super::{Command, Gossip, Link, discover, tcp};
 use crate::JoinError;
 use crate::retry_join::{JoinSchedule, MAX_RETRY_DELAY, MIN_RETRY_DELAY};
 
@@ -199,7 +199,7 @@ pub(super) async fn rejoin(link: &Link, peers: Vec<(SocketAddr, String)>) {
 /// Joins other nodes as [`JoinSchedule`] says. Resolves names anew for each attempt.
 #[derive(Debug, Clone)]
 pub struct RetryJoin {
-    /// Addresses as for [`Gossip::join`].
+    /// Addresses as for [`Gossip::join`], or `exec=` and a command that prints some.
     pub addrs: Vec<String>,
     /// Longest delay between attempts until the first join (default 30 s). The first delays are
     /// shorter: 250 ms, 500 ms, 1 s and so on.
@@ -230,10 +230,13 @@ impl RetryJoin {
         let link = &gossip.0.link;
         let mut schedule = JoinSchedule::new(self.interval, self.max);
         loop {
-            let Some(joined) = stop
-                .run_until_cancelled(join(link, &self.addrs, JOIN_ATTEMPT_TIMEOUT))
-                .await
-            else {
+            let attempt = async {
+                let (addrs, failures) = discover::addresses(&self.addrs).await;
+                let mut joined = join(link, &addrs, JOIN_ATTEMPT_TIMEOUT).await;
+                joined.failures.extend(failures);
+                joined
+            };
+            let Some(joined) = stop.run_until_cancelled(Box::pin(attempt)).await else {
                 return Ok(());
             };
             let has_joined = joined.others > 0 || joined.failures.is_empty();
@@ -305,8 +308,12 @@ pub(super) async fn join_the_rest(
             return;
         }
 
+        let (addrs, failures) = Box::pin(discover::addresses(addrs)).await;
+        for (program, error) in failures {
+            tracing::warn!(program, error, "a program of retry_join failed");
+        }
         let mut all = Vec::new();
-        for addr in addrs {
+        for addr in &addrs {
             match resolve(addr, link.port).await {
                 Ok(found) => all.extend(found),
                 Err(reason) => {

@@ -871,3 +871,42 @@ async fn members_that_cannot_take_part_in_a_rotation_are_named() {
         "{reply:?}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_program_of_retry_join_is_asked_again_when_its_nodes_are_replaced() {
+    let (agent, old) = (
+        Node::start(config("agent")).await,
+        Node::start(config("old")).await,
+    );
+    let retry = |command: &str, max| join::RetryJoin {
+        addrs: vec![format!("exec={command}")],
+        interval: Duration::from_secs(1),
+        max,
+    };
+    for command in [
+        "false secret",
+        "true secret",
+        "yes secret",
+        "/nonexistent secret",
+    ] {
+        let error = retry(command, 1)
+            .run(&agent.gossip, &agent.stop)
+            .await
+            .unwrap_err();
+        assert!(!error.to_string().contains("secret"), "{error}");
+    }
+
+    let list = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(list.path(), old.addr()).unwrap();
+    let command = format!("cat {}", list.path().display());
+    retry(&command, 0)
+        .run(&agent.gossip, &agent.stop)
+        .await
+        .unwrap();
+    old.sees("agent", MemberStatus::Alive).await;
+
+    let new = Node::start(config("new")).await;
+    old.kill().await;
+    std::fs::write(list.path(), new.addr()).unwrap();
+    new.sees("agent", MemberStatus::Alive).await;
+}

@@ -25,6 +25,7 @@ pub(super) enum Topic {
     Windows,
     Refused,
     DefaultPolicy,
+    CloudJoin,
     InvalidConfiguration,
     ConfigurationWarnings,
     MeshSettings,
@@ -62,6 +63,10 @@ impl Topic {
             Self::Refused => (
                 Blocker,
                 "`causeway import` cannot copy these. Change or delete them in Consul.",
+            ),
+            Self::CloudJoin => (
+                Blocker,
+                "This agent joins only by cloud auto-join, which Causeway does not have. Add the servers' addresses, or install the program `discover` of go-discover and add this setting.",
             ),
             Self::DefaultPolicy => (
                 Blocker,

@@ -81,7 +81,7 @@ options! {
     PORTS_EXPOSE_MIN_PORT = "ports.expose_min_port", Number, "-1", None, Unsupported, "Port range of proxies.";
     PORTS_EXPOSE_MAX_PORT = "ports.expose_max_port", Number, "-1", None, Unsupported, "Port range of proxies.";
     START_JOIN = "start_join", List, "", Some("join"), Used, "Addresses to join at the start, retried like `retry_join`.";
-    RETRY_JOIN = "retry_join", List, "", Some("retry-join"), Used, "Addresses to join: host, host:port or IP. Those without a live member are retried as long as the agent runs. `provider=...` is skipped with a warning.";
+    RETRY_JOIN = "retry_join", List, "", Some("retry-join"), Used, "Addresses to join: host, host:port, IP, or `exec=PROGRAM ARGS`, which runs without a shell and has 30 s to print addresses. Those without a live member are retried as long as the agent runs. `provider=...` is skipped with a warning.";
     RETRY_INTERVAL = "retry_interval", Duration, "30s", Some("retry-interval"), Used, "Maximum time between attempts until the first node is joined.";
     RETRY_MAX = "retry_max", Number, "0", Some("retry-max"), Used, "Maximum number of attempts until the first node is joined; 0: unlimited.";
     START_JOIN_WAN = "start_join_wan", List, "", Some("join-wan"), Unsupported, "Consul's WAN gossip; use `gateway.peers`.";

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use causeway_gossip::Timing;
-use causeway_util::base64;
+use causeway_util::{base64, redact};
 
+use super::Plan;
 use super::address::expand;
 use crate::options::{ConfigError, Def, Settings, table as t};
 
@@ -54,17 +55,41 @@ pub(super) fn timing(s: &Settings) -> Result<Timing, ConfigError> {
     })
 }
 
+fn asks_cloud(entry: &str) -> bool {
+    entry
+        .split_whitespace()
+        .any(|word| word.starts_with("provider="))
+}
+
+impl Plan {
+    /// If cloud auto-join is the only way to join, returns the setting that replaces it, without secrets.
+    pub fn cloud_join_replacement(&self) -> Option<String> {
+        let mut entries = [&t::START_JOIN, &t::RETRY_JOIN]
+            .into_iter()
+            .flat_map(|def| self.settings.list(def));
+        let entry = entries.find(|entry| self.join.is_empty() && asks_cloud(entry))?;
+        Some(format!(
+            "retry_join = [\"exec=discover -q addrs {}\"]",
+            redact::setting(&entry)
+        ))
+    }
+}
+
 /// Addresses of members to join, and warnings for skipped ones.
 pub(super) fn join(s: &Settings) -> Result<(Vec<String>, Vec<String>), ConfigError> {
     let mut join = Vec::new();
     let mut warnings = Vec::new();
     for def in [&t::START_JOIN, &t::RETRY_JOIN] {
         for text in s.list(def) {
-            if text
-                .split_whitespace()
-                .any(|word| word.starts_with("provider="))
-            {
-                let e = s.error(def, "asks a cloud provider, which Causeway does not do: name addresses or a DNS name");
+            if let Some(command) = text.strip_prefix("exec=") {
+                if command.trim().is_empty() || command.contains(['"', '\'']) {
+                    return Err(s.error(def, "needs a program after exec=, and its arguments without quotes: put anything else into a script"));
+                }
+                join.push(text.clone());
+                continue;
+            }
+            if asks_cloud(&text) {
+                let e = s.error(def, "asks a cloud provider, which Causeway does not do: name addresses, a DNS name, or a program that prints addresses (exec=PROGRAM)");
                 warnings.push(e.to_string());
                 continue;
             }

@@ -382,6 +382,20 @@ fn clouds_are_not_asked() {
     .ok()
     .unwrap();
     assert_eq!(p.join, ["10.0.0.1"]);
+    assert_eq!(p.cloud_join_replacement(), None);
+    let joining = |entry: &str| {
+        plan_of(&format!(r#"{{"data_dir":"/d","retry_join":["{entry}"]}}"#))
+            .ok()
+            .unwrap()
+    };
+    let program = "exec=discover -q addrs provider=aws tag_key=a";
+    assert!(
+        joining("provider=aws tag_key=a")
+            .cloud_join_replacement()
+            .unwrap()
+            .contains(program)
+    );
+    assert_eq!(joining(program).join, [program]);
     assert!(
         p.settings.warnings()[0].contains("retry_join"),
         "{:?}",
