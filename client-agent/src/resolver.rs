@@ -20,6 +20,7 @@
 mod area;
 pub mod machine;
 mod matcher;
+pub(crate) mod recovery;
 mod rules;
 mod split;
 #[cfg(test)]

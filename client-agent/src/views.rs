@@ -57,6 +57,7 @@
 //! become a flood of calls.
 
 pub mod expiring_cache;
+mod history;
 mod node_services;
 mod observations;
 mod prepared;

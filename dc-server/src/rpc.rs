@@ -37,7 +37,7 @@ use std::time::Duration;
 
 use causeway_proto::acl::acl_server::AclServer;
 use causeway_proto::catalog::catalog_server::CatalogServer;
-use causeway_proto::channel::MAX_MESSAGE_BYTES;
+use causeway_proto::channel::{Channel, MAX_MESSAGE_BYTES};
 use causeway_proto::command::{self, Outcome};
 use causeway_proto::config::config_server::ConfigServer;
 use causeway_proto::config::{ApplyReply as ConfigReply, ApplyRequest as ConfigRequest};
@@ -122,6 +122,14 @@ pub trait Log: Send + Sync + 'static {
         request: ExecuteRemoteRequest,
         within: Duration,
     ) -> impl Future<Output = Result<ExecuteReply, Status>> + Send;
+    /// A channel to the leader, if it is in contact with a quorum.
+    fn leader_channel(&self) -> Option<Channel> {
+        None
+    }
+    /// Channels to the servers that gossip reports as alive.
+    fn server_channels(&self) -> Vec<Channel> {
+        Vec::new()
+    }
     /// Health of the servers; only on the leader.
     fn health(&self) -> HealthReply {
         HealthReply::default()
@@ -204,6 +212,8 @@ pub struct Handlers<L> {
     pub(crate) mover: Arc<Mover>,
     /// The snapshot that an agent is sending.
     pub(crate) upload: Arc<Upload>,
+    /// The state of drains that is not in the log.
+    drains: drain::Drains,
     /// The acquisitions of locks that wait for their turn.
     pub(crate) acquisitions: locks::Queues,
     /// Held while a config entry is written, so that a checked condition still holds.
@@ -246,6 +256,7 @@ impl<L: Log> Handlers<L> {
             primary: None,
             mover: Arc::default(),
             upload: Arc::default(),
+            drains: drain::Drains::default(),
             acquisitions: locks::Queues::default(),
             config_write: tokio::sync::Mutex::default(),
             copies: ReplicatedPrefixes::new(Vec::new()),

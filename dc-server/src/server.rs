@@ -276,7 +276,11 @@ impl Server {
         );
 
         let router = Arc::new(router);
-        let in_process = Arc::new(InProcessCalls::new(node.clone(), handlers, router.clone()));
+        let in_process = Arc::new(InProcessCalls::new(
+            node.clone(),
+            handlers.clone(),
+            router.clone(),
+        ));
         let replicator = Replicator {
             copies: copies.clone(),
             continuity: primary.continuity.clone(),
@@ -323,6 +327,7 @@ impl Server {
 
         let mut tasks = JoinSet::new();
         tasks.spawn(leader.run(stop.child_token()));
+        tasks.spawn(handlers.keep_drains());
         let channel = router.clone().channel();
         Ok(Self {
             node,

@@ -25,6 +25,7 @@
 pub mod access;
 pub mod audit;
 mod call;
+mod change;
 pub mod consul;
 pub mod drain;
 pub mod imports;
@@ -34,6 +35,7 @@ pub mod member;
 pub mod name;
 pub mod registration;
 pub mod selector;
+mod tally;
 pub mod tunnel;
 pub mod vivaldi;
 

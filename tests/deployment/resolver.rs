@@ -2,6 +2,7 @@
 //! they replace. This file has the instances and the clients that the tests share.
 
 mod callers;
+mod clients;
 mod from_nodes;
 mod listeners;
 mod locality;
@@ -34,7 +35,20 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Starts a deployment that exports [`PORT`] for UDP as well.
 fn start(name: &str) -> Deployment {
+    start_with(name, |_| {})
+}
+
+/// Lets a client agent answer the DNS queries of containers.
+fn serve_containers(machine: &Machine) {
+    if !machine.is_server() {
+        machine.write_config("dns.json", &json!({"addresses": {"dns": "0.0.0.0"}}));
+    }
+}
+
+/// As [`start`], with a further change of each machine's configuration.
+fn start_with(name: &str, more: fn(&Machine)) -> Deployment {
     let prepare = |machine: &Machine| {
+        more(machine);
         if machine.is_server() {
             machine.edit_config("exports.json", |config| {
                 config["exports"]["udp_ports"] = json!([PORT])

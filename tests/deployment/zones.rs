@@ -83,6 +83,26 @@ fn a_zone_leads_to_a_remote_service_and_follows_reloads() {
         ResponseCode::NXDomain
     );
 
+    // After a restart only that zone fails, and the agent's domain inside it still answers.
+    agent.terminate();
+    agent.write_config(
+        "alt.json",
+        &json!({ "alt_domain": "consul.sd.corp.example" }),
+    );
+    agent.start();
+    let code = |name| agent.dig(name, RecordType::A).unwrap().code;
+    assert_eq!(code("mail.corp.example"), ResponseCode::ServFail);
+    wait("the inner domain", TEST_TIMEOUT, || {
+        agent.connect("web.service.consul.sd.corp.example")
+    });
+    causeway_testkit::harness::wait_for_log("the zone answers SERVFAIL", || agent.log());
+    fs::write(&file, zone.as_bytes()).unwrap();
+    wait("the reload", TEST_TIMEOUT, reload);
+    assert_eq!(
+        ["mail.corp.example", "sd.corp.example"].map(code),
+        [ResponseCode::NoError; 2]
+    );
+
     let log = agent.log();
     assert!(log.contains("DEBUG") && !log.contains("hickory"), "{log}");
 }

@@ -21,6 +21,8 @@ pub struct TcpLimits {
     pub connections: usize,
     /// Maximum number of connections of a client address; for IPv6, of a /64 network.
     pub per_client: usize,
+    /// The same for a client in a trusted network, which may be a load balancer or a NAT.
+    pub per_trusted_client: usize,
     /// Idle timeout of a connection.
     pub idle: Duration,
 }
@@ -30,6 +32,7 @@ impl Default for TcpLimits {
         Self {
             connections: 512,
             per_client: 128,
+            per_trusted_client: usize::MAX,
             idle: Duration::from_secs(10),
         }
     }

@@ -52,6 +52,8 @@ pub struct StaticZones {
     indexes: HashMap<LowerName, NameIndex>,
     /// Number of labels of the longest origin.
     max_origin_labels: usize,
+    /// The agent's domains. Their names belong to no zone, even if one contains them.
+    domains: Vec<Name>,
 }
 
 impl std::fmt::Debug for StaticZones {
@@ -77,7 +79,7 @@ pub(crate) enum Match {
 
 impl StaticZones {
     /// Reads a zone file and adds its zone. `domains` are the agent's `domain` and `alt_domain`,
-    /// which the zone must not overlap.
+    /// in which the zone must not lie. If the file cannot be used, the zone answers SERVFAIL.
     pub fn load(&mut self, name: &str, path: &Path, domains: &[&str]) -> Result<(), ZoneError> {
         let domains: Vec<Name> = domains
             .iter()
@@ -88,24 +90,29 @@ impl StaticZones {
         if self.catalog.contains(&LowerName::new(&origin)) {
             return Err(ZoneError::Duplicate(name.to_owned()));
         }
-        if let Some(domain) = domains
-            .iter()
-            .find(|domain| domain.zone_of(&origin) || origin.zone_of(domain))
-        {
+        if let Some(domain) = domains.iter().find(|domain| domain.zone_of(&origin)) {
             return Err(ZoneError::Overlap {
                 zone: name.to_owned(),
                 domain: domain.to_ascii(),
             });
         }
 
-        let text = load::read_file(path)?;
         let invalid = |error| ZoneError::Invalid {
             path: path.to_owned(),
             error,
         };
-        let sets = parser::parse(&text, &origin, &domains).map_err(invalid)?;
+        let parsed = load::read_file(path)
+            .and_then(|text| parser::parse(&text, &origin, &domains).map_err(invalid));
+        let (sets, result) = match parsed {
+            Ok(sets) => (sets, Ok(())),
+            Err(error) => (Default::default(), Err(error)),
+        };
 
-        let index = NameIndex::new(&origin, sets.keys());
+        let mut index = NameIndex::new(&origin, sets.keys());
+        // NXDOMAIN for a name above a domain would deny that domain too (RFC 8020).
+        for domain in domains.iter().filter(|domain| origin.zone_of(domain)) {
+            index.add_ancestors(domain);
+        }
         let mut handler: InMemoryZoneHandler =
             InMemoryZoneHandler::empty(origin.clone(), ZoneType::Primary, AxfrPolicy::Deny);
         handler
@@ -116,7 +123,8 @@ impl StaticZones {
         self.indexes.insert(LowerName::new(&origin), index);
         self.catalog
             .upsert(LowerName::new(&origin), vec![Arc::new(handler)]);
-        Ok(())
+        self.domains = domains;
+        result
     }
 
     /// Whether a name belongs to one of the zones.
@@ -134,7 +142,7 @@ impl StaticZones {
             Match::Delegated => zone.referral(&source),
             Match::Missing => zone.negative(ResponseCode::NXDomain),
         };
-        // The handler has no writers, so its lookups do not fail.
+        // A zone whose file could not be used has no SOA record.
         let reply = reply.unwrap_or_else(|| Reply::empty(ResponseCode::ServFail));
         Some((
             matched,
@@ -147,7 +155,7 @@ impl StaticZones {
 
     /// The most specific zone that contains a name.
     fn find(&self, name: &Name) -> Option<Zone<'_>> {
-        if self.indexes.is_empty() {
+        if self.indexes.is_empty() || self.domains.iter().any(|domain| domain.zone_of(name)) {
             return None;
         }
         // The catalog tries every suffix of the name, and a query may have 127 labels.
@@ -168,17 +176,21 @@ struct NameIndex {
 
 impl NameIndex {
     fn new<'a>(origin: &Name, keys: impl Iterator<Item = &'a RrKey>) -> Self {
-        let mut types: HashMap<Name, BTreeSet<RecordType>> = HashMap::new();
+        let mut index = Self {
+            origin: origin.clone(),
+            types: HashMap::new(),
+        };
         for key in keys {
             let name = Name::from(&key.name);
-            for depth in origin.iter().count()..name.iter().count() {
-                types.entry(name.trim_to(depth)).or_default();
-            }
-            types.entry(name).or_default().insert(key.record_type);
+            index.add_ancestors(&name);
+            index.types.entry(name).or_default().insert(key.record_type);
         }
-        Self {
-            origin: origin.clone(),
-            types,
+        index
+    }
+
+    fn add_ancestors(&mut self, name: &Name) {
+        for depth in self.origin.iter().count()..name.iter().count() {
+            self.types.entry(name.trim_to(depth)).or_default();
         }
     }
 

@@ -9,6 +9,7 @@ mod datacenters;
 mod documents;
 mod registration;
 mod sockets;
+mod stale;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -18,10 +18,14 @@ pub struct Permissions {
 }
 
 impl Permissions {
-    /// Whether the token reads every instance of a service in every datacenter. `own` is this one.
-    pub fn reads_everywhere(&self, own: &str, service: &str) -> bool {
-        Authorizers::new(self, own)
-            .is_ok_and(|all| TokenState::Valid(Arc::new(all)).reads_everywhere(Some(service)))
+    /// The permissions in a datacenter. `own` is this one.
+    pub fn authorizer(&self, own: &str, datacenter: &str) -> Result<Authorizer, RuleError> {
+        let token = if datacenter == own {
+            &self.here
+        } else {
+            &self.elsewhere
+        };
+        token.authorizer(datacenter)
     }
 
     /// Whether both allow the same in every datacenter.

@@ -20,7 +20,7 @@ use super::Failover;
 use super::fake::{at, entry, plain, site, stage};
 use super::tracker::MAX_FILTERED_CHOICES;
 use crate::TEST_TIMEOUT;
-use crate::resolver::{Matcher, Place, Request, RuleError};
+use crate::resolver::{Matcher, Place, Request, RuleError, Way};
 use crate::views::fake::instance;
 use crate::views::{LiveValue, Lookup, ServiceView};
 
@@ -169,7 +169,7 @@ async fn services_that_others_answer_for_are_listed() {
     s.until(plain("db"), "own").await;
     let shown = s
         .failover
-        .remote_services(Instant::now() + TEST_TIMEOUT)
+        .remote_services(Instant::now() + TEST_TIMEOUT, |_| async { Way::Open })
         .await;
     assert_eq!(
         (shown.found, shown.unchecked),
@@ -188,7 +188,7 @@ async fn a_drained_service_is_listed_before_anybody_looks_it_up() {
         .define_with(&[entry("web", &["dc2"], false, "0s")], vec![drain]);
     let shown = s
         .failover
-        .remote_services(Instant::now() + TEST_TIMEOUT)
+        .remote_services(Instant::now() + TEST_TIMEOUT, |_| async { Way::Open })
         .await;
     assert_eq!(shown.found, [("web".to_owned(), Arc::from("dc2"))]);
 }
@@ -218,7 +218,7 @@ async fn looking_at_failover_leaves_other_datacenters_alone() {
     for _ in 0..3 {
         let shown = s
             .failover
-            .remote_services(Instant::now() + TEST_TIMEOUT)
+            .remote_services(Instant::now() + TEST_TIMEOUT, |_| async { Way::Open })
             .await;
         assert_eq!(
             (shown.found.len(), shown.unchecked.len(), open()),
@@ -230,7 +230,7 @@ async fn looking_at_failover_leaves_other_datacenters_alone() {
     s.until(plain("s99"), "dc2").await;
     let shown = s
         .failover
-        .remote_services(Instant::now() + TEST_TIMEOUT)
+        .remote_services(Instant::now() + TEST_TIMEOUT, |_| async { Way::Open })
         .await;
     assert!(
         shown

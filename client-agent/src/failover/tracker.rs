@@ -16,6 +16,7 @@
 //! 1. **Made** by the first lookup. If the needed views are not open,
 //!    [`Failover::cached_selection`] has no answer, and [`Failover::decide`] opens them and waits.
 //!    No choice is kept for a service that exists nowhere, so made-up names take no memory here.
+//!    After a recent recovery, the choice starts from the journal ([`history`]).
 //! 2. **Evaluated** by every lookup and every tick. A decision records the versions of its inputs,
 //!    and the resolver runs only if one has changed, a timer is due, or a view had no content.
 //! 3. **Moved** when the resolver picks another target. That invalidates the [`Guard`]s of cached
@@ -56,6 +57,7 @@
 
 mod clients;
 mod datacenters;
+mod history;
 mod report;
 mod rules;
 mod rules_file;
@@ -558,6 +560,7 @@ impl Failover {
 
         // Boxed to keep the future small: few requests wait here.
         Box::pin(self.0.open_views(&plan, deadline)).await;
+        Box::pin(self.0.resume(plan, deadline)).await;
         self.select_known(request)
     }
 
@@ -600,6 +603,9 @@ impl Failover {
         match inner.exists_anywhere(&plan, has_waited) {
             None => return Ok(Err(plan)),
             Some(false) => return Ok(Ok(Selection::first(plan, None))),
+            Some(true) if !has_waited && inner.may_have_just_recovered(&plan) => {
+                return Ok(Err(plan));
+            }
             Some(true) => {}
         }
 

@@ -131,6 +131,17 @@ impl<T> Default for Machine<T> {
 }
 
 impl<T: Clone + Ord + Debug> Machine<T> {
+    /// The state of a machine that has failed over to `current`, and has seen the preferred targets
+    /// recover at these times.
+    pub fn resumed(current: Option<T>, better_since: BTreeMap<Option<T>, Instant>) -> Self {
+        Self {
+            current,
+            has_decided: true,
+            better_since,
+            ..Self::default()
+        }
+    }
+
     /// The target that serves; `None`: the first.
     pub fn current(&self) -> Option<&T> {
         self.current.as_ref()

@@ -91,6 +91,8 @@ struct Rule {
     subsets: OnceLock<BTreeMap<String, Result<Matcher, FilterError>>>,
     hysteresis: Duration,
     only_passing: bool,
+    /// The log index of the write.
+    index: u64,
 }
 
 impl Rule {
@@ -109,6 +111,7 @@ impl Rule {
                 .and_then(|text| duration::parse(text).ok())
                 .unwrap_or(DEFAULT_HYSTERESIS),
             only_passing: resolver.only_passing,
+            index: entry.modify_index,
             routing,
             subsets: OnceLock::new(),
         })
@@ -178,6 +181,8 @@ pub struct Plan {
     pub entries: Vec<String>,
     /// Time for which a preferred target must be healthy before it answers again.
     pub hysteresis: Duration,
+    /// The log index at which the entry with the failover rule was written.
+    pub(crate) rule_index: u64,
     /// Whether a redirect, a subset or `PrioritizeByLocality` applies.
     pub is_routed: bool,
     /// Whether the last of these does.
@@ -491,6 +496,7 @@ impl Rules {
             first: Arc::new(target),
             entries: rules.iter().map(|rule| rule.name.clone()).collect(),
             hysteresis,
+            rule_index: last.map_or(0, |rule| rule.index),
             is_routed,
             has_last_resort,
             prioritizes_by_locality,

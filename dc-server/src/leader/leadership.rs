@@ -4,11 +4,12 @@
     reason = "this file reads the clock for the leader's timers"
 )]
 
+mod missing;
 mod recovery;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use causeway_proto::command::{Command, Outcome, ReapTombstones, command};
 use causeway_proto::config::Entry;
@@ -18,6 +19,7 @@ use causeway_proto::rejection::Reason;
 use causeway_proto::session::DestroyRequest;
 use causeway_proto::status::RaftConfigurationRequest;
 use causeway_proto::status::status_client::StatusClient;
+use causeway_util::clock::unix_ms;
 use futures::StreamExt;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use parking_lot::{Mutex, MutexGuard};
@@ -26,6 +28,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use self::missing::Missing;
 use super::autopilot::monitor::Pilot;
 use super::coordinates::PendingCoordinates;
 use super::duties::Duties;
@@ -326,11 +329,12 @@ impl Leader {
             );
         }
 
+        let missing = Missing::new(&self.store.state());
         Box::pin(self.recover()).await;
         let d = &self.duties;
         let propose = |command| self.propose(command);
         let own = futures::future::join5(
-            d.members.run(self.follow_members()),
+            d.members.run(self.follow_members(missing)),
             d.servers.run(self.follow_servers()),
             d.sessions.run(self.expire()),
             d.tombstones.run(self.reap()),
@@ -404,7 +408,9 @@ impl Leader {
     }
 
     /// Reconciles the catalog with gossip.
-    async fn follow_members(&self) {
+    async fn follow_members(&self, mut missing: Missing) {
+        let mut grace = Box::pin(tokio::time::sleep(missing::GRACE));
+        let mut is_grace_over = false;
         let mut members = self.members.clone();
         let mut passes = 0_u32;
         let mut full = tokio::time::interval(RECONCILE_INTERVAL);
@@ -413,6 +419,7 @@ impl Leader {
         loop {
             tokio::select! {
                 _ = full.tick() => passes = passes.saturating_add(1),
+                () = &mut grace, if !is_grace_over => is_grace_over = true,
                 changed = members.changed() => if changed.is_err() { return },
             }
             tokio::time::sleep(COALESCE_DELAY).await;
@@ -445,15 +452,25 @@ impl Leader {
             // removed before the second full pass; nor while gossip lacks any voter, which Raft
             // still reaches by address.
             let servers: HashSet<u64> = self.servers().iter().map(|server| server.id).collect();
-            if passes > 1
-                && configuration(&self.consensus)
-                    .voters
+            let voters = configuration(&self.consensus).voters;
+            let seen = voters.iter().filter(|id| servers.contains(id)).count();
+            missing.update(&list, &state, unix_ms(SystemTime::now()));
+            if is_grace_over && 2 * seen > voters.len() {
+                let nodes = missing
+                    .names()
                     .iter()
-                    .all(|id| servers.contains(id))
-            {
+                    .filter_map(|name| catalog_node(&state, name));
+                commands.extend(
+                    nodes.filter_map(|known| {
+                        Some(vec![reconcile::failed(&known.node.name, &known)?])
+                    }),
+                );
+            }
+            if passes > 1 && seen == voters.len() {
                 let nodes = state.nodes(&Default::default()).0;
                 let all: Vec<_> = nodes
                     .iter()
+                    .filter(|n| !missing.names().contains(&n.name.to_lowercase()))
                     .filter_map(|n| catalog_node(&state, &n.name))
                     .collect();
                 commands.extend(

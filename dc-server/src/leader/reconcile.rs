@@ -161,7 +161,8 @@ fn alive(member: &Member, known: Option<&CatalogNode>) -> Option<Command> {
     ))
 }
 
-fn failed(name: &str, known: &CatalogNode) -> Option<Command> {
+/// Marks a node as failed, unless it is already.
+pub(super) fn failed(name: &str, known: &CatalogNode) -> Option<Command> {
     if known.serf.as_deref() == Some("critical") {
         return None;
     }

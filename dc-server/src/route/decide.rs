@@ -13,7 +13,7 @@
 //! 6. Requests for the list of datacenters and for the renewal of a gateway's certificate go to a
 //!    gateway. Our own gateways are refused the list, since they serve it themselves.
 //! 7. Local methods, streams and `stale` reads are answered here without a proof. The exception is
-//!    a consistent read of the Raft configuration.
+//!    a consistent read of the Raft configuration. A `stale` drain is accepted here as well.
 //! 8. Everything else needs the leader. The call is answered here if this server leads, forwarded
 //!    if another one does, and held if no leader is known.
 //!
@@ -26,7 +26,7 @@
 use std::time::Duration;
 
 use causeway_proto::meta::{Consistency, MAX_HOPS, Meta};
-use causeway_proto::method::{EXAMINE, Kind, LIST_DATACENTERS, Method, RENEW};
+use causeway_proto::method::{EXAMINE, Kind, LIST_DATACENTERS, Method, RENEW, SET_DRAIN};
 use causeway_proto::peer::{Peer, Role};
 use causeway_proto::rejection::{NO_PATH, Reason};
 
@@ -166,6 +166,9 @@ pub fn decide(method: &Method, meta: &Meta, caller: Caller, here: &ServerState<'
             Proof::Quorum
         }
         (Kind::Local | Kind::Stream, _) | (Kind::Read, Consistency::Stale) => {
+            return Route::Here(Proof::None);
+        }
+        (Kind::Write, Consistency::Stale) if method.path == SET_DRAIN => {
             return Route::Here(Proof::None);
         }
         // Committing the write proves leadership.

@@ -251,10 +251,12 @@ impl<L: Log> Catalog for Service<L> {
             kinds,
             limit,
             after,
+            service,
         } = request.get_ref();
         let limit = usize::try_from(*limit).unwrap_or(usize::MAX);
         self.read(&request, &[Topic::Journal], |state| {
-            let (changes, complete_after, index) = state.changes(kinds, *after, limit);
+            let (mut changes, complete_after, index) = state.changes(kinds, *after, limit);
+            changes.retain(|change| service.is_empty() || change.may_affect(service));
             (
                 ChangesReply {
                     changes,

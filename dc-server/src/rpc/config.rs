@@ -154,18 +154,23 @@ impl<L: Log> Config for Service<L> {
         }
 
         let mut imports = self.exports.imports();
+        let mut held = self.drains.held_version();
         loop {
+            let held_drains = *held.borrow_and_update();
             let current = imports.borrow_and_update().clone();
-            if request
-                .get_ref()
-                .known
-                .as_ref()
-                .is_some_and(|known| known.imports != current)
-            {
+            if request.get_ref().known.as_ref().is_some_and(|known| {
+                known.imports != current
+                    || known.held_drains.is_some_and(|seen| seen != held_drains)
+            }) {
                 request.metadata_mut().remove(INDEX.as_str());
             }
             tokio::select! {
-                response = self.entries(&request, current) => return response,
+                response = self.entries(&request, current) => {
+                    return Ok(response?.map(|reply| EntriesReply { held_drains, ..reply }));
+                }
+                Ok(()) = held.changed(), if request.get_ref().known.is_some() => {
+                    request.metadata_mut().remove(INDEX.as_str());
+                }
                 // Answer the agents' blocking queries at once.
                 Ok(()) = imports.changed() => {
                     request.metadata_mut().remove(INDEX.as_str());
@@ -189,7 +194,7 @@ impl<L: Log> Service<L> {
         let mut response = self
             .read(request, &[Topic::Configs], |state| {
                 let (entries, index) = state.configs(kind, name);
-                let mut drains = super::drain::active(state);
+                let mut drains = self.drains.active(state);
                 drains.retain(|_| request.get_ref().known.is_some());
                 drains.iter_mut().for_each(|drain| drain.reason.clear());
                 (

@@ -12,7 +12,7 @@ use causeway_proto::operator::{
 use causeway_proto::rejection::Reason;
 use tonic::{Request, Response, Status};
 
-use super::{Log, Service, call_id, drain};
+use super::{Log, Service, call_id};
 use crate::feature;
 
 /// The service under which servers are registered.
@@ -46,7 +46,7 @@ impl<L: Log> Operator for Service<L> {
         &self,
         _: Request<ListDrainsRequest>,
     ) -> Result<Response<ListDrainsReply>, Status> {
-        let drains = drain::active(&self.store.state());
+        let drains = self.drains.active(&self.store.state());
         Ok(self.answer(1).response(ListDrainsReply { drains }))
     }
 
@@ -54,22 +54,7 @@ impl<L: Log> Operator for Service<L> {
         &self,
         request: Request<SetDrainRequest>,
     ) -> Result<Response<SetDrainReply>, Status> {
-        let call = call_id(&request);
-        let command = drain::command(request.into_inner())?;
-        let drain = command.drain.clone().unwrap_or_default();
-        // Ending a drain that cannot exist must not raise the feature level.
-        if drain.remaining_ms == 0 && self.store.state().feature_level() < feature::DRAINS {
-            return Ok(Response::new(SetDrainReply { existed: false }));
-        }
-
-        let existed = self.write(call, Command::Drain(command)).await?.done;
-        tracing::info!(
-            datacenter = drain.datacenter,
-            service = drain.service,
-            reason = drain.reason,
-            seconds = drain.remaining_ms / 1000,
-            "an operator has started, changed or ended a drain"
-        );
+        let existed = self.order_drain(request).await?;
         Ok(Response::new(SetDrainReply { existed }))
     }
 

@@ -7,7 +7,7 @@ pub(crate) mod template;
 mod tests;
 pub(crate) mod validate;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use causeway_proto::access::DerivedToken;
@@ -18,7 +18,7 @@ use causeway_proto::meta::Meta;
 use causeway_proto::query::queries_server::Queries;
 use causeway_proto::query::{
     ApplyReply, ApplyRequest, ExecuteRemoteRequest, ExecuteReply, ExecuteRequest, ExplainReply,
-    GetRequest, ListRequest, PreparedQuery, QueriesReply, Verb,
+    GetRequest, InstanceId, ListRequest, PreparedQuery, QueriesReply, Verb,
 };
 use causeway_proto::rejection::Reason;
 use causeway_util::uuid::v4_from_bits;
@@ -72,13 +72,21 @@ impl<L: Log> Service<L> {
     }
 
     /// Executes a query in this datacenter. Instances near the given node come first.
-    fn execute_here(&self, query: &PreparedQuery, limit: i64, near: &str) -> ExecuteReply {
+    fn execute_here(
+        &self,
+        query: &PreparedQuery,
+        limit: i64,
+        near: &str,
+        failed: &[InstanceId],
+    ) -> ExecuteReply {
         let service = query.service.clone().unwrap_or_default();
         // Tags are compared below, since a query may exclude some.
         let state = self.store.state();
         let (instances, _) = state.service_health(&service.service, &[], &Default::default());
         let seed = (self.random)() as u64;
         let mut instances = select::select(&service, instances, &mut SmallRng::seed_from_u64(seed));
+        let failed: BTreeSet<_> = failed.iter().map(|id| (&id.node, &id.service_id)).collect();
+        instances.retain(|one| !failed.contains(&(&one.node.name, &one.service.id)));
         state.sort_by_distance(near, &mut instances, |i| &i.node.name);
         select::prefer_local_instance(&mut instances, near);
         select::limit(&mut instances, limit);
@@ -219,7 +227,7 @@ impl<L: Log> Service<L> {
 
     /// The drained datacenters that one execution of a query for this service avoids.
     fn avoided_for(&self, service: &str) -> Vec<String> {
-        let drains = super::drain::active(&self.store.state());
+        let drains = self.drains.active(&self.store.state());
         if drains.is_empty() {
             return Vec::new();
         }
@@ -399,6 +407,7 @@ impl<L: Log> Queries for Service<L> {
             agent,
             ip,
             ignores_drains,
+            failed,
         } = request.get_ref();
         let query = self.resolved(id_or_name)?;
         let near = match (
@@ -413,7 +422,7 @@ impl<L: Log> Queries for Service<L> {
             "_ip" => self.node_at(ip),
             node => node.to_owned(),
         };
-        let mut reply = self.execute_here(&query, *limit, &near);
+        let mut reply = self.execute_here(&query, *limit, &near, failed);
         let avoided = if *ignores_drains
             || reply
                 .instances
@@ -453,7 +462,7 @@ impl<L: Log> Queries for Service<L> {
         let ExecuteRemoteRequest { query, limit } = request.into_inner();
         Ok(self
             .answer(1)
-            .response(self.execute_here(&query.unwrap_or_default(), limit, "")))
+            .response(self.execute_here(&query.unwrap_or_default(), limit, "", &[])))
     }
 
     async fn explain(

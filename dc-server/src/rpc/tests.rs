@@ -969,6 +969,7 @@ async fn who_was_told_other_imports_does_not_wait_for_a_change() {
         ..Meta::default()
     };
     let known = config::KnownImports {
+        held_drains: None,
         imports: Some(config::Imports::default()),
     };
     let request = config::ListRequest {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use causeway_proto::channel::Channel;
 use causeway_proto::command;
 use causeway_proto::config::{ApplyReply, ApplyRequest};
 use causeway_proto::coordinate::{Datacenter, NodeCoordinate};
@@ -142,6 +143,24 @@ impl rpc::Log for Node {
             )
             .await;
         reply.map(tonic::Response::into_inner)
+    }
+
+    fn leader_channel(&self) -> Option<Channel> {
+        Some(
+            self.consensus
+                .network()
+                .channel_at(self.consensus.leader_address()?),
+        )
+    }
+
+    fn server_channels(&self) -> Vec<Channel> {
+        let members = self.gateways.members.borrow().clone();
+        members
+            .iter()
+            .filter(|member| member.is_server() && member.is_alive())
+            .filter_map(|member| member.rpc_addr())
+            .map(|address| self.consensus.network().channel_at(address))
+            .collect()
     }
 
     fn health(&self) -> HealthReply {

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use causeway_proto::catalog::{ServiceCount, ServiceCounts};
+use causeway_proto::catalog::{ServiceCount, ServiceCounts, Tally};
 
 use super::state::{ServiceRow, State};
 
@@ -22,6 +22,7 @@ struct Count<'a> {
     warning: u32,
     critical: u32,
     modify_time_ms: u64,
+    tally: Tally,
 }
 
 fn owned(names: BTreeSet<&str>) -> Vec<String> {
@@ -43,6 +44,9 @@ impl ServiceRow {
                     .external_sources
                     .extend(service.meta.get("external-source").map(String::as_str));
                 count.instances += 1;
+                count
+                    .tally
+                    .count(service, instance.checks.iter().map(|check| &**check));
                 count.modify_time_ms = count.modify_time_ms.max(service.modify_time_ms);
                 for check in &instance.checks {
                     match check.status.as_str() {
@@ -63,6 +67,7 @@ impl ServiceRow {
                 warning: count.warning,
                 critical: count.critical,
                 modify_time_ms: count.modify_time_ms,
+                tally: Some(count.tally),
             };
             all.into_iter().map(count).collect()
         })

@@ -45,6 +45,8 @@ pub const LIST_DATACENTERS: &str = "/causeway.federation.v1.Directory/Sites";
 pub const EXAMINE: &str = "/causeway.federation.v1.Directory/Examine";
 /// Renews a certificate; served by the gateways of every datacenter.
 pub const RENEW: &str = "/causeway.federation.v1.Directory/Renew";
+/// Starts or ends a drain. As a `stale` call, it needs no leader.
+pub const SET_DRAIN: &str = "/causeway.operator.v1.Operator/SetDrain";
 
 /// Restores a snapshot. The call with the last chunk writes the whole state to the log.
 pub const RESTORE: &str = "/causeway.snapshot.v1.Snapshots/Restore";

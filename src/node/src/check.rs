@@ -17,11 +17,20 @@ use super::{acl, agent, checks, dns, gossip, http, rate_limits, server, telemetr
 ///
 /// The first invalid key, with its allowed values; or two listeners with the same address.
 pub fn check(plan: &Plan) -> Result<Vec<String>, ConfigError> {
+    let warnings = without_zones(plan)?;
+    dns::load_zones(plan)?
+        .1
+        .into_iter()
+        .next()
+        .map_or(Ok(warnings), Err)
+}
+
+/// As [`check`], for a start, which a zone file must not prevent.
+pub(crate) fn without_zones(plan: &Plan) -> Result<Vec<String>, ConfigError> {
     crate::log::check(&plan.settings)?;
     registry::check_meta(&plan.node_meta)
         .map_err(|e| plan.settings.error(&t::NODE_META, format!("invalid: {e}")))?;
-    // This reads the zone files too. Host names of recursors need not resolve for a valid
-    // configuration.
+    // Host names of recursors need not resolve for a valid configuration.
     dns::config(plan, |_, port| Ok(vec![([0; 4], port).into()]))?;
     telemetry::naming(plan)?;
     agent::coordinate_pace(plan)?;
@@ -314,7 +323,7 @@ mod tests {
                 r#"overlaps "consul.""#,
             ),
             (
-                r#"zones { name = "example" file = "GOOD" }"#,
+                r#"zones { name = "sd.example" file = "GOOD" }"#,
                 r#"overlaps "sd.example.""#,
             ),
         ] {

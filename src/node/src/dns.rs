@@ -9,7 +9,7 @@ use std::time::Duration;
 use causeway_config::options::{ConfigError, table as t, value};
 use causeway_config::plan;
 use causeway_config::plan::Plan;
-use causeway_dns::zones::StaticZones;
+use causeway_dns::zones::{StaticZones, ZoneError};
 
 /// Resolves a host and port.
 pub type LookUp = fn(&str, u16) -> std::io::Result<Vec<SocketAddr>>;
@@ -53,32 +53,53 @@ fn recursor(text: &str, look_up: LookUp) -> Result<causeway_dns::Recursor, Unusa
         .ok_or(UnusableRecursor::NoAddress)
 }
 
-/// Loads the files of `dns_config.zones`.
-fn load_zones(plan: &Plan) -> Result<StaticZones, ConfigError> {
+/// Loads the files of `dns_config.zones`. Also returns the errors of the files that cannot be used.
+pub(crate) fn load_zones(plan: &Plan) -> Result<(StaticZones, Vec<ConfigError>), ConfigError> {
     let domains: Vec<&str> = [plan.domain.as_str()]
         .into_iter()
         .chain(plan.alt_domain.as_deref())
         .collect();
     let mut zones = StaticZones::default();
+    let mut broken = Vec::new();
     for zone in plan.zone_files()? {
-        zones
-            .load(&zone.name, &zone.file, &domains)
-            .map_err(|error| {
-                ConfigError::new(&zone.origin, format!("key {:?}: {error}", t::DNS_ZONES.key))
-            })?;
+        let Err(error) = zones.load(&zone.name, &zone.file, &domains) else {
+            continue;
+        };
+        let located =
+            ConfigError::new(&zone.origin, format!("key {:?}: {error}", t::DNS_ZONES.key));
+        match error {
+            ZoneError::Read { .. } | ZoneError::TooLarge(_) | ZoneError::Invalid { .. } => {
+                broken.push(located)
+            }
+            ZoneError::InvalidName(_) | ZoneError::Duplicate(_) | ZoneError::Overlap { .. } => {
+                return Err(located);
+            }
+        }
     }
-    Ok(zones)
+    Ok((zones, broken))
 }
 
 /// Reads the settings of DNS for a start or a reload, on a blocking thread, since zone files are
-/// read and names of recursors resolved.
-pub async fn resolved(plan: &Plan) -> Result<causeway_dns::Config, ConfigError> {
+/// read and names of recursors resolved. Also returns the errors of zone files.
+pub async fn resolved(
+    plan: &Plan,
+) -> Result<(causeway_dns::Config, Vec<ConfigError>), ConfigError> {
     let plan = plan.clone();
-    let read = tokio::task::spawn_blocking(move || config(&plan, look_up)).await;
+    let read = tokio::task::spawn_blocking(move || {
+        let (zones, broken) = load_zones(&plan)?;
+        Ok((
+            causeway_dns::Config {
+                zones: Arc::new(zones),
+                ..config(&plan, look_up)?
+            },
+            broken,
+        ))
+    })
+    .await;
     read.unwrap_or_else(|e| Err(ConfigError::new("configuration", e.to_string())))
 }
 
-/// Reads the settings of DNS, and its zone files. `look_up` resolves the names of recursors.
+/// Reads the settings of DNS, without the zones. `look_up` resolves the names of recursors.
 pub fn config(plan: &Plan, look_up: LookUp) -> Result<causeway_dns::Config, ConfigError> {
     let s = &plan.settings;
     let seconds = |def: &'static causeway_config::options::Def| -> Result<u32, ConfigError> {
@@ -153,7 +174,7 @@ pub fn config(plan: &Plan, look_up: LookUp) -> Result<causeway_dns::Config, Conf
         a_record_limit: size(&t::DNS_A_RECORD_LIMIT)?,
         enable_truncate: s.bool(&t::DNS_ENABLE_TRUNCATE),
         query_timeout: causeway_dns::Config::default().query_timeout,
-        zones: Arc::new(load_zones(plan)?),
+        zones: Arc::default(),
         recursors,
         recursor_ca_file: s
             .optional_string(&t::DNS_RECURSOR_CA_FILE)
@@ -174,6 +195,10 @@ pub fn config(plan: &Plan, look_up: LookUp) -> Result<causeway_dns::Config, Conf
         tcp: causeway_dns::config::TcpLimits {
             connections: count(&t::DNS_TCP_MAX_CONNECTIONS)?,
             per_client: count(&t::DNS_TCP_MAX_CONNECTIONS_PER_CLIENT)?,
+            per_trusted_client: match s.is_set(&t::DNS_TCP_MAX_CONNECTIONS_PER_CLIENT) {
+                true => count(&t::DNS_TCP_MAX_CONNECTIONS_PER_CLIENT)?,
+                false => usize::MAX,
+            },
             idle: s
                 .duration(&t::DNS_TCP_IDLE_TIMEOUT)
                 .max(Duration::from_secs(1)),

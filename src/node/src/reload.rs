@@ -83,7 +83,10 @@ impl Reloader {
         server::check_entries(&plan)?;
         // Not reloadable, as in Consul: HTTP and DNS must agree.
         let translate_wan_addrs = shared.plan.settings.bool(&t::TRANSLATE_WAN_ADDRS);
-        let dns = dns::resolved(&plan).await?;
+        let (dns, broken_zones) = dns::resolved(&plan).await?;
+        if let Some(error) = broken_zones.into_iter().next() {
+            return Err(error.into());
+        }
         let dns = causeway_dns::Config {
             translate_wan_addrs,
             ..dns

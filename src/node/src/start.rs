@@ -44,7 +44,7 @@ pub(super) async fn start(
     large_reads: &Handle,
 ) -> Result<(Node, Signals), StartError> {
     // Checks without side effects.
-    let mut warnings = check::check(&plan)?;
+    let mut warnings = check::without_zones(&plan)?;
     warnings.extend(certificates::disable_rpc_tls_if_https_only(&mut plan));
     let mut data_dir = datadir::inspect(&plan)?;
     let materials = Materials::load(&plan, &mut warnings)?;
@@ -54,8 +54,12 @@ pub(super) async fn start(
     let sinks = Sinks::of(&plan.settings)?;
     let limit_settings = LimitSettings::of(&plan)?;
     let mut gossip_config = gossip::config(&plan, &data_dir.node_id)?;
+    let (dns, broken_zones) = dns::resolved(&plan).await?;
+    warnings.extend(broken_zones.iter().map(|error| {
+        format!("{error}; the zone answers SERVFAIL until you correct its file and reload")
+    }));
     let agent_settings = agent::Settings {
-        dns: dns::resolved(&plan).await?,
+        dns,
         coordinate_pace: agent::coordinate_pace(&plan)?,
     };
     let authority = plan

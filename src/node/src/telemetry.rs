@@ -3,6 +3,7 @@
 pub(crate) mod sinks;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write as _;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -38,7 +39,24 @@ pub fn now() -> u64 {
 
 /// Installs the recorder of metrics; `None`: there is already one.
 pub(super) fn install() -> Option<PrometheusHandle> {
-    PrometheusBuilder::new().install_recorder().ok()
+    let handle = PrometheusBuilder::new().install_recorder().ok()?;
+    count_panics();
+    Some(handle)
+}
+
+/// A panic ends only its own task, so nothing else would show it.
+fn count_panics() {
+    let panics = metrics::counter!("causeway_panics_total");
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        panics.increment(1);
+        print(panic);
+        // The logger may be what has panicked. Tests look for this line.
+        let _ = writeln!(
+            std::io::stderr(),
+            "This panic is a defect of Causeway. Please report it, and restart the process."
+        );
+    }));
 }
 
 /// Starts to measure the process, and to send each interval to the collectors. `server`: the server
@@ -224,6 +242,18 @@ async fn measure(server: Option<&Channel>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_panic_on_any_thread_is_counted() {
+        let recorder = PrometheusBuilder::new().build_recorder();
+        metrics::with_local_recorder(&recorder, count_panics);
+        assert!(std::thread::spawn(|| panic!("on purpose")).join().is_err());
+        let text = recorder.handle().render();
+        let count = text
+            .lines()
+            .find_map(|line| line.strip_prefix("causeway_panics_total "));
+        assert!(count.is_some_and(|count| count != "0"), "{text}");
+    }
 
     #[test]
     fn removed_members_are_forgotten() {

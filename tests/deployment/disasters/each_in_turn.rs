@@ -160,7 +160,7 @@ impl Round<'_> {
     /// The services and callers that `what-if` expects to have no answer.
     fn forecast(&self) -> Vec<(String, String)> {
         let text = wait("a second path", TEST_TIMEOUT, || {
-            let text = printed(&self.federation(&["what-if"]));
+            let text = printed(&self.federation(&["what-if", "-all"]));
             if text.starts_with("Names that would have no answer:") && !text.contains("Paths that")
             {
                 Ok(text)

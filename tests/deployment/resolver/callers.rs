@@ -15,7 +15,10 @@ use crate::fixture::{Deployment, Machine, Options, printed};
 
 const INVENTORY: &str = "/v1/health/service/db?";
 
-fn until<T: PartialEq<E> + Debug, E: Debug>(expected: E, ask: impl Fn() -> Result<T, String>) {
+pub(super) fn until<T: PartialEq<E> + Debug, E: Debug>(
+    expected: E,
+    ask: impl Fn() -> Result<T, String>,
+) {
     wait(&format!("{expected:?}"), TEST_TIMEOUT, || match ask()? {
         found if found == expected => Ok(()),
         found => Err(format!("{found:?}")),
@@ -65,9 +68,8 @@ fn start() -> (Deployment, Responder) {
             machine.edit_config("exports.json", |config| {
                 config["exports"]["services"] = json!(["web", "db", "lock"])
             });
-        } else {
-            machine.write_config("dns.json", &json!({"addresses": {"dns": "0.0.0.0"}}));
         }
+        super::serve_containers(machine);
     };
     let deployment = Deployment::start_with(
         "callers",
@@ -85,7 +87,7 @@ fn start() -> (Deployment, Responder) {
         &deployment,
         json!({"Name": "*", "Hysteresis": "0s", "Failover": {"*": order}}),
     );
-    for name in ["db", "lock", "private"] {
+    for name in ["db", "lock", "private", "web"] {
         let query = json!({"Name": name, "Service": {"Service": name, "Failover": order}});
         deployment
             .server("dc1")
@@ -97,6 +99,8 @@ fn start() -> (Deployment, Responder) {
             )
             .ok()
             .unwrap();
+    }
+    for name in ["db", "lock", "private"] {
         for at in ["dc1", "dc2"] {
             let meta = json!({"causeway-stay-local": (name == "lock").to_string()});
             let fields = json!({"ID": format!("{name}-{at}"), "Meta": meta});
@@ -141,6 +145,10 @@ fn a_drain_moves_only_those_who_can_follow(deployment: &Deployment) {
         );
     }
     assert!(!warnings.contains("db stays"), "{warnings}");
+    until(json!([{"Service": "db", "Datacenter": "dc2"}]), || {
+        host.get("/v1/internal/elsewhere", &deployment.token("dc1"))
+            .json()
+    });
     let explained = printed(&host.cli_as(&deployment.token("dc1"), &["resolve", "private"]));
     assert!(
         explained.contains("no known way to private.service.dc2"),
@@ -209,16 +217,101 @@ fn a_stale_read_is_as_new_as_dns(deployment: &Deployment) {
             json!({"ID": id, "Tags": [tag]}),
         )
     };
-    let primary = |token| host.get(&format!("{INVENTORY}dc=dc3&tag=primary&stale"), token);
+    let primary = |token: &str| host.get(&format!("{INVENTORY}dc=dc3&tag=primary&stale"), token);
     tag("old", "primary");
+    let narrow = |nodes: &str| {
+        deployment
+            .create_token(&format!(
+                r#"service "db" {{ policy = "read" }} node_prefix "{nodes}" {{ policy = "read" }}"#
+            ))
+            .secret
+    };
+    let (seeing, blind) = (narrow("dc3-"), narrow("dc2-"));
+    let in_catalog = || {
+        Ok::<_, String>(
+            host.get("/v1/catalog/service/db?dc=dc3&tag=primary&stale", &seeing)
+                .json()?[0]["ServiceID"]
+                .clone(),
+        )
+    };
     until("old", || rows(&primary(&token)));
+    until("old", || rows(&primary(&seeing)));
+    until("", || rows(&primary(&blind)));
+    until("old", in_catalog);
     tag("old", "replica");
     tag("new", "primary");
     // The token of DNS reads the view.
     until("new", || rows(&primary("")));
     deployment.server("dc3").kill();
-    let answer = wait("an answer", TEST_TIMEOUT, || primary(&token).ok());
-    assert_eq!(rows(&answer).unwrap(), "new");
+    for (token, expected) in [(&token, "new"), (&seeing, "new"), (&blind, "")] {
+        let answer = wait("an answer", TEST_TIMEOUT, || primary(token).ok());
+        assert_eq!(rows(&answer).unwrap(), expected);
+    }
+    assert_eq!(wait("the catalog", TEST_TIMEOUT, in_catalog), "new");
+}
+
+fn slips_in_a_rule_get_warnings(deployment: &Deployment) {
+    let operator = deployment.server("dc1");
+    let entry = json!({"Kind": "service-resolver", "Name": "slip", "Meta": {"causeway-share": "dc1=1"}, "Failover": {"*": {"Datacenters": ["dc-2"]}}});
+    std::fs::write(operator.home.join("slip.json"), entry.to_string()).unwrap();
+    let text = printed(&operator.cli(&["config", "write", "slip.json"]));
+    for warning in [
+        "the keys of Meta that set fields are",
+        "no datacenter \"dc-2\"",
+    ] {
+        assert!(text.contains(warning), "{text}");
+    }
+}
+
+fn an_agent_that_missed_the_outage_waits_for_the_hysteresis(deployment: &Deployment) {
+    let (host, owner) = (deployment.agent("dc1"), deployment.server("dc1"));
+    write_resolver(
+        deployment,
+        json!({"Name": "slow", "Hysteresis": "1h", "Failover": {"*": {"Datacenters": ["dc2"]}}}),
+    );
+    let recorded = |at: &str| rows(&host.get(&format!("/v1/health/service/slow?dc={at}"), ""));
+    for (at, machine) in [("dc1", owner), ("dc2", deployment.agent("dc2"))] {
+        register(deployment, machine, "slow", "passing", json!({"ID": at}));
+        until(at, || recorded(at));
+    }
+    for (status, expected) in [("fail", "dc1:ttl"), ("pass", "dc1")] {
+        set_status(deployment, owner, "dc1", status);
+        until(expected, || recorded("dc1"));
+    }
+    until("dc2", || serving(host, "slow.service"));
+    until("dc2", || {
+        rows(&owner.get("/v1/health/service/slow?passing", ""))
+    });
+}
+
+/// Expects that two of the three servers of dc1 are down.
+fn a_drain_needs_no_leader(deployment: &Deployment) {
+    let (host, servers) = (deployment.agent("dc1"), deployment.servers("dc1"));
+    let order = |words: &[&str], expected: &str| {
+        let args = [&["federation", "drain"], words, &["dc1"]].concat();
+        wait(expected, TEST_TIMEOUT, || {
+            let text = printed(
+                &deployment
+                    .server("dc2")
+                    .cli_as(&deployment.token("dc1"), &args),
+            );
+            text.contains(expected).then_some(()).ok_or(text)
+        });
+    };
+    order(&["-reason", "blackout"], "dc1 has no leader");
+    until("dc2", || serving(host, "web.service"));
+    until("dc2", || serving(host, "web.query"));
+
+    servers[1].start();
+    let has_written = |server: &&Machine| {
+        server
+            .log()
+            .lines()
+            .any(|line| line.contains("blackout") && line.contains("in_memory=false"))
+    };
+    until(true, || Ok(servers.iter().any(has_written)));
+    order(&["-undo"], "dc1: uses dc1 again");
+    until("dc1", || serving(host, "web.service"));
 }
 
 fn failures_count_without_a_leader(deployment: &Deployment) {
@@ -234,17 +327,18 @@ fn failures_count_without_a_leader(deployment: &Deployment) {
     until("lock-dc1 doomed", locks);
     servers[1..].iter().for_each(|server| server.kill());
     until("lock-dc1", locks);
-    until(1, || {
-        Ok(host
-            .dig("lock.service.consul", RecordType::A)?
-            .answers
-            .len())
-    });
+    for name in ["lock.service.consul", "lock.query.consul"] {
+        until(1, || Ok(host.dig(name, RecordType::A)?.answers.len()));
+    }
 
     assert_eq!(serving(host, "web.service").unwrap(), "dc1");
     for (is_healthy, expected) in [(false, "dc2"), (true, "dc1")] {
         host.set_healthy("web", is_healthy);
         until(expected, || serving(host, "web.service"));
+        until(expected, || serving(host, "web.query"));
+        until(expected, || {
+            Ok(host.get("/v1/query/web/execute?stale", "").json()?["Datacenter"].clone())
+        });
     }
 }
 
@@ -254,6 +348,20 @@ fn no_caller_gets_a_worse_answer_than_the_agent_could_give() {
     let (deployment, _program) = start();
     a_drain_moves_only_those_who_can_follow(&deployment);
     an_inventory_keeps_its_rows(&deployment);
+    slips_in_a_rule_get_warnings(&deployment);
+    an_agent_that_missed_the_outage_waits_for_the_hysteresis(&deployment);
     a_stale_read_is_as_new_as_dns(&deployment);
+
+    // A machine dies while the only server of dc3 is down. The server notices that meanwhile.
+    deployment.agent("dc3").kill();
+    deployment.server("dc3").start();
     failures_count_without_a_leader(&deployment);
+    a_drain_needs_no_leader(&deployment);
+    until("serfHealth", || {
+        Ok(deployment
+            .server("dc3")
+            .get("/v1/health/state/critical", "")
+            .json()?[0]["CheckID"]
+            .clone())
+    });
 }

@@ -1,13 +1,14 @@
 //! A container reaches a service of another datacenter as `docs/containers.md` says.
 
 use std::fs;
-use std::io::Read;
+use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use causeway_testkit::harness::{TEST_TIMEOUT, dns, wait};
 use causeway_testkit::lab::{Space, cable};
 use causeway_testkit::manual::code_block;
+use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 
@@ -124,7 +125,7 @@ fn a_listener_serves_the_networks_that_both_datacenters_allow() {
     let slip = json!({ "service": "db.service.consul", "address": "172.17.0.1:15433", "allow_from": ["172.17.0.0/24"] });
     host.write_config(
         "more.json",
-        &json!({ "listeners": [tagged, redirected, replicas, rival, slip] }),
+        &json!({ "listeners": [tagged, redirected, replicas, rival, slip], "dns_config": { "tcp_idle_timeout": "10m" } }),
     );
     host.terminate();
     host.start();
@@ -167,6 +168,31 @@ fn a_listener_serves_the_networks_that_both_datacenters_allow() {
             .ok_or_else(|| format!("{ports:?}"))
     });
     assert_eq!(shadowed(RecordType::A).unwrap().answers, []);
+    // The same holds while any other program has the service's port.
+    let program = Responder::start(host, Ipv4Addr::new(172, 17, 0, 1), "local");
+    assert_eq!(dig(&allowed, NAME, RecordType::A).unwrap().answers, []);
+    drop(program);
+    await_address(&allowed, NAME, "172.17.0.1");
+
+    // A load balancer has more connections than a public address may have.
+    allowed.within(|| {
+        let mut query = Message::query();
+        query.add_query(Query::query(NAME.parse().unwrap(), RecordType::A));
+        let query = query.to_vec().unwrap();
+        let framed = [
+            &u16::try_from(query.len()).unwrap().to_be_bytes()[..],
+            &query,
+        ]
+        .concat();
+        let sockets: Vec<_> = (0..200)
+            .map(|_| TcpStream::connect("172.17.0.1:53").unwrap())
+            .collect();
+        for mut socket in sockets.iter().rev() {
+            socket.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+            socket.write_all(&framed).unwrap();
+            socket.read_exact(&mut [0; 2]).unwrap();
+        }
+    });
     let local = host
         .within(|| dns::query_at(host.local(53), NAME, RecordType::A, TEST_TIMEOUT))
         .unwrap();

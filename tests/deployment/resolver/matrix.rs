@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use causeway_testkit::harness::http::Answer;
-use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, dns, wait};
+use causeway_testkit::lab::Space;
 use causeway_util::percent;
 use hickory_proto::rr::{RData, RecordType};
 use serde_json::{Value, json};
 
+use super::listeners::container;
 use super::{
     PORT, Responder, ask_by_tcp, ask_by_udp, register, set_status, udp_socket, write_resolver,
 };
@@ -107,6 +109,9 @@ fn selectors() -> [Selector; 5] {
 /// The lookups of one selector in one state.
 struct Lookup<'a> {
     caller: &'a Machine,
+    /// A container on the caller's machine.
+    container: &'a Space,
+    has_leader: bool,
     selector: &'a Selector,
     /// The datacenter that the lookups name, if any.
     named: Option<&'a str>,
@@ -193,6 +198,36 @@ impl Lookup<'_> {
         Ok(found)
     }
 
+    /// The instances whose addresses a container gets. It cannot use virtual ones.
+    fn in_container(&self, name: &str) -> Result<Names, String> {
+        let name = [Some(name), self.named, Some("consul")]
+            .into_iter()
+            .flatten()
+            .collect::<Vec<_>>()
+            .join(".");
+        let bridge = SocketAddr::from(([172, 17, 0, 1], 8600));
+        let reply = self
+            .container
+            .within(|| dns::query_at(bridge, &name, RecordType::SRV, TEST_TIMEOUT))?;
+        let names = reply.glue.iter().map(|(target, address)| {
+            let is_at = |one: &&Instance| {
+                one.host.map_or(!address.is_loopback(), |host| {
+                    address.octets() == [127, 0, 0, host]
+                })
+            };
+            let one = INSTANCES
+                .iter()
+                .find(is_at)
+                .unwrap_or_else(|| panic!("{name} is at {address}"));
+            self.accept(format!(
+                "{}/{}",
+                target.to_string().rsplit('.').nth(2).unwrap(),
+                one.id
+            ))
+        });
+        Ok(names.collect())
+    }
+
     fn get(&self, path: &str, params: &[&str]) -> Answer {
         let named = self
             .named
@@ -251,7 +286,18 @@ impl Lookup<'_> {
                     .json()?,
             )
         };
-        let ways: [(&str, Way<'_>); 8] = [
+        let execute = |mode: &str| {
+            self.by_list(
+                &self
+                    .get(&format!("/v1/query/{query}/execute"), &[mode])
+                    .json()?["Nodes"],
+            )
+        };
+        let ways: [(&str, Way<'_>); 11] = [
+            ("DNS in a container", &|| self.in_container(&service)),
+            ("query in a container", &|| {
+                self.in_container(&format!("{query}.query"))
+            }),
             ("DNS and TCP", &|| self.by_dns(&service, false)),
             ("DNS and UDP", &|| self.by_dns(&service, true)),
             ("health", &|| health("")),
@@ -266,15 +312,14 @@ impl Lookup<'_> {
             ("query by DNS", &|| {
                 self.by_dns(&format!("{query}.query"), false)
             }),
-            ("query by HTTP", &|| {
-                self.by_list(
-                    &self
-                        .get(&format!("/v1/query/{query}/execute"), &[])
-                        .json()?["Nodes"],
-                )
-            }),
+            ("query by HTTP", &|| execute("")),
+            ("stale query", &|| execute("stale")),
         ];
         for (way, ask) in ways {
+            // As in Consul, these ask for current data, which only a leader has.
+            if !self.has_leader && ["health", "blocking health", "query by HTTP"].contains(&way) {
+                continue;
+            }
             let what = format!(
                 "{state}, {}, {way}: {:?}",
                 self.selector.name,
@@ -356,12 +401,15 @@ fn populate(deployment: &Deployment) -> Vec<Responder> {
 #[test]
 #[ignore = "needs root"]
 fn every_way_of_asking_leads_to_the_same_instances() {
-    let deployment = super::start("matrix");
+    let deployment = super::start_with("matrix", super::serve_containers);
     let _responders = populate(&deployment);
     let caller = deployment.agent("dc3");
     let selectors = selectors();
+    let inside = container(caller, 17);
     let lookup = |selector, named, serving| Lookup {
         caller,
+        container: &inside,
+        has_leader: true,
         selector,
         named,
         serving,
@@ -393,4 +441,26 @@ fn every_way_of_asking_leads_to_the_same_instances() {
 
     deployment.cut("dc2");
     check("the link is cut", None, "dc1");
+
+    let caller = deployment.agent("dc1");
+    let inside = container(caller, 17);
+    let check = |state, has_leader| {
+        for selector in &selectors {
+            Lookup {
+                caller,
+                container: &inside,
+                has_leader,
+                selector,
+                named: None,
+                serving: "dc1",
+            }
+            .check(state);
+        }
+    };
+    check("before the loss of the leader", true);
+    deployment.servers("dc1")[1..]
+        .iter()
+        .for_each(|server| server.kill());
+    super::callers::until("", || caller.get("/v1/status/leader", "").json());
+    check("no leader", false);
 }

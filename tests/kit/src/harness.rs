@@ -172,7 +172,7 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// Temporary directory, removed on drop unless the test failed.
+/// Temporary directory, removed on drop unless the test failed. A panic in a log fails the test.
 pub struct Dir(pub PathBuf, TempDir);
 
 impl Dir {
@@ -180,13 +180,35 @@ impl Dir {
         let dir = TempDir::with_prefix(format!("causeway-{name}-")).unwrap();
         Self(dir.path().to_owned(), dir)
     }
+
+    /// The panics that agents have written to logs below this directory; empty: none.
+    pub fn panics(&self) -> String {
+        let found = Command::new("grep")
+            .args([
+                "-rsaF",
+                "-B4",
+                "--include=log",
+                "--include=log.*",
+                "--include=*.log",
+                "--exclude-dir=raft",
+            ])
+            .arg("This panic is a defect of Causeway")
+            .arg(&self.0)
+            .output();
+        printed(&found.expect("grep"))
+    }
 }
 
 impl Drop for Dir {
     fn drop(&mut self) {
-        if std::thread::panicking() {
+        let panics = self.panics();
+        if std::thread::panicking() || !panics.is_empty() {
             self.1.disable_cleanup(true);
-            eprintln!("the files of the failed test are in {}", self.0.display());
+            eprintln!(
+                "{panics}the files of the failed test are in {}",
+                self.0.display()
+            );
+            assert!(std::thread::panicking(), "a task of an agent panicked");
         }
     }
 }

@@ -289,6 +289,26 @@ pub struct ServiceSummary {
     pub modify_time: String,
 }
 
+/// An entry of `/v1/health/services?brief`.
+#[derive(Debug, Clone, Default, PartialEq, serde::Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ServiceTally {
+    /// The name of the service.
+    pub name: String,
+    /// The number of instances whose checks all pass.
+    pub passing: u32,
+    /// The number of instances whose worst check has a warning.
+    pub warning: u32,
+    /// The number of the other instances.
+    pub critical: u32,
+    /// Whether a healthy instance sets `causeway-stay-local`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stays_local: bool,
+    /// The value of `causeway-peers`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub peers: String,
+}
+
 /// An entry of `/v1/exported-services` or `/v1/imported-services`.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

@@ -385,6 +385,7 @@ async fn connections_of_all_transports_are_limited() {
         config.tcp = TcpLimits {
             connections: 3,
             per_client: 2,
+            per_trusted_client: 2,
             idle,
         }
     });

@@ -463,7 +463,7 @@ fn in_static_zone(
     context: &QueryContext,
     question: &Question,
 ) -> Option<(Match, Reply)> {
-    // Static zones never overlap the agent's domains.
+    // The agent's domains go before a zone that contains them.
     if !matches!(
         question,
         Question::Outside | Question::AboveAddresses | Question::Ptr(_)

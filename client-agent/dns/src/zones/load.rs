@@ -21,7 +21,7 @@ pub enum ZoneError {
     /// Another zone has the same name.
     #[error("the zone {0:?} is defined twice")]
     Duplicate(String),
-    /// The zone lies in a domain of the agent, or contains it.
+    /// The zone lies in a domain of the agent.
     #[error(
         "the zone {zone:?} overlaps {domain:?}, which the agent serves as its domain or alt_domain"
     )]

@@ -332,7 +332,7 @@ fn files_and_names_of_zones_are_checked() {
         ("Corp.Example.", "is defined twice"),
         ("CONSUL", "overlaps \"consul.\""),
         ("service.consul", "overlaps \"consul.\""),
-        ("test", "overlaps \"sd.test.\""),
+        ("a.sd.test", "overlaps \"sd.test.\""),
         (".", "is not the name of a zone"),
         ("*.lab", "is not the name of a zone"),
     ] {

@@ -5,6 +5,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use causeway_agent::acl::Permissions;
+use causeway_agent::views::{LiveValue, Lookup, ServiceView};
+use causeway_proto::access::Access;
 use causeway_proto::catalog::ServiceHealth;
 use causeway_proto::meta::{Consistency, ResponseMeta};
 use causeway_proto::rejection::Reason;
@@ -18,13 +21,19 @@ use crate::message::reply::Reply;
 
 /// Timeout for a view's first snapshot.
 const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a leader to improve on a stale read. It may have failed a moment ago.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 const CACHE: HeaderName = HeaderName::from_static("x-cache");
 /// Milliseconds since the view lost contact with its datacenter; 0 while it is connected.
 const AGE: HeaderName = HeaderName::from_static("x-causeway-view-age");
 const REASON: HeaderName = HeaderName::from_static("x-causeway-reason");
 
 /// Whether the instance has these tags (in any case, as in Consul) and its node this metadata.
-fn matches(entry: &ServiceHealth, tags: &[String], node_meta: &BTreeMap<String, String>) -> bool {
+pub(crate) fn matches(
+    entry: &ServiceHealth,
+    tags: &[String],
+    node_meta: &BTreeMap<String, String>,
+) -> bool {
     let has = |tag: &String| {
         entry
             .service
@@ -96,6 +105,83 @@ pub(crate) async fn service(
             .retain(|entry| matches(entry, tags, node_meta));
     }
     Ok(Some(found))
+}
+
+/// The instances that a client may read in an open view, in place of a stored response of this
+/// index and age. `None`: the view is older, or may lack instances that the client can see.
+pub(crate) fn newer_than(
+    call: &Call<'_>,
+    permissions: Option<&Permissions>,
+    (datacenter, service): (&str, &str),
+    (index, age): (u64, Duration),
+) -> Option<CachedService> {
+    let failover = call.ctx.failover.as_ref()?;
+    let Lookup::Warm(live) = failover.views().cached_service(datacenter, service) else {
+        return None;
+    };
+    let view_age = live
+        .age(failover.deadline(Duration::ZERO))
+        .unwrap_or_default();
+    if view_age > age && live.index < index {
+        return None;
+    }
+
+    let mut instances = live.value.instances.clone();
+    if let Some(permissions) = permissions {
+        if !failover.sees_all_of(Some(service)) {
+            return None;
+        }
+        let token = permissions
+            .authorizer(failover.datacenter(), datacenter)
+            .ok()?;
+        instances.retain(|one| {
+            one.node
+                .iter()
+                .all(|node| token.node(&node.name, Access::Read))
+                && one
+                    .service
+                    .iter()
+                    .all(|service| token.service(&service.name, Access::Read))
+        });
+    }
+    Some(CachedService {
+        instances,
+        index: live.index,
+        age: Some(view_age.min(age)),
+        down: Some(Reason::Unreachable),
+        hit: true,
+    })
+}
+
+/// The options for asking the leader, if a follower has answered a stale read with older data than
+/// the agent's view has. `newest`: the index of the view's last change that the read would show.
+pub(crate) fn for_leader_if_older(
+    call: &Call<'_>,
+    service: &str,
+    (options, answer): (&Options, &ResponseMeta),
+    newest: fn(&LiveValue<ServiceView>) -> u64,
+) -> Option<Options> {
+    if options.meta.consistency != Consistency::Stale || answer.last_contact.is_zero() {
+        return None;
+    }
+    let failover = call.ctx.failover.as_ref()?;
+    let datacenter = options
+        .meta
+        .datacenter
+        .as_deref()
+        .unwrap_or(failover.datacenter());
+    let Lookup::Warm(live) = failover
+        .views()
+        .cached_service(&datacenter.to_lowercase(), &service.to_lowercase())
+    else {
+        return None;
+    };
+    (live.up && !live.behind && newest(&live) > answer.index).then(|| {
+        let mut options = options.clone();
+        (options.meta.consistency, options.meta.min_index) = (Consistency::Default, 0);
+        options.meta.timeout = Some(LEADER_TIMEOUT);
+        options
+    })
 }
 
 /// Marks a stored response of this age, served while its datacenter is unreachable.

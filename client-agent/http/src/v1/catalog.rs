@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use causeway_agent::acl::Permissions;
 use causeway_agent::resolver::Matcher;
 use causeway_agent::tunnel::host::Host;
 use causeway_api::decode::{DecodeError, Fields};
@@ -22,6 +23,7 @@ use serde_json::json;
 
 use super::no_effect;
 use crate::cache;
+use crate::call::backend::CachedService;
 use crate::call::{
     Call, MAX_RESPONSE_BYTES, call_once, filtered_by_name, headed, once, read, view,
 };
@@ -351,25 +353,56 @@ async fn rendering_of_service<'a>(
     }
 }
 
+async fn from_view(
+    call: &Call<'_>,
+    options: &Options,
+    service: &str,
+    found: &CachedService,
+) -> Result<Reply, Failure> {
+    let rendering = rendering_of_service(call, options, service, !found.instances.is_empty()).await;
+    let parts = found
+        .instances
+        .iter()
+        .filter_map(|e| Some((e.node.as_ref()?, e.service.as_ref()?)));
+    let entries = parts.map(|(node, service)| ServiceNodeJson(node, service, rendering));
+    let list = call.list(
+        entries,
+        options.filter.as_ref(),
+        &filter_fields::SERVICE_NODE,
+    )?;
+    Ok(view::headed(list, found, options))
+}
+
+/// Answers in place of a stored response of this index and age; see [`view::newer_than`].
+pub(crate) async fn from_newer_view(
+    call: &Call<'_>,
+    permissions: Option<&Permissions>,
+    read_at: (u64, Duration),
+) -> Option<Reply> {
+    let options = call.options().ok()?;
+    let datacenter = options.meta.datacenter.as_ref()?.to_lowercase();
+    let service = call.named("Missing service name").ok()?;
+    let mut found = view::newer_than(
+        call,
+        permissions,
+        (&datacenter, &service.to_lowercase()),
+        read_at,
+    )?;
+    let tags: Vec<String> = call.params.all("tag").map(str::to_owned).collect();
+    let node_meta = call.params.node_meta();
+    found
+        .instances
+        .retain(|entry| view::matches(entry, &tags, &node_meta));
+    from_view(call, &options, service, &found).await.ok()
+}
+
 pub(crate) async fn service(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
     let service = call.named("Missing service name")?.to_owned();
     let tags: Vec<String> = call.params.all("tag").map(str::to_owned).collect();
     let node_meta = call.params.node_meta();
     if let Some(found) = view::service(call, &service, &tags, &node_meta, &options).await? {
-        let rendering =
-            rendering_of_service(call, &options, &service, !found.instances.is_empty()).await;
-        let parts = found
-            .instances
-            .iter()
-            .filter_map(|e| Some((e.node.as_ref()?, e.service.as_ref()?)));
-        let entries = parts.map(|(node, service)| ServiceNodeJson(node, service, rendering));
-        let list = call.list(
-            entries,
-            options.filter.as_ref(),
-            &filter_fields::SERVICE_NODE,
-        )?;
-        return Ok(view::headed(list, &found, &options));
+        return from_view(call, &options, &service, &found).await;
     }
     let request = ServiceNodesRequest {
         service: service.clone(),
@@ -377,7 +410,25 @@ pub(crate) async fn service(call: &Call<'_>) -> Result<Reply, Failure> {
         node_meta,
         near: call.near(),
     };
-    let (reply, answer) = read!(call, &mut options, CatalogClient<_>, service_nodes, request)?;
+    let (mut reply, mut answer) = read!(
+        call,
+        &mut options,
+        CatalogClient<_>,
+        service_nodes,
+        &request
+    )?;
+    let older = view::for_leader_if_older(call, &service, (&options, &answer), |live| {
+        let services = live.value.instances.iter().flat_map(|one| &one.service);
+        services
+            .map(|service| service.modify_index)
+            .max()
+            .unwrap_or(0)
+    });
+    if let Some(mut options) = older
+        && let Ok(newer) = read!(call, &mut options, CatalogClient<_>, service_nodes, request)
+    {
+        (reply, answer) = newer;
+    }
     let rendering =
         rendering_of_service(call, &options, &service, !reply.instances.is_empty()).await;
     let entries = reply

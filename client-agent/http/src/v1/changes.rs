@@ -251,6 +251,7 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
         kinds.extend(KINDS.map(|(_, kind)| i32::from(kind)));
     }
     let request = ChangesRequest {
+        service: String::new(),
         kinds,
         limit,
         after,

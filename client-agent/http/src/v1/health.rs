@@ -244,6 +244,26 @@ async fn query_target(
         Some(read) => read,
         None => Box::pin(from_server(call, &mut options, request)).await?,
     };
+    // The view of a service that does not exist has the index of all names.
+    let older = view::for_leader_if_older(call, name, (&options, &answer), |live| {
+        if live.value.instances.is_empty() {
+            0
+        } else {
+            live.index
+        }
+    });
+    let mut answer = answer;
+    if let Some(mut options) = older {
+        let request = ServiceHealthRequest {
+            service: name.to_owned(),
+            tags: call.params.all("tag").map(str::to_owned).collect(),
+            node_meta: node_meta.clone(),
+            near: call.near(),
+        };
+        if let Ok(newer) = Box::pin(from_server(call, &mut options, request)).await {
+            (reply, answer) = newer;
+        }
+    }
     if let Some(failover) = &call.ctx.failover
         && !answer.known_leader
         && !options.remote()

@@ -4,6 +4,7 @@
 pub(crate) mod link_status;
 pub(crate) mod reach;
 pub(crate) mod resolve;
+mod tallies;
 pub(crate) mod ui;
 
 use std::time::Duration;
@@ -12,12 +13,14 @@ use causeway_agent::failover::{Failover, RemoteServices};
 use causeway_api::documents::exports::{Export, Exports, Replica};
 use causeway_api::render::Seq;
 use causeway_proto::access::Access;
+use causeway_proto::selector::Selector;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_proto::status::{ExportsRequest, Reader, ReplicationRequest};
 use http::HeaderName;
 use serde::Serialize;
 
 use super::health::resolved::{Concerns, client_failover};
+use super::health::steering::way;
 use crate::call::{Call, call_once};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
@@ -91,11 +94,14 @@ pub(crate) async fn elsewhere(call: &Call<'_>) -> Result<Reply, Failure> {
     };
     let own = client_failover(call, failover, Concerns::AllServices).await;
     let failover: &Failover = own.as_deref().map_or(failover, |own| own);
+    let plain = Selector::default();
     let RemoteServices {
         mut found,
         unchecked: unasked,
     } = failover
-        .remote_services(failover.deadline(LOOKUP_TIMEOUT))
+        .remote_services(failover.deadline(LOOKUP_TIMEOUT), |to| {
+            way(call, failover, call.ctx.tunnel.as_ref(), &plain, to)
+        })
         .await;
     let is_seen = |service: &str| call.may(|authorizer| authorizer.service(service, Access::Read));
     found.retain(|(service, _)| is_seen(service));

@@ -444,13 +444,20 @@ async fn execute(call: &Call<'_>, name: &str) -> Result<Reply, Failure> {
         id_or_name: name.to_owned(),
         limit,
         ignores_drains: false,
+        failed: Vec::new(),
         near: call.params.get("near").to_owned(),
         agent: call.ctx.info.node_name.clone(),
         ip: call.client().map(|ip| ip.to_string()).unwrap_or_default(),
     };
     let (reply, answer, virtual_address) = loop {
         let attempt = request.clone();
-        let (reply, answer) = read!(call, &mut options, QueriesClient<_>, execute, attempt)?;
+        let (mut reply, answer) = read!(call, &mut options, QueriesClient<_>, execute, attempt)?;
+        if let Some(failover) = &call.ctx.failover
+            && !answer.known_leader
+            && failover.views().exclude_failed(&mut request, &mut reply)
+        {
+            continue;
+        }
         let addressing = match call.tunnel_to(&reply.datacenter) {
             Some(tunnel) => {
                 tunnel

@@ -7,7 +7,7 @@ use std::time::Instant;
 use futures::future::join_all;
 
 use super::{FIRST_LOOKUP_TIMEOUT, Failover, Selection};
-use crate::resolver::{Request, RuleError, Target};
+use crate::resolver::{Request, RuleError, Target, Way};
 use crate::views::{LiveValue, ServiceView, ViewError};
 
 /// Maximum number of services with a rule of their own that are checked for a report of failovers.
@@ -74,7 +74,12 @@ impl Failover {
     /// own and those recently looked up by this agent.
     ///
     /// For services that were not looked up, this opens views of other datacenters, up to a limit.
-    pub async fn remote_services(&self, deadline: Instant) -> RemoteServices {
+    /// `way` is that of the programs on the agent's machine.
+    pub async fn remote_services<F: Future<Output = Way>>(
+        &self,
+        deadline: Instant,
+        way: impl Fn(Selection) -> F,
+    ) -> RemoteServices {
         let inner = &*self.0;
         let mut known = BTreeSet::new();
         let mut names = BTreeSet::new();
@@ -124,6 +129,7 @@ impl Failover {
             names.into_iter().partition(|name| known.contains(name));
         let decide = async |name: String| {
             let selection = self.decide(&Request::plain(&name), deadline).await.ok()?;
+            let selection = selection.for_caller(&way).await;
             let datacenter = selection.target.id.datacenter.clone();
             (datacenter != inner.own).then_some((name, datacenter))
         };

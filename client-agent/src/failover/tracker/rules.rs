@@ -56,6 +56,7 @@ impl Inner {
             _ => None,
         };
 
+        let mut now_ms = unix_ms(SystemTime::now());
         loop {
             let loaded = latest.borrow_and_update().clone();
             let state = if loaded.is_some() {
@@ -65,7 +66,6 @@ impl Inner {
             };
             let mut until_next_end = Duration::MAX;
             if let Some(mut reply) = loaded.or_else(|| saved.clone()) {
-                let now_ms = unix_ms(SystemTime::now());
                 reply.drains.retain(|drain| drain.until_ms > now_ms);
                 // Without their times, the same drains are equal in every response.
                 for drain in &mut reply.drains {
@@ -74,9 +74,13 @@ impl Inner {
                 }
                 self.define(reply, state);
             }
-            if let Ok(Err(_)) = timeout(until_next_end, latest.changed()).await {
-                return;
-            }
+            now_ms = match timeout(until_next_end, latest.changed()).await {
+                Ok(Ok(())) => unix_ms(SystemTime::now()),
+                Ok(Err(_)) => return,
+                // The time of day may have been changed meanwhile.
+                Err(_) => now_ms
+                    .saturating_add(u64::try_from(until_next_end.as_millis()).unwrap_or(u64::MAX)),
+            };
         }
     }
 
@@ -108,6 +112,7 @@ impl Inner {
                     last = answer;
                     failures = 0;
                     failing_since = None;
+                    known.held_drains = Some(reply.held_drains);
                     known.imports.clone_from(&reply.imports);
                     let now_ms = unix_ms(SystemTime::now());
                     for drain in &mut reply.drains {

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use super::flow_task::reset;
 use super::names::exports_unknown;
 use super::peers::{FAILURE_LOG_DELAY, INTERVAL};
-use super::reconcile::bind;
+use super::reconcile::{bind, is_used};
 use super::{ACCEPT_RETRY_DELAY, Addressing, Inner, Tunnel};
 use crate::tunnel::frame::Refusal;
 use crate::tunnel::host::Host;
@@ -72,24 +72,22 @@ impl Tunnel {
         client: IpAddr,
         assumed_ports: &BTreeSet<u16>,
     ) -> Option<Addressing> {
-        let offers = || {
-            self.0
-                .parts
-                .offers
-                .iter()
-                .filter(|offer| offer.admits(client))
-        };
-        let offer = offers().find(|offer| offer.host == *host)?;
-        let rival = offers().find(|other| {
-            other.host != *host
-                && other.address.ip() == offer.address.ip()
-                && assumed_ports.contains(&other.address.port())
+        let offers = &self.0.parts.offers;
+        let offer = offers
+            .iter()
+            .find(|offer| offer.admits(client) && offer.host == *host)?;
+        let rival = assumed_ports.iter().find_map(|port| {
+            let at = SocketAddrV4::new(*offer.address.ip(), *port);
+            match offers.iter().find(|other| other.address == at) {
+                Some(other) => (other.host != *host && other.admits(client))
+                    .then(|| (at, other.host.to_string())),
+                None => is_used(*at.ip(), *port).then(|| (at, "another program".to_owned())),
+            }
         });
         Some(match rival {
-            Some(other) => {
+            Some((at, other)) => {
                 let reason = format!(
-                    "its port at {} leads to {}; give one of the two listeners another address, or use SRV",
-                    other.address, other.host
+                    "its port at {at} leads to {other}; give the listener another address, or use SRV"
                 );
                 Addressing::Unavailable(reason.into())
             }

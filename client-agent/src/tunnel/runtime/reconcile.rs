@@ -432,9 +432,14 @@ pub(super) fn bind(address: Ipv4Addr, port: u16) -> std::io::Result<TcpListener>
     open(address, port)?.listen(LISTEN_BACKLOG)
 }
 
+/// Whether a program listens on this port of an address.
+pub(super) fn is_used(address: Ipv4Addr, port: u16) -> bool {
+    open(address, port).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+}
+
 /// Whether a program listens on this port of all addresses.
 fn is_used_everywhere(port: u16) -> bool {
-    open(address::PROBE_ADDRESS, port).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+    is_used(address::PROBE_ADDRESS, port)
 }
 
 /// The state of local services that are registered with this port.

@@ -300,7 +300,7 @@ pub fn authorize(
             Rule::Event => return Err(denied("firing events")),
             Rule::Filtered(what) => {
                 filter = what;
-                if what == Filter::Inventory {
+                if what == Filter::Inventory && !all {
                     changed = Some(itemized(request)?);
                 }
             }

@@ -264,7 +264,10 @@ impl Router {
 
             let itemized;
             let call = match entry {
-                AccessDecision::Part(ReplyFilter::Inventory) => {
+                AccessDecision::Part(ReplyFilter::Inventory)
+                    if !(rights.can_read_all(causeway_proto::access::Kind::Node)
+                        && rights.can_read_all(causeway_proto::access::Kind::Service)) =>
+                {
                     itemized = Call {
                         body: authorize::itemized(&call.body)?,
                         ..call.clone()

@@ -17,6 +17,8 @@ const PATH: &str = "/v1/operator/drain";
 const DEFAULT_DURATION_NS: i64 = 3600 * 1_000_000_000;
 /// Maximum number of datacenters that are asked at the same time.
 const MAX_PARALLEL: usize = 64;
+/// Maximum number of staying services that are named.
+const MAX_WARNINGS: usize = 10;
 
 /// The command.
 pub static DRAIN: Command = Command {
@@ -166,8 +168,14 @@ fn warn_of_held(api: &Api, drained: &str, only: Option<&str>) {
     match super::what_if::held_in(api, drained) {
         Ok(mut held) => {
             held.retain(|name, _| only.is_none_or(|only| only.eq_ignore_ascii_case(name)));
-            for (name, reason) in held {
-                eprintln!("Warning: {} stays in {drained}: {reason}", cell(&name));
+            for (name, reason) in held.iter().take(MAX_WARNINGS) {
+                eprintln!("Warning: {} stays in {drained}: {reason}", cell(name));
+            }
+            if held.len() > MAX_WARNINGS {
+                eprintln!(
+                    "Warning: {} more services stay; `causeway federation what-if -all {drained}` lists them",
+                    held.len() - MAX_WARNINGS
+                );
             }
         }
         Err(error) => eprintln!("Warning: cannot tell which services stay in {drained}: {error}"),
@@ -254,6 +262,12 @@ fn run(input: &Input) -> ExitCode {
 
         let request = (order.method, order.params.as_str(), order.body.as_str());
         let code = ask_all(api, &datacenters, request, |datacenter, answer| {
+            if answer.code == 202 {
+                eprintln!(
+                    "Warning: {} has no leader, so its servers keep the change in memory until it has one; repeat the command if they all restart",
+                    cell(datacenter)
+                );
+            }
             let result = if answer.document::<bool>()? {
                 order.result.as_str()
             } else {

@@ -5,15 +5,18 @@ mod forecast;
 #[cfg(test)]
 mod simulation;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::process::ExitCode;
+use std::sync::Arc;
 
-use causeway_agent::resolver::{TargetId, UNRESOLVED};
+use causeway_agent::views::ServiceView;
 use causeway_api::config_entry::config_entry;
 use causeway_api::documents::acl::PrimaryStatus;
+use causeway_api::documents::catalog::{ServiceHealth, ServiceTally};
 use causeway_api::documents::exports::Exports;
 use causeway_api::documents::federation::{DatacenterStatus, Finding};
-use causeway_proto::drain::STAY_LOCAL_KEY;
+use causeway_api::documents::operator;
+use causeway_proto::config::Drain;
 use causeway_proto::imports::matches_any;
 use causeway_proto::tunnel::CONNECT;
 use causeway_util::percent;
@@ -22,11 +25,13 @@ use serde_json::Value;
 
 use self::forecast::{Federation, Forecast};
 use crate::args::printable::cell;
-use crate::args::{Command, Input, Rest, fail, print_out};
-use crate::client::{self, Answer, Api, ApiError};
+use crate::args::{Command, Input, Rest, fail, flag, print_out};
+use crate::client::{self, Answer, Api, ApiError, Document};
 
 /// Maximum number of requests at the same time.
 const MAX_PARALLEL: usize = 16;
+/// Number of findings that fit on one screen.
+const MAX_LINES: usize = 24;
 
 /// The command.
 pub static WHAT_IF: Command = Command {
@@ -35,24 +40,29 @@ pub static WHAT_IF: Command = Command {
     rest: Rest::Flags,
     about: "List what the loss or a drain of a datacenter would break, without changing anything",
     more: "It needs operator:read, and sees the services and nodes that the token may read. Exit code 2 if a name would have no\n\
-           answer, if datacenters would lose their path to each other, or if one of them is silent or partly hidden.",
-    flags: &[],
+           answer, if datacenters would lose their path or a quorum its majority, or if one of them is silent or partly hidden.",
+    flags: &[flag("all", "", "Print every line of a long report.")],
     http: true,
     run,
 };
 
 /// Reads the path of each key. Errors and incomplete responses are added to `unknown`, by
 /// datacenter.
-fn read_all<K>(
+fn read_all<K, T: Document>(
     api: &Api,
     requests: impl Iterator<Item = (K, String, String)>,
     unknown: &mut BTreeMap<String, String>,
-) -> Vec<(K, Value)> {
+) -> Vec<(K, T)> {
     let read = |(key, datacenter, path): (K, String, String)| async move {
         let path = format!("{path}&dc={}", percent::encode(&datacenter, false));
         let answer = api.request_async("GET", &path, "").await;
         let is_filtered = answer.as_ref().is_ok_and(|answer| answer.is_filtered);
-        (key, datacenter, is_filtered, answer.and_then(Answer::json))
+        (
+            key,
+            datacenter,
+            is_filtered,
+            answer.and_then(Answer::document::<T>),
+        )
     };
     let answers = futures::stream::iter(requests.map(read)).buffer_unordered(MAX_PARALLEL);
 
@@ -70,108 +80,95 @@ fn read_all<K>(
     found
 }
 
-/// The instances in a response of `/v1/health/service` that have no critical check.
-fn healthy(list: &Value) -> impl Iterator<Item = &Value> {
-    let is_healthy = |instance: &&Value| {
-        let mut checks = instance["Checks"].as_array().into_iter().flatten();
-        checks.all(|check| check["Status"] == "passing" || check["Status"] == "warning")
-    };
-    list.as_array().into_iter().flatten().filter(is_healthy)
-}
-
-/// Whether a datacenter accepts connections, but none from `caller` to this service.
-fn withholds(exports: &Exports, caller: &str, service: &str) -> bool {
+/// Whether a datacenter accepts connections, but none from `caller` to this service. `is_whole`:
+/// the rules are all that it has, and not only those for the datacenter that has asked.
+fn withholds(exports: &Exports, is_whole: bool, caller: &str, service: &str) -> bool {
+    let applies = |to: &str| to == "*" || to == caller;
     let connecting = || {
         exports
             .rules
             .iter()
             .filter(|rule| rule.operations.iter().any(|name| name == CONNECT))
     };
-    connecting().next().is_some()
-        && !connecting().any(|rule| {
-            ["*", caller].contains(&rule.to.as_str()) && matches_any(&rule.services, service)
-        })
+    connecting().any(|rule| !is_whole || applies(&rule.to))
+        && !connecting().any(|rule| applies(&rule.to) && matches_any(&rule.services, service))
 }
 
 /// Returns the state, and the errors of the datacenters that did not answer.
 fn collect(
     api: &Api,
-    datacenters: Vec<DatacenterStatus>,
+    datacenters: &[DatacenterStatus],
     lost: &str,
 ) -> Result<(Federation, BTreeMap<String, String>), ApiError> {
     let mut unknown = BTreeMap::new();
-    let entries: Vec<Value> = api.read("/v1/config/service-resolver")?;
+    let entries: Vec<Value> = api.read("/v1/config/service-resolver?stale")?;
     let entries = entries
         .iter()
         .map(config_entry)
         .collect::<Result<Vec<_>, _>>();
     let entries = entries.map_err(|error| ApiError::Unreadable(error.to_string()))?;
 
-    let names = datacenters.iter().map(|one| &one.datacenter);
-    let catalogs = names.map(|name| {
-        (
-            name.clone(),
-            name.clone(),
-            "/v1/catalog/services?stale".to_owned(),
-        )
-    });
-    let mut registered = BTreeSet::new();
-    for (datacenter, services) in read_all(api, catalogs, &mut unknown) {
-        let names = services
-            .as_object()
-            .into_iter()
-            .flat_map(|services| services.keys());
-        registered.extend(names.map(|name| (datacenter.clone(), name.to_lowercase())));
-    }
-
+    let drains: Vec<operator::Drain> = api.read("/v1/operator/drain?stale")?;
+    let drains = drains
+        .into_iter()
+        .filter(|drain| drain.datacenter != lost)
+        .map(|drain| Drain {
+            datacenter: drain.datacenter,
+            service: drain.service,
+            keep_percent: drain.keep_percent,
+            ..Drain::default()
+        });
     let mut federation = Federation {
         links: datacenters
-            .into_iter()
-            .map(|one| (one.datacenter, one.neighbours))
+            .iter()
+            .map(|one| (one.datacenter.clone(), one.neighbours.clone()))
             .collect(),
         entries,
-        registered,
+        drains: drains.collect(),
         ..Federation::default()
     };
-    let requests = federation.targets_to_count(lost).into_iter().map(
-        |(id, only_passing): (TargetId, bool)| {
-            let subset = if id.subset.is_empty() {
-                UNRESOLVED
-            } else {
-                &id.subset
-            };
-            let service = percent::encode(&id.service, true);
-            let path = format!(
-                "/v1/health/service/{service}?stale&subset={subset}&passing={only_passing}"
-            );
-            let datacenter = id.datacenter.to_string();
-            (id, datacenter, path)
-        },
+
+    let everywhere = |path: &'static str| {
+        datacenters
+            .iter()
+            .map(move |one| (one, one.datacenter.clone(), path.to_owned()))
+    };
+    // A silent datacenter is reported below, and one that refuses this carries no connections.
+    let exports: Vec<(_, Exports)> = read_all(
+        api,
+        everywhere("/v1/internal/exports?stale"),
+        &mut BTreeMap::new(),
     );
-    let lists = read_all(api, requests, &mut unknown);
-    let requests = federation.links.keys().map(|name| {
-        (
-            name.clone(),
-            name.clone(),
-            "/v1/internal/exports?stale".to_owned(),
-        )
+    let catalogs: Vec<(_, Vec<ServiceTally>)> = read_all(
+        api,
+        everywhere("/v1/health/services?brief&stale"),
+        &mut unknown,
+    );
+    for (at, tallies) in catalogs {
+        let exports = exports
+            .iter()
+            .find(|(of, _)| of.datacenter == at.datacenter);
+        for tally in tallies {
+            let place = (at.datacenter.clone(), tally.name.to_lowercase());
+            if exports.is_some_and(|(_, exports)| withholds(exports, at.local, lost, &place.1)) {
+                federation.unexported.insert(place.clone());
+            }
+            federation.add(place, &tally);
+        }
+    }
+
+    let requests = federation.with_subsets().into_iter().map(|place| {
+        let path = format!(
+            "/v1/health/service/{}?stale&subset=*",
+            percent::encode(&place.1, true)
+        );
+        (place.clone(), place.0, path)
     });
-    // A silent datacenter is reported already, and one that refuses this carries no connections.
-    let exports: BTreeMap<String, Exports> = read_all(api, requests, &mut BTreeMap::new())
-        .into_iter()
-        .filter_map(|(name, value)| Some((name, serde_json::from_value(value).ok()?)))
-        .collect();
-    for (id, list) in lists {
-        if healthy(&list).any(|instance| instance["Service"]["Meta"][STAY_LOCAL_KEY] == "true") {
-            federation.staying.insert(id.clone());
-        }
-        if exports
-            .get(&*id.datacenter)
-            .is_some_and(|exports| withholds(exports, lost, &id.service))
-        {
-            federation.unexported.insert(id.clone());
-        }
-        federation.healthy.insert(id, healthy(&list).count());
+    for (place, list) in read_all::<_, Vec<ServiceHealth>>(api, requests, &mut unknown) {
+        let instances = list.into_iter().map(|one| Arc::new(one.into())).collect();
+        federation
+            .views
+            .insert(place, Arc::new(ServiceView { instances }));
     }
     Ok((federation, unknown))
 }
@@ -185,7 +182,13 @@ fn members(api: &Api) -> Result<Vec<DatacenterStatus>, ApiError> {
 /// The services that stay in a drained datacenter despite a healthy target elsewhere, with the
 /// reasons.
 pub(super) fn held_in(api: &Api, drained: &str) -> Result<BTreeMap<String, String>, ApiError> {
-    let (federation, _) = collect(api, members(api)?, drained)?;
+    let (federation, unknown) = collect(api, &members(api)?, drained)?;
+    if let Some(error) = unknown.get(drained) {
+        eprintln!(
+            "Warning: more services may stay in {drained}: {}",
+            cell(error)
+        );
+    }
     Ok(federation.without(drained).held)
 }
 
@@ -218,16 +221,32 @@ fn roles(api: &Api, lost: &str) -> Vec<String> {
     roles.into_iter().filter_map(line).collect()
 }
 
-fn section(title: &str, lines: &[String]) -> String {
-    let lines: String = lines
-        .iter()
-        .map(|line| format!("  {}\n", cell(line)))
-        .collect();
-    if lines.is_empty() {
-        lines
-    } else {
-        format!("{title}:\n{lines}\n")
+/// Writes the sections that have lines. Unless `is_whole`, long ones are cut to fit one screen.
+fn report(sections: &[(&str, &Vec<String>)], is_whole: bool) -> String {
+    let shown = |limit: usize| -> usize {
+        sections
+            .iter()
+            .map(|(_, lines)| lines.len().min(limit))
+            .sum()
+    };
+    let limit = (1..=MAX_LINES)
+        .rfind(|limit| !is_whole && shown(*limit) <= MAX_LINES)
+        .unwrap_or(usize::MAX);
+    let mut text = String::new();
+    for (title, lines) in sections.iter().filter(|(_, lines)| !lines.is_empty()) {
+        text += &format!("{title}:\n");
+        text.extend(
+            lines
+                .iter()
+                .take(limit)
+                .map(|line| format!("  {}\n", cell(line))),
+        );
+        if lines.len() > limit {
+            text += &format!("  and {} more; -all lists them\n", lines.len() - limit);
+        }
+        text.push('\n');
     }
+    text
 }
 
 fn run(input: &Input) -> ExitCode {
@@ -246,7 +265,7 @@ fn run(input: &Input) -> ExitCode {
             )));
         }
 
-        let (federation, unknown) = collect(api, datacenters, &lost)?;
+        let (federation, unknown) = collect(api, &datacenters, &lost)?;
         let Forecast {
             unanswered,
             only_there,
@@ -254,6 +273,7 @@ fn run(input: &Input) -> ExitCode {
             held,
             moved,
             separated,
+            quorums,
         } = federation.without(&lost);
         unmoved.extend(
             held.iter()
@@ -264,17 +284,19 @@ fn run(input: &Input) -> ExitCode {
             .map(|(name, error)| format!("{name}: {error}"))
             .collect();
         let roles = roles(api, &lost);
-        let text = [
-            section("Not known in full, so the following may be wrong", &unknown),
-            section("Names that would have no answer", &unanswered),
-            section("Services that exist only there", &only_there),
-            section("Paths that would be lost", &separated),
-            section("Roles that would be lost", &roles),
-            section("Services that a drain would not move", &unmoved),
-            section("Load that would move", &moved),
+        let sections = [
+            ("Not known in full, so the following may be wrong", &unknown),
+            ("Names that would have no answer", &unanswered),
+            ("Services that exist only there", &only_there),
+            ("Paths that would be lost", &separated),
+            ("Quorums that would have no majority", &quorums),
+            ("Roles that would be lost", &roles),
+            ("Services that a drain would not move", &unmoved),
+            ("Load that would move", &moved),
         ];
+        let text = report(&sections, input.bool("all"));
 
-        let is_safe = [unknown, unanswered, only_there, separated]
+        let is_safe = [unknown, unanswered, only_there, separated, quorums]
             .iter()
             .all(Vec::is_empty);
         let verdict = if is_safe {
@@ -283,9 +305,25 @@ fn run(input: &Input) -> ExitCode {
             "might lose names or paths"
         };
         print_out(&format!(
-            "{}Without {lost}, the other datacenters {verdict}.\n",
-            text.concat()
+            "{text}Without {lost}, the other datacenters {verdict}.\n"
         ));
         Ok(ExitCode::from(if is_safe { 0 } else { 2 }))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::report;
+
+    #[test]
+    fn a_long_report_fits_one_screen_and_keeps_its_short_sections() {
+        let (many, few) = (vec!["web".to_owned(); 5000], vec!["db".to_owned()]);
+        let sections = [("Many", &many), ("Few", &few)];
+        let text = report(&sections, false);
+        assert!(
+            text.ends_with("and 4977 more; -all lists them\n\nFew:\n  db\n\n"),
+            "{text}"
+        );
+        assert_eq!(report(&sections, true).matches("web").count(), 5000);
+    }
 }

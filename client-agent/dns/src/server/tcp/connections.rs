@@ -56,7 +56,11 @@ impl ConnectionLimit {
         ip: IpAddr,
         stop: &CancellationToken,
     ) -> Option<Slot> {
-        let limits = shared.setup.load().config.tcp;
+        let setup = shared.setup.load();
+        let mut limits = setup.config.tcp;
+        if setup.config.udp.trusts(ip) {
+            limits.per_client = limits.per_trusted_client;
+        }
         let end = stop.child_token();
         let mut table = self.table.lock();
         if let Some(limit) = table.limit_reached(ip, &limits) {

@@ -10,9 +10,10 @@ use parking_lot::Mutex;
 use super::Answers;
 use crate::call::{Call, view};
 use crate::message::failure::Failure;
-use crate::message::reply::Reply;
+use crate::message::reply::{FILTERED, Reply};
 use crate::router::coalesce::QueryKey;
-use crate::v1::health::resolved::from_newer_view;
+use crate::v1::catalog;
+use crate::v1::health::resolved;
 
 #[derive(Default)]
 pub(crate) struct LastAnswers(Mutex<Answers>);
@@ -73,13 +74,20 @@ impl LastAnswers {
                 );
                 let (whole, age) = last.ok_or(failure)?;
                 let stored = view::aged(whole.into(), age);
-                if endpoint != "/v1/health/service/" {
-                    return Ok(stored);
-                }
                 let read_at = (stored.index().unwrap_or_default(), age);
+                let permissions = permissions.as_ref();
                 // Boxed to keep the future of every request small.
-                let newer = Box::pin(from_newer_view(call, permissions.as_ref(), read_at)).await;
-                Ok(newer.unwrap_or(stored))
+                let newer = match endpoint {
+                    "/v1/health/service/" => {
+                        Box::pin(resolved::from_newer_view(call, permissions, read_at)).await
+                    }
+                    "/v1/catalog/service/" => {
+                        Box::pin(catalog::from_newer_view(call, permissions, read_at)).await
+                    }
+                    _ => None,
+                };
+                let is_filtered = stored.headers.contains_key(FILTERED);
+                Ok(newer.map_or(stored, |reply| reply.filtered(is_filtered)))
             }
             refused => refused,
         }

@@ -7,7 +7,6 @@ use std::time::Duration;
 use causeway_agent::acl::Permissions;
 use causeway_agent::failover::{ClientFailover, Failover, Selection};
 use causeway_agent::resolver::{Place, Request};
-use causeway_agent::views::Lookup;
 use causeway_proto::access::Access;
 use causeway_proto::meta::{Consistency, MAX_WAIT};
 use causeway_proto::rejection::Reason;
@@ -15,7 +14,6 @@ use http::HeaderName;
 
 use super::steering::for_client;
 use super::{Role, instances, inventory, query_target};
-use crate::call::backend::CachedService;
 use crate::call::{Call, view};
 use crate::message::failure::Failure;
 use crate::message::params::Options;
@@ -268,7 +266,7 @@ pub(super) async fn query(
 }
 
 /// Answers from the agent's view under the current rules, in place of a stored response of this
-/// index and age. `None`: the view is older, or the two tokens may see different instances.
+/// index and age. `None`: see [`view::newer_than`].
 pub(crate) async fn from_newer_view(
     call: &Call<'_>,
     permissions: Option<&Permissions>,
@@ -277,33 +275,20 @@ pub(crate) async fn from_newer_view(
     let failover = call.ctx.failover.as_ref()?;
     let options = call.options().ok()?;
     let request = super::request(call, &options).ok()?;
-    let now = failover.deadline(Duration::ZERO);
-    let selection = failover.cached_selection(&request, now).ok()??;
+    let own = failover_for(call, failover, &request).await;
+    let failover: &Failover = own.as_deref().map_or(failover, |own| own);
+    let selection = failover
+        .decide(&request, failover.deadline(SETTLE_TIMEOUT))
+        .await
+        .ok()?;
     let target = &selection.target;
     let (datacenter, service) = (&*target.id.datacenter, &*target.id.service);
-    let sees_the_same = |permissions: &Permissions| {
-        failover.sees_all_of(Some(service))
-            && permissions.reads_everywhere(failover.datacenter(), service)
-    };
-    // Views do not know distances.
-    if !permissions.is_none_or(sees_the_same) || !call.params.get("near").is_empty() {
-        return None;
-    }
-    let Lookup::Warm(live) = failover.views().cached_service(datacenter, service) else {
-        return None;
-    };
-    let view_age = live.age(now).unwrap_or_default();
-    if view_age > age && live.index < index % (1 << INDEX_BITS) {
-        return None;
-    }
-
-    let mut found = CachedService {
-        instances: live.value.instances.clone(),
-        index: live.index,
-        age: Some(view_age.min(age)),
-        down: Some(Reason::Unreachable),
-        hit: true,
-    };
+    let mut found = view::newer_than(
+        call,
+        permissions,
+        (datacenter, service),
+        (index % (1 << INDEX_BITS), age),
+    )?;
     found
         .instances
         .retain(|entry| target.matcher.check_scope(datacenter, entry).is_ok());

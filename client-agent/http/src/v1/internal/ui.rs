@@ -235,6 +235,9 @@ fn summaries<'a>(
 }
 
 pub(crate) async fn services(call: &Call<'_>) -> Result<Reply, Failure> {
+    if call.params.flag("brief")? {
+        return super::tallies::list(call).await;
+    }
     let mut options = call.options()?;
     if let Some(filter) = &options.filter {
         filter.check(&filter_fields::SERVICE_HEALTH)?;

@@ -3,9 +3,11 @@
 use causeway_api::decode::{self, DecodeError, Fields};
 use causeway_api::documents::operator::Drain as DrainJson;
 use causeway_proto::config::Drain;
+use causeway_proto::meta::Consistency;
 use causeway_proto::operator::operator_client::OperatorClient;
 use causeway_proto::operator::{ListDrainsRequest, SetDrainRequest};
-use http::Method;
+use causeway_proto::rejection::Reason;
+use http::{Method, StatusCode};
 
 use crate::call::{Call, call_once, read};
 use crate::message::failure::Failure;
@@ -31,15 +33,34 @@ fn decode_body(body: &[u8]) -> Result<Drain, DecodeError> {
     })
 }
 
+/// Whether a server may still answer by itself. A leader that has just lost its quorum leaves the
+/// outcome of a write open.
+fn lacks_leader(failure: &Failure) -> bool {
+    [Reason::NoLeader, Reason::OutcomeUnknown, Reason::Deadline]
+        .iter()
+        .any(|reason| failure.reason == Some(reason.as_str()))
+}
+
 async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
-    let (reply, _) = read!(
-        call,
-        &mut options,
-        OperatorClient<_>,
-        list_drains,
-        ListDrainsRequest {}
-    )?;
+    let (reply, _) = loop {
+        match read!(
+            call,
+            &mut options,
+            OperatorClient<_>,
+            list_drains,
+            ListDrainsRequest {}
+        ) {
+            Err(failure)
+                if lacks_leader(&failure)
+                    && options.meta.consistency == Consistency::Default
+                    && options.max_stale.is_none() =>
+            {
+                options.meta.consistency = Consistency::Stale;
+            }
+            result => break result?,
+        }
+    };
     let document = |drain: Drain| DrainJson {
         datacenter: drain.datacenter,
         service: drain.service,
@@ -62,11 +83,22 @@ pub(crate) async fn drain(call: &Call<'_>) -> Result<Reply, Failure> {
         },
         _ => return list(call).await,
     };
-    let meta = call.meta()?;
+    let mut meta = call.meta()?;
+    meta.consistency = Consistency::Default;
     let request = SetDrainRequest {
         drain: Some(drain),
         now_ms: 0,
     };
-    let (reply, _) = call_once!(call, meta, OperatorClient<_>, set_drain, request)?;
-    call.json(&(call.method == Method::PUT || reply.existed))
+    let ((reply, _), status) =
+        match call_once!(call, meta, OperatorClient<_>, set_drain, request.clone()) {
+            Err(failure) if lacks_leader(&failure) => {
+                meta.consistency = Consistency::Stale;
+                let held = call_once!(call, meta, OperatorClient<_>, set_drain, request);
+                (held.map_err(|_| failure)?, StatusCode::ACCEPTED)
+            }
+            written => (written?, StatusCode::OK),
+        };
+    Ok(call
+        .json(&(call.method == Method::PUT || reply.existed))?
+        .status(status))
 }

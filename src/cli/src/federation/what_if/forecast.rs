@@ -1,10 +1,19 @@
 //! Works out what the loss of one datacenter would change, with the agents' own resolver.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Instant;
 
-use causeway_agent::resolver::{KnownDatacenter, Request, Rules, Target, TargetId};
-use causeway_proto::config::Entry;
+use causeway_agent::resolver::machine::{Availability, Machine};
+use causeway_agent::resolver::{
+    KnownDatacenter, Matcher, Request, Rules, Snapshot, Target, TargetId, Way, resolve,
+};
+use causeway_agent::views::ServiceView;
+use causeway_api::config_entry::routing::Routing;
+use causeway_api::documents::catalog::ServiceTally;
+use causeway_proto::catalog::{Check, Node, Service, ServiceHealth};
+use causeway_proto::config::{Drain, Entry};
 use causeway_proto::drain::STAY_LOCAL_KEY;
 
 use crate::federation::topology;
@@ -12,20 +21,26 @@ use crate::federation::topology;
 /// The service of the servers, which every datacenter has for itself.
 const SERVERS_SERVICE: &str = "consul";
 
+/// Maximum number of instances in one state that a count stands for.
+const MAX_INSTANCES: u32 = 100_000;
+
+/// A datacenter and a service.
+type Place = (String, String);
+
 /// The state of a federation.
 #[derive(Default)]
 pub(super) struct Federation {
     /// Each datacenter, with those that it has a direct link to.
     pub(super) links: BTreeMap<String, Vec<String>>,
     pub(super) entries: Vec<Entry>,
-    /// The datacenters and names of all services.
-    pub(super) registered: BTreeSet<(String, String)>,
-    /// The numbers of healthy instances of [`Federation::targets_to_count`].
-    pub(super) healthy: BTreeMap<TargetId, usize>,
-    /// Those of them that keep the lookups of their own datacenter.
-    pub(super) staying: BTreeSet<TargetId>,
-    /// Those to which the datacenter in question needs a known route, because it cannot connect.
-    pub(super) unexported: BTreeSet<TargetId>,
+    /// The drains of other datacenters than the one in question.
+    pub(super) drains: Vec<Drain>,
+    /// The instances of all services. Those from [`Federation::add`] have nothing but their health.
+    pub(super) views: BTreeMap<Place, Arc<ServiceView>>,
+    /// The services to which the datacenter in question needs a known route, because it cannot connect.
+    pub(super) unexported: BTreeSet<Place>,
+    /// The datacenters of each cluster, by the service under which its members reach each other.
+    pub(super) clusters: BTreeMap<String, Vec<String>>,
 }
 
 /// The consequences of a loss, one line for each.
@@ -43,93 +58,88 @@ pub(super) struct Forecast {
     pub(super) moved: Vec<String>,
     /// Datacenters that would lose their path.
     pub(super) separated: Vec<String>,
+    /// Clusters across datacenters that would have no majority.
+    pub(super) quorums: Vec<String>,
 }
 
-/// A name as one datacenter looks it up.
-struct Lookup<'a> {
-    caller: &'a str,
-    /// In the order of preference.
-    targets: Vec<Arc<Target>>,
-    /// The targets that `Shares` names.
-    with_share: BTreeSet<TargetId>,
+/// The resolver's answer for a name in one datacenter.
+struct Answer {
+    /// The targets that get lookups and can be reached, with their numbers of healthy instances.
+    serving: BTreeMap<TargetId, usize>,
+    /// The targets that may get them instead, because the distances of other callers are not known.
+    equals: BTreeMap<TargetId, usize>,
+    /// Why the lookups do not follow a drain to a healthy target.
+    hold: Option<String>,
+    can_fail_over: bool,
 }
 
-impl Lookup<'_> {
-    /// Those of some healthy targets that have a share. They get all lookups, if there are any.
-    fn sharing<'a>(&self, healthy: &[&'a TargetId]) -> Option<Vec<&'a TargetId>> {
-        let mut sharing = healthy.to_vec();
-        sharing.retain(|id| self.with_share.contains(id));
-        (!sharing.is_empty()).then_some(sharing)
-    }
+fn place(target: &Target) -> Place {
+    (
+        target.id.datacenter.to_string(),
+        target.id.service.to_string(),
+    )
 }
-
-type Lookups<'a> = BTreeMap<String, Vec<Lookup<'a>>>;
 
 fn joined<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     names.into_iter().collect::<Vec<_>>().join(", ")
 }
 
 impl Federation {
-    /// The lookups of each name that may lead to `lost`, or through it.
-    fn lookups(&self, lost: &str) -> Lookups<'_> {
-        let known: Vec<KnownDatacenter> = self
-            .links
-            .keys()
-            .map(|name| KnownDatacenter {
-                datacenter: name.as_str().into(),
-                rtt_us: None,
-                linked: true,
-            })
-            .collect();
-        let is_separating = self.groups(Some(lost)).len() > 1;
-        let services = self
-            .registered
-            .iter()
-            .filter(|(datacenter, _)| is_separating || datacenter == lost);
-        let mut names: BTreeSet<String> = services.map(|(_, name)| name.clone()).collect();
-        names.extend(self.entries.iter().map(|entry| entry.name.to_lowercase()));
-        names.retain(|name| name != "*" && name != SERVERS_SERVICE);
-
-        let mut lookups = Lookups::new();
-        for caller in self.links.keys() {
-            let rules = Arc::new(Rules::new(caller, &self.entries, None));
-            for name in &names {
-                // A rule that leads nowhere has no answer to lose.
-                let Ok(plan) = rules.plan(&Request::plain(name)) else {
-                    continue;
-                };
-                let fallbacks = plan
-                    .fallbacks(&known)
-                    .0
-                    .into_iter()
-                    .map(|fallback| fallback.target);
-                let targets: Vec<_> = std::iter::once(plan.first.clone())
-                    .chain(fallbacks)
-                    .collect();
-                let with_share = targets.iter().filter(|target| plan.share_of(target) > 0);
-                let with_share = with_share.map(|target| target.id.clone()).collect();
-                lookups.entry(name.clone()).or_default().push(Lookup {
-                    caller,
-                    targets,
-                    with_share,
-                });
-            }
+    /// Adds a service of which only the counts are known.
+    pub(super) fn add(&mut self, place: Place, tally: &ServiceTally) {
+        if !tally.peers.is_empty() {
+            let members = tally
+                .peers
+                .split(',')
+                .map(|name| name.trim().to_lowercase());
+            self.clusters.insert(place.1.clone(), members.collect());
         }
-        lookups
+        // Another spelling of the name may have been added before.
+        let mut instances = self
+            .views
+            .get(&place)
+            .map(|view| view.instances.clone())
+            .unwrap_or_default();
+        let counts = [
+            ("passing", tally.passing),
+            ("warning", tally.warning),
+            ("critical", tally.critical),
+        ];
+        for (status, count) in counts.into_iter().filter(|(_, count)| *count > 0) {
+            let meta = tally
+                .stays_local
+                .then(|| (STAY_LOCAL_KEY.to_owned(), "true".to_owned()));
+            let instance = Arc::new(ServiceHealth {
+                node: Some(Node::default()),
+                service: Some(Service {
+                    meta: meta.into_iter().collect(),
+                    ..Service::default()
+                }),
+                checks: vec![Check {
+                    status: status.to_owned(),
+                    ..Check::default()
+                }],
+            });
+            instances.extend((0..count.min(MAX_INSTANCES)).map(|_| instance.clone()));
+        }
+        self.views
+            .insert(place, Arc::new(ServiceView { instances }));
     }
 
-    /// The targets whose health matters, each with whether a warning excludes an instance.
-    pub(super) fn targets_to_count(&self, lost: &str) -> BTreeMap<TargetId, bool> {
-        let lookups = self.lookups(lost).into_values().flatten();
-        lookups
-            .flat_map(|lookup| lookup.targets)
-            .filter(|target| {
-                self.registered.contains(&(
-                    target.id.datacenter.to_string(),
-                    target.id.service.to_string(),
-                ))
-            })
-            .map(|target| (target.id.clone(), target.matcher.selector().only_passing))
+    /// The services for which counts are not enough, because filters select their instances.
+    pub(super) fn with_subsets(&self) -> Vec<Place> {
+        let has_subsets =
+            |entry: &&Entry| Routing::of(entry).is_ok_and(|routing| !routing.subsets.is_empty());
+        let names: BTreeSet<String> = self
+            .entries
+            .iter()
+            .filter(has_subsets)
+            .map(|entry| entry.name.to_lowercase())
+            .collect();
+        self.views
+            .keys()
+            .filter(|(_, name)| names.contains(name) || names.contains("*"))
+            .cloned()
             .collect()
     }
 
@@ -138,21 +148,132 @@ impl Federation {
         topology::groups(&self.links, without)
     }
 
-    fn count(&self, id: &TargetId) -> usize {
-        self.healthy.get(id).copied().unwrap_or(0)
+    fn view(&self, place: &Place) -> Arc<ServiceView> {
+        self.views.get(place).cloned().unwrap_or_default()
     }
 
-    /// Why a drain would not move the callers beside `first` to any of the other healthy targets.
-    fn hold(&self, first: &TargetId, others: &[&TargetId]) -> Option<String> {
-        if self.staying.contains(first) {
-            return Some(format!("it sets {STAY_LOCAL_KEY}"));
-        }
-        let reason =
-            "no export with \"connect\" was found, so only callers with a known route move";
-        others
+    /// The rules and the datacenters of an agent that reaches this group, or with `None` all.
+    fn agent(
+        &self,
+        own: &str,
+        group: Option<&BTreeSet<&str>>,
+        is_drained: bool,
+    ) -> (Arc<Rules>, Vec<KnownDatacenter>) {
+        let mut rules = Rules::new(own, &self.entries, None);
+        rules.drains.clone_from(&self.drains);
+        rules.drains.extend(is_drained.then(|| Drain {
+            datacenter: own.to_owned(),
+            ..Drain::default()
+        }));
+        let known = self.links.keys().map(|name| KnownDatacenter {
+            datacenter: name.as_str().into(),
+            rtt_us: None,
+            linked: group.is_none_or(|group| group.contains(name.as_str())),
+        });
+        (Arc::new(rules), known.collect())
+    }
+
+    /// Asks the resolver; `None`: the name has no usable answer.
+    fn ask(
+        &self,
+        (rules, known): &(Arc<Rules>, Vec<KnownDatacenter>),
+        name: &str,
+    ) -> Option<Answer> {
+        let plan = rules.plan(&Request::plain(name)).ok()?;
+        let snapshot = |target: &Target| {
+            Some(Snapshot {
+                view: self.view(&place(target)),
+                is_current: true,
+            })
+        };
+        let found = resolve(
+            &plan,
+            known,
+            &mut Machine::default(),
+            Instant::now(),
+            snapshot,
+        );
+        let mut chosen: Vec<_> = found
+            .split
+            .parts()
             .iter()
-            .all(|id| self.unexported.contains(id))
-            .then(|| reason.to_owned())
+            .map(|(target, _)| target)
+            .collect();
+        if chosen.is_empty() {
+            chosen.push(&found.target);
+        }
+
+        let way = |to: &Arc<Target>| {
+            let is_open = plan.is_own(&to.id.datacenter) || !self.unexported.contains(&place(to));
+            Ok::<_, Infallible>(if is_open { Way::Open } else { Way::Doubtful })
+        };
+        let is_kept = |to: &&Arc<Target>| {
+            found.steering.iter().any(|steering| {
+                steering
+                    .choose(to, way)
+                    .is_ok_and(|to| plan.is_own(&to.id.datacenter))
+            })
+        };
+        let hold = if plan.can_fail_over() && plan.stays_local(&self.view(&place(&plan.first))) {
+            Some(format!("it sets {STAY_LOCAL_KEY}"))
+        } else {
+            let reason =
+                "no export with \"connect\" was found, so only callers with a known route move";
+            chosen.iter().any(is_kept).then(|| reason.to_owned())
+        };
+
+        let (mut serving, mut equals) = (BTreeMap::new(), BTreeMap::new());
+        for one in &found.considered {
+            let count = || one.target.select(&self.view(&place(&one.target))).count();
+            if one.availability >= Some(Availability::Drained) && chosen.contains(&&one.target) {
+                serving.insert(one.target.id.clone(), count());
+            } else if one.availability == Some(Availability::Yes)
+                && plan.is_by_distance()
+                && plan.shares().is_empty()
+            {
+                equals.insert(one.target.id.clone(), count());
+            }
+        }
+        (!serving.is_empty()).then(|| Answer {
+            serving,
+            equals,
+            hold,
+            can_fail_over: plan.can_fail_over(),
+        })
+    }
+
+    /// The clusters of which no group would have a majority, with the numbers in words.
+    fn without_majority(&self, groups: &[BTreeSet<&str>]) -> BTreeMap<&str, String> {
+        let mut found = BTreeMap::new();
+        for (peers, members) in &self.clusters {
+            // The check of a quorum's member belongs to the service for its clients.
+            let name = peers
+                .strip_suffix("-peer")
+                .filter(|name| name.starts_with("quorum-"))
+                .unwrap_or(peers);
+            let is_alive = |member: &&String| {
+                let view = self.view(&((*member).clone(), name.to_owned()));
+                Matcher::default().select(member, &view).next().is_some()
+            };
+            let alive = |group: &BTreeSet<&str>| {
+                members
+                    .iter()
+                    .filter(is_alive)
+                    .filter(|member| group.contains(member.as_str()))
+                    .count()
+            };
+            let left = groups.iter().map(alive).max().unwrap_or(0);
+            if 2 * left <= members.len() {
+                found.insert(
+                    name,
+                    format!(
+                        "{name}: {left} of {} members would be healthy and reach each other",
+                        members.len()
+                    ),
+                );
+            }
+        }
+        found
     }
 
     /// The consequences of losing a datacenter.
@@ -171,8 +292,8 @@ impl Federation {
         }
 
         let (there, elsewhere): (Vec<_>, Vec<_>) = self
-            .registered
-            .iter()
+            .views
+            .keys()
             .partition(|(datacenter, _)| datacenter == lost);
         let elsewhere: BTreeSet<&String> = elsewhere.into_iter().map(|(_, name)| name).collect();
         let only_there = there
@@ -181,47 +302,51 @@ impl Federation {
             .filter(|name| !elsewhere.contains(name) && *name != SERVERS_SERVICE);
         forecast.only_there = only_there.cloned().collect();
 
-        for (name, lookups) in self.lookups(lost) {
-            let mut unanswered = Vec::new();
-            let mut takers = BTreeSet::new();
-            let mut gone = BTreeSet::new();
-            for lookup in &lookups {
-                let Lookup {
-                    caller, targets, ..
-                } = lookup;
-                let healthy: Vec<&TargetId> = targets
-                    .iter()
-                    .map(|target| &target.id)
-                    .filter(|id| self.count(id) > 0)
-                    .collect();
-                let (there, elsewhere): (Vec<&TargetId>, Vec<&TargetId>) =
-                    healthy.iter().partition(|id| *id.datacenter == *lost);
-                let group = groups.iter().find(|group| group.contains(caller));
-                let is_reachable =
-                    |id: &&TargetId| group.is_none_or(|group| group.contains(&*id.datacenter));
-                let left: Vec<&TargetId> = elsewhere.into_iter().filter(is_reachable).collect();
+        let broken = self.without_majority(&groups);
+        forecast.quorums = broken.values().cloned().collect();
 
-                let Some(first) = healthy.first() else {
+        let mut names: BTreeSet<String> = self.views.keys().map(|(_, name)| name.clone()).collect();
+        names.extend(self.entries.iter().map(|entry| entry.name.to_lowercase()));
+        names.retain(|name| name != "*" && name != SERVERS_SERVICE);
+        // The programs of the lost datacenter matter only for a drain.
+        let agents: Vec<_> = self
+            .links
+            .keys()
+            .map(|own| {
+                let group = groups.iter().find(|group| group.contains(own.as_str()));
+                (
+                    own.as_str(),
+                    self.agent(own, None, false),
+                    self.agent(own, group, own == lost),
+                )
+            })
+            .collect();
+        let is_there = |id: &TargetId| *id.datacenter == *lost;
+
+        for name in names {
+            let mut unanswered = Vec::new();
+            let (mut takers, mut gone) = (BTreeMap::new(), BTreeMap::new());
+            for (caller, before, after) in &agents {
+                let Some(mut usual) = self.ask(before, &name) else {
                     continue;
                 };
-                let serving = lookup.sharing(&healthy).unwrap_or_else(|| vec![first]);
-                if left.is_empty() && *caller != lost {
+                let Some(then) = self.ask(after, &name) else {
                     unanswered.push(*caller);
-                } else if left.is_empty() {
-                    let reason = if targets.len() == 1 {
-                        "it has no failover rule"
+                    continue;
+                };
+                usual.serving.retain(|id, _| is_there(id));
+                if let Some(reason) = then.hold.filter(|_| *caller == lost) {
+                    forecast.held.insert(name.clone(), reason);
+                } else if then.serving.keys().any(is_there) {
+                    let reason = if then.can_fail_over {
+                        "its other targets have no healthy instance, or are drained"
                     } else {
-                        "its other targets have no healthy instance"
+                        "it has no failover rule"
                     };
                     forecast.unmoved.push(format!("{name}: {reason}"));
-                } else if serving.iter().any(|id| there.contains(id)) {
-                    if *caller == lost
-                        && let Some(reason) = self.hold(first, &left)
-                    {
-                        forecast.held.insert(name.clone(), reason);
-                    }
-                    gone.extend(there);
-                    takers.extend(lookup.sharing(&left).unwrap_or(left));
+                } else if !usual.serving.is_empty() && !broken.contains_key(name.as_str()) {
+                    gone.extend(usual.serving);
+                    takers.extend(then.serving.into_iter().chain(then.equals));
                 }
             }
 
@@ -231,10 +356,10 @@ impl Federation {
                     .push(format!("{name}, in {}", joined(unanswered)));
             }
             if !takers.is_empty() {
-                let gone: usize = gone.into_iter().map(|id| self.count(id)).sum();
+                let gone: usize = gone.values().sum();
                 let takers: Vec<String> = takers
                     .into_iter()
-                    .map(|id| format!("{} in {id}", self.count(id)))
+                    .map(|(id, count)| format!("{count} in {id}"))
                     .collect();
                 forecast.moved.push(format!(
                     "{name}: from {gone} healthy instances to {}",
@@ -275,17 +400,21 @@ mod tests {
                     json!({"Service": "db", "Datacenter": "dc2"}),
                 ),
             ],
-            registered: instances
-                .iter()
-                .map(|(datacenter, name)| ((*datacenter).to_owned(), (*name).to_owned()))
-                .collect(),
             ..Federation::default()
         };
-        federation.healthy = federation
-            .targets_to_count(lost)
-            .into_keys()
-            .map(|id| (id, 2))
-            .collect();
+        for &(datacenter, name) in instances {
+            let peers = if name.ends_with("-peer") {
+                "dc1,dc2,dc3"
+            } else {
+                ""
+            };
+            let tally = ServiceTally {
+                passing: 2,
+                peers: peers.into(),
+                ..ServiceTally::default()
+            };
+            federation.add((datacenter.into(), name.into()), &tally);
+        }
         federation.without(lost)
     }
 
@@ -306,6 +435,20 @@ mod tests {
             ["web: from 2 healthy instances to 2 in web.service.dc1"]
         );
         assert_eq!(found.separated, [""; 0]);
+    }
+
+    #[test]
+    fn a_quorum_needs_a_majority_that_is_healthy_and_linked() {
+        let all = [
+            ("dc1", "quorum-a-peer"),
+            ("dc1", "quorum-a"),
+            ("dc3", "quorum-a"),
+            ("dc2", "quorum-a"),
+        ];
+        let lost = ["quorum-a: 1 of 3 members would be healthy and reach each other"];
+        assert_eq!(forecast(&all, "dc3").quorums, [""; 0]);
+        assert_eq!(forecast(&all[..3], "dc3").quorums, lost);
+        assert_eq!(forecast(&all, "dc1").quorums, lost);
     }
 
     #[test]

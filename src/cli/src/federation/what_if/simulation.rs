@@ -14,6 +14,7 @@ use causeway_agent::resolver::{
 use causeway_agent::views::ServiceView;
 use causeway_agent::views::fake::{check, instance};
 use causeway_api::config_entry::config_entry;
+use causeway_api::documents::catalog::ServiceTally;
 use causeway_gateway_testkit::station::Plan;
 use causeway_gateway_testkit::world::World;
 use causeway_proto::config::{Drain, Entry};
@@ -73,8 +74,7 @@ fn random_entries(count: usize, rng: &mut StdRng) -> Vec<Entry> {
         let mut entry: Value = match rng.random_range(0..9) {
             0 => json!({"Failover": nearest}),
             1 => json!({"Failover": {"*": {"Datacenters": [one, two]}}}),
-            // The forecast does not see the load that spills over behind a redirect.
-            2 if service != "*" && service != "web" => {
+            2 if service != "*" => {
                 json!({"Failover": {"*": {"Nearest": true, "MinHealthy": 2}}, "OnlyPassing": true})
             }
             3 if service != "*" => json!({"Shares": {one: 80, two: 20}}),
@@ -140,23 +140,39 @@ fn view(catalog: &Catalog, id: &TargetId) -> ServiceView {
 }
 
 /// The state as the command collects it at the first datacenter.
-fn collect(world: &World, entries: &[Entry], catalog: &Catalog, lost: &str) -> Federation {
+fn collect(world: &World, entries: &[Entry], catalog: &Catalog) -> Federation {
     let records = world.gateways[0].directory.all_records().into_iter();
     let mut federation = Federation {
         links: records
             .map(|record| (record.datacenter, record.neighbours))
             .collect(),
         entries: entries.to_vec(),
-        registered: catalog.keys().cloned().collect(),
         ..Federation::default()
     };
-    for (id, only_passing) in federation.targets_to_count(lost) {
-        let counts = |(status, version): &&(&str, u8)| {
-            (*status == "passing" || *status == "warning" && !only_passing)
-                && (id.subset.is_empty() || *version == 1)
+    for (place, instances) in catalog {
+        let [passing, warning, critical] = ["passing", "warning", "critical"].map(|status| {
+            instances
+                .iter()
+                .map(|one| u32::from(one.0 == status))
+                .sum::<u32>()
+        });
+        federation.add(
+            place.clone(),
+            &ServiceTally {
+                passing,
+                warning,
+                critical,
+                ..ServiceTally::default()
+            },
+        );
+    }
+    for place in federation.with_subsets() {
+        let id = TargetId {
+            datacenter: place.0.as_str().into(),
+            service: place.1.as_str().into(),
+            subset: Arc::default(),
         };
-        let count = instances(catalog, &id).iter().filter(counts).count();
-        federation.healthy.insert(id, count);
+        federation.views.insert(place, Arc::new(view(catalog, &id)));
     }
     federation
 }
@@ -257,7 +273,7 @@ fn compare(seed: u64) -> [usize; 4] {
                 random_entries(count, &mut rng),
                 random_catalog(count, &mut rng),
             );
-            let forecast = collect(&world, &entries, &catalog, &lost).without(&lost);
+            let forecast = collect(&world, &entries, &catalog).without(&lost);
             (entries, catalog, forecast)
         })
         .collect();

@@ -1,0 +1,67 @@
+//! Tracks the agents that were in the catalog, but not in gossip, when this server became the
+//! leader. Gossip forgets its members at a restart, so they have probably died during an outage.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use causeway_proto::member::Member;
+
+use crate::leader::reconcile::SERF_HEALTH;
+use crate::store::State;
+
+/// Time in which gossip finds the living members again after a restart. It exceeds the interval at
+/// which they try to reach a failed server.
+pub(super) const GRACE: Duration = Duration::from_secs(15);
+/// Time for which such a node stays in the catalog, as a failed member does by default.
+const RETENTION_MS: u64 = 72 * 3600 * 1000;
+
+pub(super) struct Missing {
+    /// In lower case.
+    names: HashSet<String>,
+    restored_at: u64,
+}
+
+impl Missing {
+    /// Starts with all nodes but the servers, which autopilot looks after.
+    pub(super) fn new(state: &State) -> Self {
+        let nodes = state.nodes(&Default::default()).0;
+        let is_client = |name: &String| {
+            super::catalog_node(state, name).is_some_and(|known| known.server.is_none())
+        };
+        Self {
+            names: nodes
+                .iter()
+                .map(|node| node.name.to_lowercase())
+                .filter(is_client)
+                .collect(),
+            restored_at: state.restored_at(),
+        }
+    }
+
+    /// Drops the nodes that gossip knows, and those that have no agent or have failed long ago.
+    pub(super) fn update(&mut self, members: &[Member], state: &State, now_ms: u64) {
+        // A snapshot's nodes may have been retired since.
+        if state.restored_at() != self.restored_at {
+            self.names.clear();
+        }
+        if self.names.is_empty() {
+            return;
+        }
+        for member in members {
+            self.names.remove(&member.name.to_lowercase());
+        }
+        self.names.retain(|name| {
+            state.node(name).is_some_and(|row| {
+                row.checks().any(|check| {
+                    check.id == SERF_HEALTH
+                        && (check.status != "critical"
+                            || now_ms.saturating_sub(check.status_time_ms) < RETENTION_MS)
+                })
+            })
+        });
+    }
+
+    pub(super) fn names(&self) -> &HashSet<String> {
+        &self.names
+    }
+}

@@ -1,0 +1,17 @@
+//! Relates the changes of the journal to services.
+
+use crate::journal::Change;
+use crate::journal::change::Change as What;
+
+impl Change {
+    /// Whether it concerns an instance of this service, or the health of any node.
+    pub fn may_affect(&self, service: &str) -> bool {
+        match &self.change {
+            Some(What::Health(of)) => {
+                of.service_id.is_empty() || of.service_name.eq_ignore_ascii_case(service)
+            }
+            Some(What::Registration(of)) => of.service_name.eq_ignore_ascii_case(service),
+            _ => false,
+        }
+    }
+}
