@@ -9,6 +9,7 @@ pub mod consensus;
 pub mod continuity;
 pub mod feature;
 pub mod gateways;
+mod heartbeat;
 pub mod leader;
 mod moving;
 pub mod primary;

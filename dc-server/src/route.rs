@@ -66,6 +66,7 @@
 //! | A gateway is down, draining or has no path. | It tries the next gateway. |
 //! | This server is draining. | It returns `Draining`, and the client uses another server. |
 
+mod bundles;
 mod client_limits;
 pub mod decide;
 mod large;

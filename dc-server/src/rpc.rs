@@ -25,6 +25,7 @@ mod query;
 mod reserved;
 mod session;
 mod snapshot;
+mod subscribe;
 #[cfg(test)]
 mod tests;
 mod txn;
@@ -55,7 +56,6 @@ use causeway_proto::services::Services;
 use causeway_proto::session::sessions_server::SessionsServer;
 use causeway_proto::snapshot::snapshots_server::SnapshotsServer;
 use causeway_proto::txn::txn_server::TxnServer;
-use causeway_proto::view::views_server::ViewsServer;
 use http::HeaderMap;
 pub use publishers::ViewPublishers;
 use tokio_util::sync::CancellationToken;
@@ -218,6 +218,8 @@ pub struct Handlers<L> {
     pub(crate) acquisitions: locks::Queues,
     /// Held while a config entry is written, so that a checked condition still holds.
     pub(crate) config_write: tokio::sync::Mutex<()>,
+    /// Recent changes of the failover rules.
+    pub(crate) resolver_changes: parking_lot::Mutex<config::changes::ResolverChanges>,
     /// Keys replicated from other datacenters, which cannot be written here.
     pub copies: ReplicatedPrefixes,
     /// What is exported to other datacenters.
@@ -259,6 +261,7 @@ impl<L: Log> Handlers<L> {
             drains: drain::Drains::default(),
             acquisitions: locks::Queues::default(),
             config_write: tokio::sync::Mutex::default(),
+            resolver_changes: parking_lot::Mutex::default(),
             copies: ReplicatedPrefixes::new(Vec::new()),
             exports: Exports::new(Policy::default()),
             stop,
@@ -434,5 +437,5 @@ pub fn services<L: Log>(handlers: Arc<Handlers<L>>) -> Services {
         .with(limited!(SessionsServer))
         .with(limited!(SnapshotsServer))
         .with(limited!(TxnServer))
-        .with(limited!(ViewsServer))
+        .with(subscribe::Views(service.0))
 }

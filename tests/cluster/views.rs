@@ -506,3 +506,25 @@ fn without_a_quorum_here_remote_and_cached_reads_go_on() {
         );
     }
 }
+
+#[test]
+fn a_setting_turns_streamed_queries_off() {
+    let mut federation = Federation::prepare("streamed", 1, 1);
+    federation.configure(|node| json!({"use_streaming_backend": node.name != "dc1-agent"}));
+    federation.extend_rpc_timeouts();
+    federation.nodes.iter_mut().for_each(Node::start_quietly);
+    federation.settle();
+    let (on, off) = (federation.node("dc1-server-1"), federation.agent("dc1"));
+    (0..8).for_each(|instance| register(on, instance));
+    let is_streamed = |node: &Node| -> Result<bool, String> {
+        let answer = node.get("/v1/health/service/web?index=1");
+        assert_eq!(answer.json()?.as_array().unwrap().len(), 8);
+        Ok(answer.header("x-consul-query-backend") == Some("streaming"))
+    };
+    wait("a response from a view", TEST_TIMEOUT, || {
+        is_streamed(on)?
+            .then_some(())
+            .ok_or("the server answered".to_owned())
+    });
+    assert!(!wait("a response", TEST_TIMEOUT, || is_streamed(off)));
+}

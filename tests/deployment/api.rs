@@ -3,6 +3,7 @@
 mod blocking;
 mod https;
 mod self_signed;
+mod streamed;
 
 use std::fs;
 

@@ -170,12 +170,20 @@ const LAYERS: &[(&str, &str, &[&str])] = &[
     (
         "dc-server",
         "route",
-        &["access", "consensus", "continuity", "gateways", "store"],
+        &[
+            "access",
+            "consensus",
+            "continuity",
+            "gateways",
+            "heartbeat",
+            "store",
+        ],
     ),
     (
         "dc-server",
         "rpc",
         &[
+            "heartbeat",
             "restore",
             "moving",
             "primary",
@@ -227,6 +235,7 @@ const LAYERS: &[(&str, &str, &[&str])] = &[
     ("dc-server", "consensus", &["store", "feature"]),
     ("dc-server", "moving", &["store"]),
     ("dc-server", "gateways", &[]),
+    ("dc-server", "heartbeat", &[]),
     ("dc-server", "store", &["feature"]),
     ("dc-server", "feature", &[]),
     (

@@ -6,11 +6,13 @@
 //!   HTTP/1 requests.
 //! * [`serve`] is the server. It accepts connections within its limits, and passes each request to
 //!   a channel, together with the identity of the peer.
+//! * [`bundle`] lets many views share one stream and one heartbeat.
 //! * [`stream`] gives TCP, TLS and UNIX streams one type.
 //!
-//! Neither side decodes messages. The TLS configurations are in [`causeway_certs::tls_config`], and
+//! Only bundles are decoded here. The TLS configurations are in [`causeway_certs::tls_config`], and
 //! links between datacenters in `causeway-gateway`.
 
+pub mod bundle;
 pub mod dial;
 pub mod serve;
 pub mod stream;

@@ -324,6 +324,7 @@ impl Health for Servers {
             usize::from(found)
         };
         Ok(self.answer(health::ServiceHealthReply {
+            omitted: 0,
             instances: vec![entry; many],
         }))
     }

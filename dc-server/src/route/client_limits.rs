@@ -87,7 +87,7 @@ pub(super) fn client_address(peer: Option<&Peer>, caller: Caller) -> Option<IpAd
 }
 
 /// Counts a refusal of another datacenter, and makes the error for it.
-fn refused(datacenter: &str, limit: &'static str) -> Status {
+pub(super) fn refused(datacenter: &str, limit: &'static str) -> Status {
     metrics::counter!("causeway_server_refused_total", "datacenter" => datacenter.to_owned(), "limit" => limit)
         .increment(1);
     limit_reached(datacenter, limit, "server")

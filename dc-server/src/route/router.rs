@@ -50,6 +50,7 @@ pub use self::admission::Limits;
 use self::admission::{BODY_TIMEOUT, REMOTE_SHARE};
 use self::body::{compact, encoded, hold_until_sent};
 use self::call::{Attempt, Call, is_in_doubt, is_retryable, timed_out};
+use super::bundles::Bundles;
 use super::client_limits::{ClientLimits, Sender, client_address};
 use super::decide::{Caller, Proof, Route, ServerState, deadline, decide, is_long};
 use super::large::executor::LargeReads;
@@ -65,6 +66,7 @@ use crate::consensus::node::leadership;
 use crate::continuity::Continuity;
 use crate::gateways::Gateways;
 use crate::gateways::conditional::Replicas;
+use crate::heartbeat::MayBundle;
 use crate::store::{KeyedWrite, RequestDigest, Store};
 
 /// Interval at which [`Router::idle`] checks for calls in flight.
@@ -88,6 +90,7 @@ pub struct Router {
     calls: Arc<Semaphore>,
     /// Slots of blocking queries and streams to this datacenter.
     waits: Arc<Semaphore>,
+    bundles: Bundles,
     remote: RemoteLimits,
     large: LargeReads,
     clients: ClientLimits,
@@ -138,6 +141,7 @@ impl Router {
             limits,
             calls,
             waits,
+            bundles: Bundles::new(),
             remote,
             large: LargeReads::new(large_reads),
             clients: ClientLimits::default(),
@@ -365,6 +369,22 @@ impl Router {
         );
         let body = compact(arrival.await.map_err(|_| timed_out())??);
 
+        let mut place = None;
+        if method.kind == Kind::Stream
+            && matches!(self.decide(method, &meta, caller), Route::Here(_))
+        {
+            if let Some(response) = self.bundles.release(&parts.headers) {
+                return Ok(response);
+            }
+            place = self
+                .bundles
+                .admit(&parts.headers, &meta, from)?
+                .map(Box::new);
+            if place.is_some() {
+                parts.extensions.insert(MayBundle);
+            }
+        }
+
         let hold_until = end.min(start + self.limits.hold);
         let digest = (method.kind == Kind::Write).then(|| RequestDigest::of(method.path, &body));
         let call = Call {
@@ -388,6 +408,13 @@ impl Router {
             response = timeout_at(end, self.reserve_response(&sender, response))
                 .await
                 .map_err(|_| timed_out())??;
+        }
+        if let Some(place) = place {
+            // Every view counts for its sender, but only a stream among the calls in flight.
+            let (of_all, of_sender) = slots;
+            let view = response.map(|body| hold_until_sent(body, of_sender));
+            let response = self.bundles.join(*place, view);
+            return Ok(response.map(|body| hold_until_sent(body, of_all)));
         }
         Ok(response.map(|body| hold_until_sent(body, slots)))
     }

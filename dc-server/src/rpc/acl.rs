@@ -600,7 +600,10 @@ impl<L: Log> Acl for Service<L> {
         let wait = time_left(request.metadata().as_ref()).map_or(wait, |left| wait.min(left));
         let mut timeout = std::pin::pin!(tokio::time::sleep(wait));
         loop {
-            let mut changes = self.store.watch(&[Topic::Acls]);
+            let mut changes = match request.get_ref().derived.as_slice() {
+                [] => acls.watch_token(Credential::of(&meta)),
+                _ => self.store.watch(&[Topic::Acls]),
+            };
             let reply = self.permissions(acls, &meta, &request).await?;
             if ResolvedToken::new(reply.clone()).version() == known {
                 tokio::select! {

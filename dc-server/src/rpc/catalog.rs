@@ -194,9 +194,10 @@ impl<L: Log> Catalog for Service<L> {
         if name.is_empty() {
             return Err(Reason::Invalid.status("Missing node name"));
         }
-        // The index is that of the tables, so watch those: a UUID may come to belong to another
-        // node.
-        self.read(&request, &[Topic::Nodes, Topic::Services], |state| {
+        // The index is that of the tables, as in Consul.
+        let tables = [Topic::Nodes, Topic::Services];
+        let topics = self.store.state().node_topics(name, &tables);
+        self.read(&request, &topics, |state| {
             let (row, index) = state.node_services(name);
             let reply = row.map_or_else(NodeServicesReply::default, |row| NodeServicesReply {
                 node: Some(Node::clone(row.node())),

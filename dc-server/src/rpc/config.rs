@@ -1,5 +1,6 @@
 //! Service `Config`.
 
+pub(crate) mod changes;
 pub(crate) mod validate;
 
 use std::time::Duration;
@@ -193,18 +194,23 @@ impl<L: Log> Service<L> {
 
         let mut response = self
             .read(request, &[Topic::Configs], |state| {
-                let (entries, index) = state.configs(kind, name);
+                let (reply, index) = match &request.get_ref().known {
+                    Some(known) if kind.is_empty() && name.is_empty() => {
+                        self.resolver_changes.lock().since(state, known.version)
+                    }
+                    _ => {
+                        let (entries, index) = state.configs(kind, name);
+                        let reply = EntriesReply {
+                            entries: entries.iter().map(|e| Entry::clone(e)).collect(),
+                            ..EntriesReply::default()
+                        };
+                        (reply, index)
+                    }
+                };
                 let mut drains = self.drains.active(state);
                 drains.retain(|_| request.get_ref().known.is_some());
                 drains.iter_mut().for_each(|drain| drain.reason.clear());
-                (
-                    EntriesReply {
-                        entries: entries.iter().map(|e| Entry::clone(e)).collect(),
-                        drains,
-                        ..EntriesReply::default()
-                    },
-                    index,
-                )
+                (EntriesReply { drains, ..reply }, index)
             })
             .await?;
 

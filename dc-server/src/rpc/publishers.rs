@@ -9,29 +9,37 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use causeway_proto::rejection::Reason;
 use causeway_proto::snapshot::Piece;
-use causeway_proto::view::ViewEvent;
 use futures::Stream;
+use futures::future::OptionFuture;
+use http::HeaderMap;
+use http_body::Frame;
+use http_body_util::StreamBody;
 use parking_lot::Mutex;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, mpsc};
-use tokio::time::{Instant, Interval, MissedTickBehavior};
+use tokio::time::{Instant, Interval};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
+use tonic::body::Body;
 
 use super::Random;
 use super::view::{Snapshot, Subject, SubjectState, heartbeat};
+use crate::access::frame;
+use crate::heartbeat::{Staleness, timer};
 use crate::store::{State, Store, Watch};
 
 /// Deltas by which a subscriber may lag; beyond that it gets a new snapshot.
 const MAX_BACKLOG_DELTAS: usize = 64;
-/// Interval of heartbeats.
+/// Interval of the heartbeats of a view that is in no bundle.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// Heartbeats fall on multiples of this time, so that those of many views share their wake-ups and
-/// packets.
-const HEARTBEAT_GRID: Duration = Duration::from_millis(50);
+/// After a change, a publisher rests a millisecond for this many subscribers, and merges the changes
+/// of that time. So a subject that all agents follow cannot take up the server.
+const SUBSCRIBERS_PER_REST_MS: u64 = 10;
+const MAX_REST: Duration = Duration::from_millis(250);
 /// Timeout for the tasks to end when stopped.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -102,6 +110,9 @@ impl io::Write for ChunkWriter {
     }
 }
 
+/// The index of an event, and the event with its gRPC prefix.
+type Delta = (u64, Bytes);
+
 /// A subject with subscribers.
 #[derive(Debug)]
 struct Channel {
@@ -109,13 +120,24 @@ struct Channel {
     /// The state to which the deltas sent so far lead. Locked while sending and subscribing, so
     /// that a subscriber's snapshot and its deltas fit without a gap.
     state: Mutex<SubjectState>,
-    deltas: broadcast::Sender<Arc<ViewEvent>>,
+    deltas: broadcast::Sender<Delta>,
     /// Stops the publisher.
     stop: CancellationToken,
 }
 
 impl Channel {
-    fn join(&self) -> (SubjectState, broadcast::Receiver<Arc<ViewEvent>>) {
+    /// Computes and encodes the latest changes, once for all subscribers.
+    fn advance(&self, store: &Store) {
+        let mut current = self.state.lock();
+        let state = SubjectState::at(&store.state(), &self.subject);
+        for event in state.since(&current) {
+            // Fails without subscribers at this moment; the next one starts with the current state.
+            let _ = self.deltas.send((event.index, frame::body(&event)));
+        }
+        *current = state;
+    }
+
+    fn join(&self) -> (SubjectState, broadcast::Receiver<Delta>) {
         let state = self.state.lock();
         (state.clone(), self.deltas.subscribe())
     }
@@ -129,7 +151,7 @@ pub struct ViewPublishers {
     store: Arc<Store>,
     /// Channels with their numbers of subscribers.
     channels: Mutex<Channels>,
-    /// Origin of [`HEARTBEAT_GRID`].
+    /// Origin of the timers for heartbeats.
     began: Instant,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -158,6 +180,14 @@ impl ViewPublishers {
     /// Number of subjects with subscribers, for statistics.
     pub fn followed(&self) -> usize {
         self.channels.lock().len()
+    }
+
+    /// Publishes the changes of a subject now, so that the next snapshot has them.
+    pub(super) fn flush(&self, subject: &Subject) {
+        let found = self.channels.lock().get(subject).cloned();
+        if let Some((channel, _)) = found {
+            channel.advance(&self.store);
+        }
     }
 
     pub(super) fn follow(
@@ -205,23 +235,14 @@ impl ViewPublishers {
 
         drop(channels);
         let (state, deltas) = channel.join();
-        let now = Instant::now();
-        let beyond = u64::try_from((now - self.began).as_nanos() % HEARTBEAT_GRID.as_nanos())
-            .unwrap_or_default();
-        let mut beat = tokio::time::interval_at(
-            now + HEARTBEAT_INTERVAL - Duration::from_nanos(beyond),
-            HEARTBEAT_INTERVAL,
-        );
-        beat.set_missed_tick_behavior(MissedTickBehavior::Skip);
         Ok(Subscriber {
             publishers: Arc::clone(self),
             channel,
             deltas,
             index: state.index,
-            snapshot: state.snapshot(),
+            snapshot: Some(Box::new(state.snapshot())),
             begins: true,
-            beat,
-            ended: false,
+            beat: None,
         })
     }
 }
@@ -230,21 +251,16 @@ fn draining() -> Status {
     Reason::Draining.status("this server is shutting down; use another server")
 }
 
-/// Computes each change once for all subscribers.
 async fn publish(store: Arc<Store>, channel: Arc<Channel>, mut watch: Watch) {
     loop {
         tokio::select! {
             () = channel.stop.cancelled() => return,
             () = watch.changed() => {}
         }
-        let state = SubjectState::at(&store.state(), &channel.subject);
-        let before = channel.state.lock().clone();
-        let events: Vec<_> = state.since(&before).into_iter().map(Arc::new).collect();
-        let mut current = channel.state.lock();
-        *current = state;
-        for event in events {
-            // Fails without subscribers at this moment; the next one starts with the current state.
-            let _ = channel.deltas.send(event);
+        channel.advance(&store);
+        let rest = channel.deltas.receiver_count() as u64 / SUBSCRIBERS_PER_REST_MS;
+        if rest > 0 {
+            tokio::time::sleep(Duration::from_millis(rest).min(MAX_REST)).await;
         }
     }
 }
@@ -253,59 +269,61 @@ async fn publish(store: Arc<Store>, channel: Arc<Channel>, mut watch: Watch) {
 pub(super) struct Subscriber {
     publishers: Arc<ViewPublishers>,
     channel: Arc<Channel>,
-    deltas: broadcast::Receiver<Arc<ViewEvent>>,
+    deltas: broadcast::Receiver<Delta>,
     /// Index of the last event returned.
     index: u64,
     /// The snapshot, whose rest is returned first.
-    snapshot: Snapshot,
+    snapshot: Option<Box<Snapshot>>,
     /// Whether only the snapshot was returned so far.
     begins: bool,
-    beat: Interval,
-    ended: bool,
+    /// `None`: a bundle sends the heartbeats.
+    beat: Option<Interval>,
 }
 
 impl Subscriber {
-    /// The endless stream of events. When the server stops, it ends with an error.
-    pub(super) fn events(
-        self,
-        last_contact: impl Fn() -> Duration + Send + Sync + 'static,
-    ) -> impl Stream<Item = Result<ViewEvent, Status>> + Send + 'static {
-        futures::stream::unfold(
-            (self, last_contact),
-            |(mut follower, last_contact)| async move {
-                let event = follower.next(&last_contact).await?;
-                Some((event, (follower, last_contact)))
-            },
-        )
+    /// The endless stream of events, one in each frame. When the server stops, it ends with an
+    /// error.
+    pub(super) fn events(mut self, staleness: Staleness, is_bundled: bool) -> Body {
+        if !is_bundled {
+            self.beat = Some(timer(
+                self.publishers.began,
+                Instant::now(),
+                HEARTBEAT_INTERVAL,
+            ));
+        }
+        let frames = futures::stream::unfold(Some(Box::new((self, staleness))), |state| async {
+            let mut state = state?;
+            let (subscriber, staleness) = &mut *state;
+            if let Some(event) = subscriber.next(staleness).await {
+                return Some((Ok(Frame::data(event)), Some(state)));
+            }
+            let mut trailers = HeaderMap::new();
+            let added = draining().add_header(&mut trailers);
+            Some((added.map(|()| Frame::trailers(trailers)), None))
+        });
+        Body::new(StreamBody::new(frames))
     }
 
-    async fn next(
-        &mut self,
-        last_contact: &(impl Fn() -> Duration + Send + Sync),
-    ) -> Option<Result<ViewEvent, Status>> {
-        if self.ended {
-            return None;
-        }
+    async fn next(&mut self, Staleness(last_contact): &Staleness) -> Option<Bytes> {
         loop {
-            if let Some(event) = self.snapshot.next() {
-                return Some(Ok(event));
+            match self.snapshot.as_mut().and_then(Iterator::next) {
+                Some(event) => return Some(frame::body(&event)),
+                // It would keep an old state of the store in memory.
+                None => self.snapshot = None,
             }
             // A server without contact to its leader reports that at once; until then the
             // subscriber takes the snapshot for current.
             if std::mem::take(&mut self.begins) && last_contact() > HEARTBEAT_INTERVAL {
-                return Some(Ok(heartbeat(self.index, last_contact())));
+                return Some(frame::body(&heartbeat(self.index, last_contact())));
             }
 
             tokio::select! {
                 biased;
-                () = self.channel.stop.cancelled() => {
-                    self.ended = true;
-                    return Some(Err(draining()));
-                }
+                () = self.channel.stop.cancelled() => return None,
                 delta = self.deltas.recv() => match delta {
-                    Ok(event) => {
-                        self.index = event.index;
-                        return Some(Ok(ViewEvent::clone(&event)));
+                    Ok((index, event)) => {
+                        self.index = index;
+                        return Some(event);
                     }
                     // Too slow for the deltas: start again with a snapshot instead of buffering
                     // without limit.
@@ -313,14 +331,13 @@ impl Subscriber {
                         let (state, deltas) = self.channel.join();
                         self.index = state.index;
                         self.deltas = deltas;
-                        self.snapshot = state.snapshot();
+                        self.snapshot = Some(Box::new(state.snapshot()));
                     }
-                    Err(RecvError::Closed) => {
-                        self.ended = true;
-                        return Some(Err(draining()));
-                    }
+                    Err(RecvError::Closed) => return None,
                 },
-                _ = self.beat.tick() => return Some(Ok(heartbeat(self.index, last_contact()))),
+                Some(_) = OptionFuture::from(self.beat.as_mut().map(Interval::tick)) => {
+                    return Some(frame::body(&heartbeat(self.index, last_contact())));
+                }
             }
         }
     }
@@ -352,35 +369,5 @@ impl Deadline {
     /// Remaining time.
     pub(super) fn left(self) -> Duration {
         self.0.saturating_duration_since(Instant::now())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn heartbeats_of_many_views_come_together_and_in_time() {
-        let publishers = Arc::new(ViewPublishers::new(
-            Arc::new(Store::new()),
-            CancellationToken::new(),
-        ));
-        let mut views = Vec::new();
-        for _ in 0..200 {
-            views.push((
-                Instant::now(),
-                publishers.follow(Subject::Names, 1).unwrap(),
-            ));
-            tokio::time::advance(Duration::from_millis(1)).await;
-        }
-        let mut moments = BTreeSet::new();
-        for (opened, view) in &mut views {
-            let beat = view.beat.tick().await;
-            assert!(beat <= *opened + HEARTBEAT_INTERVAL);
-            moments.insert(beat);
-        }
-        assert_eq!(moments.len(), 4, "one for every 50 ms");
     }
 }

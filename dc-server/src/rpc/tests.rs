@@ -970,6 +970,7 @@ async fn who_was_told_other_imports_does_not_wait_for_a_change() {
     };
     let known = config::KnownImports {
         held_drains: None,
+        version: 0,
         imports: Some(config::Imports::default()),
     };
     let request = config::ListRequest {

@@ -1,24 +1,21 @@
-//! Service `Views`: states of a subject, and the changes between them. Pure; [`super::publishers`]
+//! States of a view's subject, and the changes between them. Pure; [`super::publishers`]
 //! has the tasks. Public for `tests/federation`.
 
 use std::ops::Bound;
 use std::sync::Arc;
 
 use causeway_proto::catalog::{Node, ServiceHealth};
-use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
 use causeway_proto::view::view_event::Change;
 use causeway_proto::view::{
     Heartbeat, InstanceKey, NamesChange, NodeChange, ServiceHealthChange, SubscribeRequest,
     TopicKind, ViewEvent,
 };
-use futures::stream::BoxStream;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use prost::Message;
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
-use super::{Log, Service, catch_up};
 use crate::store::{Instance, State, Topic, fold};
 
 /// Upper bound on the chunks of snapshots and large deltas, bytes, unless a single instance is
@@ -176,13 +173,19 @@ impl SubjectState {
             // States of one subject are of the same kind.
             (_, Content::Service(_) | Content::Names(_)) => Vec::new(),
         };
-        let event = |change| ViewEvent {
-            index: self.index,
+        // A reader must not take a part of the change for the state at the new index.
+        let count = changes.len();
+        let event = |(change, number)| ViewEvent {
+            index: if number == count {
+                self.index
+            } else {
+                before.index
+            },
             reset: false,
             complete: true,
             change: Some(change),
         };
-        changes.into_iter().map(event).collect()
+        changes.into_iter().zip(1..).map(event).collect()
     }
 }
 
@@ -327,25 +330,5 @@ pub fn heartbeat(index: u64, last_contact: std::time::Duration) -> ViewEvent {
         reset: false,
         complete: false,
         change: Some(Change::Heartbeat(Heartbeat { last_contact_ms })),
-    }
-}
-
-#[tonic::async_trait]
-impl<L: Log> causeway_proto::view::views_server::Views for Service<L> {
-    type SubscribeStream = BoxStream<'static, Result<ViewEvent, Status>>;
-
-    async fn subscribe(
-        &self,
-        request: Request<SubscribeRequest>,
-    ) -> Result<Response<Self::SubscribeStream>, Status> {
-        let subject = Subject::parse(request.get_ref())?;
-        // An agent must see its own writes, which may have gone through another server.
-        let min_index = Meta::read(request.metadata().as_ref()).min_index;
-        catch_up::wait_for_index(&self.store, subject.topic(), min_index).await;
-        let follower = self.publishers.follow(subject, self.limits.max_topics)?;
-        let log = Arc::clone(&self.log);
-        let stream: Self::SubscribeStream =
-            Box::pin(follower.events(move || log.contact().last_contact));
-        Ok(self.answer(0).response(stream))
     }
 }

@@ -7,6 +7,7 @@
 mod acl;
 mod limits;
 mod stale_reads;
+mod watching;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -512,7 +512,7 @@ impl Writer<'_> {
             self.record_change(What::Acl(change_of(Action::Removed, &item)));
         }
         if self.state.unlink_acl(of) {
-            self.acl_touch(of.kind());
+            self.acl_touch_item(of.kind(), &of.id);
         }
     }
 
@@ -649,8 +649,17 @@ impl Writer<'_> {
         };
         self.record_change(What::Acl(change_of(action, &item)));
         self.state.link_acl(item);
-        self.acl_touch(kind);
+        self.acl_touch_item(kind, &of.id);
         Ok(())
+    }
+
+    /// Tokens come and go with every login, so a change of one wakes only its own watchers.
+    fn acl_touch_item(&mut self, kind: Kind, id: &str) {
+        if kind != Kind::Token {
+            return self.acl_touch(kind);
+        }
+        self.state.indexes.acl_tokens = self.index;
+        self.touched.tokens.insert(id.into());
     }
 
     fn acl_touch(&mut self, kind: Kind) {

@@ -525,6 +525,7 @@ pub(super) struct ChangeSet {
     pub(super) services: BTreeSet<Name>,
     pub(super) keys: BTreeSet<Name>,
     pub(super) sessions: BTreeSet<Name>,
+    pub(super) tokens: BTreeSet<Name>,
     pub(super) node_table: bool,
     pub(super) service_table: bool,
     pub(super) names: bool,
@@ -532,6 +533,7 @@ pub(super) struct ChangeSet {
     pub(super) queries: bool,
     pub(super) configs: bool,
     pub(super) coordinates: bool,
+    /// Access control, apart from the `tokens`.
     pub(super) acls: bool,
     pub(super) journal: bool,
     /// The whole state was replaced.
@@ -544,6 +546,7 @@ impl ChangeSet {
         self.services.append(&mut other.services);
         self.keys.append(&mut other.keys);
         self.sessions.append(&mut other.sessions);
+        self.tokens.append(&mut other.tokens);
         self.node_table |= other.node_table;
         self.service_table |= other.service_table;
         self.names |= other.names;

@@ -43,6 +43,10 @@ pub enum Topic {
     Coordinates,
     /// Any token, policy or role.
     Acls,
+    /// One token, by accessor ID.
+    Token(Arc<str>),
+    /// Any change of access control that [`Topic::Token`] does not report.
+    Grants,
     /// The journal.
     Journal,
     /// One session.
@@ -62,6 +66,17 @@ impl Topic {
 }
 
 impl State {
+    /// The topics that wake a query of one node. An ID may come to belong to another node, so a
+    /// query that may name one watches the `tables`.
+    pub fn node_topics(&self, name_or_id: &str, tables: &[Topic]) -> Vec<Topic> {
+        let may_be_id = self.node_ids.contains_key(name_or_id)
+            || name_or_id.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
+        if may_be_id && self.node(name_or_id).is_none() {
+            return tables.to_vec();
+        }
+        vec![Topic::node(name_or_id)]
+    }
+
     /// The index at which a saved state last replaced the data of all topics; 0: never.
     pub fn restored_at(&self) -> u64 {
         self.restored
@@ -187,6 +202,7 @@ impl Watches {
         names(&touched.services, Topic::Service);
         names(&touched.keys, Topic::Key);
         names(&touched.sessions, Topic::Session);
+        names(&touched.tokens, Topic::Token);
 
         let tables = [
             (touched.node_table, Topic::Nodes),
@@ -196,7 +212,8 @@ impl Watches {
             (touched.queries, Topic::Queries),
             (touched.configs, Topic::Configs),
             (touched.coordinates, Topic::Coordinates),
-            (touched.acls, Topic::Acls),
+            (touched.acls || !touched.tokens.is_empty(), Topic::Acls),
+            (touched.acls, Topic::Grants),
             (touched.journal, Topic::Journal),
             (!touched.sessions.is_empty(), Topic::Sessions),
         ];

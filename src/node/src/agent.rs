@@ -28,6 +28,7 @@ use causeway_proto::access::{TokenKind, Tokens};
 use causeway_proto::catalog::Check;
 use causeway_proto::channel::Channel;
 use causeway_proto::member::Members;
+use causeway_rpc::bundle::{Scope, bundled};
 use tokio::sync::{broadcast, watch};
 
 use super::error::StartError;
@@ -199,7 +200,7 @@ pub(super) async fn start(
     };
 
     let views = Views::start(
-        channel.clone(),
+        bundled(channel.clone(), Scope::Local),
         plan.datacenter.clone(),
         views::Limits::default(),
         stop.clone(),

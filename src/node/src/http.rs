@@ -80,6 +80,7 @@ pub(super) fn reads(plan: &Plan) -> Reads {
     let s = &plan.settings;
     Reads {
         use_cache: s.bool(&t::HTTP_USE_CACHE),
+        use_streaming: s.bool(&t::USE_STREAMING_BACKEND),
         default_query_time: s.duration(&t::DEFAULT_QUERY_TIME),
         max_query_time: s.duration(&t::MAX_QUERY_TIME),
         discovery_max_stale: s.duration(&t::DISCOVERY_MAX_STALE),

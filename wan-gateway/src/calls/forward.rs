@@ -73,6 +73,11 @@ const MAX_READ_AHEAD_BYTES: usize = 256 << 10;
 #[derive(Clone)]
 pub(crate) struct LinkState(pub(crate) watch::Receiver<State>);
 
+/// The link of a view's response. A request with this extension prefers that link to its equals,
+/// since only that one leads to the bundle.
+#[derive(Clone, Copy)]
+struct Via(ConnId);
+
 /// Result of a failed call over one link.
 enum Failure {
     /// Nothing was sent: any call may be retried, with this rest of its body.
@@ -230,7 +235,12 @@ async fn attempt_all(
     let mut answer = outcome.map_err(|status| call.or_uncertain(status))?;
     answer.until = until;
     answer.permit = Some(permit);
-    Ok(answer.into_response())
+    let via = Via(answer.in_flight.link.id);
+    let mut response = answer.into_response();
+    if class.kind == Kind::Stream {
+        response.extensions_mut().insert(via);
+    }
+    Ok(response)
 }
 
 /// A call to be forwarded.
@@ -344,6 +354,16 @@ async fn first_response(
                 tried.clear();
                 continue;
             };
+            let via = call.parts.extensions.get::<Via>().filter(|_| attempts == 0);
+            let is_equal = |other: &Arc<Link>| {
+                other.state() == State::Up
+                    && !other.is_doubted()
+                    && other.conn.kind().class() == link.conn.kind().class()
+            };
+            let preferred = via
+                .and_then(|Via(id)| table.link(target, *id))
+                .filter(is_equal);
+            let link = preferred.unwrap_or(link);
             tried.push(link.id);
             attempts += 1;
             hedge_trigger = Box::pin(should_hedge(
@@ -569,7 +589,7 @@ async fn attempt(
         stage: Stage::Head,
         head: None,
         ready: VecDeque::new(),
-        _busy: InFlightCall::new(Arc::clone(&link), call.urgency),
+        in_flight: InFlightCall::new(Arc::clone(&link), call.urgency),
     };
 
     let broken = |reason| match reason {
@@ -674,7 +694,7 @@ struct ForwardedResponse {
     head: Option<(http::StatusCode, HeaderMap)>,
     /// Items received in advance.
     ready: VecDeque<Item>,
-    _busy: InFlightCall,
+    in_flight: InFlightCall,
 }
 
 impl ForwardedResponse {

@@ -27,6 +27,7 @@ use causeway_proto::member::Members;
 use causeway_proto::meta::Meta;
 use causeway_proto::method::{self, EXAMINE, Kind, LIST_DATACENTERS, RENEW};
 use causeway_proto::rejection;
+use causeway_rpc::bundle::{SUBSCRIBE, Scope, bundled};
 use causeway_rpc::dial::Dialer;
 use causeway_util::tasks::Tasks;
 use futures::future::BoxFuture;
@@ -40,12 +41,12 @@ use self::sibling_service::SiblingService;
 use self::sibling_watcher::SiblingWatcher;
 use super::control::event_loop::Command;
 use super::{Dependencies, Extras, StartError};
-use crate::calls::credentials;
 use crate::calls::routes::Routes;
 use crate::calls::siblings::client::Routed;
 use crate::calls::siblings::{self, is_from_sibling};
 use crate::calls::tunnel::connections::Tunnel;
 use crate::calls::views::multiplexer::ViewMultiplexer;
+use crate::calls::{credentials, forward};
 use crate::config::Config;
 use crate::diagnostics::doctor::{Finding, UnknownDatacenter};
 use crate::diagnostics::history::History;
@@ -513,7 +514,18 @@ fn remote_channel(
     secrets: Arc<ArcSwap<BTreeSet<String>>>,
     removed: Arc<ArcSwap<BTreeSet<String>>>,
 ) -> Channel {
+    let over_links = (Arc::clone(&routes), Arc::clone(&config));
+    let over_links = Channel::from_fn(move |request| {
+        let (routes, config) = over_links.clone();
+        async move {
+            let limit = config.limits.request_bytes;
+            Ok(Box::pin(forward::call(&routes, &config.datacenter, limit, request)).await)
+        }
+    });
+    let views = Arc::new(bundled(over_links, Scope::Remote));
+
     Channel::from_fn(move |request: Request| {
+        let views = Arc::clone(&views);
         let removed = removed.load();
         let is_removed = !removed.is_empty()
             && Meta::read(request.headers())
@@ -550,13 +562,10 @@ fn remote_channel(
             };
 
             credentials::derive(request.headers_mut(), &secrets.load());
-            Ok(Box::pin(crate::calls::forward::call(
-                &routes,
-                &config.datacenter,
-                limit,
-                request,
-            ))
-            .await)
+            if request.uri().path() == SUBSCRIBE {
+                return views.call(request).await;
+            }
+            Ok(Box::pin(forward::call(&routes, &config.datacenter, limit, request)).await)
         }
     })
 }

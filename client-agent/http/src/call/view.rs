@@ -35,10 +35,11 @@ pub(crate) fn matches(
     node_meta: &BTreeMap<String, String>,
 ) -> bool {
     let has = |tag: &String| {
-        entry
-            .service
-            .as_ref()
-            .is_some_and(|s| s.tags.iter().any(|t| t.eq_ignore_ascii_case(tag)))
+        entry.service.as_ref().is_some_and(|s| {
+            s.tags
+                .iter()
+                .any(|t| t == tag || t.to_lowercase() == tag.to_lowercase())
+        })
     };
     tags.iter().all(has)
         && node_meta.iter().all(|(k, v)| {

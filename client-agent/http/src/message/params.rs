@@ -179,6 +179,8 @@ pub struct Reads {
     /// Whether views answer `?cached` (`http_config.use_cache`). Otherwise the parameter is
     /// ignored.
     pub use_cache: bool,
+    /// Whether views supply the instances for blocking health queries (`use_streaming_backend`).
+    pub use_streaming: bool,
     /// Timeout of a blocking query without `wait` (`default_query_time`).
     pub default_query_time: Duration,
     /// Maximum timeout of a blocking query (`max_query_time`).
@@ -194,6 +196,7 @@ impl Default for Reads {
     fn default() -> Self {
         Self {
             use_cache: true,
+            use_streaming: true,
             default_query_time: DEFAULT_WAIT,
             max_query_time: MAX_WAIT,
             discovery_max_stale: Duration::ZERO,

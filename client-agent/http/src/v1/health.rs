@@ -3,6 +3,7 @@
 mod inventory;
 pub(crate) mod resolved;
 pub(super) mod steering;
+mod streamed;
 
 use std::borrow::Borrow;
 use std::sync::Arc;
@@ -23,10 +24,11 @@ use causeway_proto::meta::ResponseMeta;
 use causeway_proto::name::ANY;
 use causeway_proto::selector::{Selector, normalized};
 
+use self::streamed::Instances;
 use crate::call::{Call, headed, read, view};
 use crate::message::failure::Failure;
 use crate::message::params::Options;
-use crate::message::reply::Reply;
+use crate::message::reply::{BACKEND, Reply};
 
 fn list(
     call: &Call<'_>,
@@ -242,7 +244,16 @@ async fn query_target(
     };
     let (mut reply, answer) = match from_memory(call, &options, &request).await {
         Some(read) => read,
-        None => Box::pin(from_server(call, &mut options, request)).await?,
+        None => match Box::pin(streamed::read(call, &mut options, request)).await? {
+            (Instances::Server(reply), answer) => (reply, answer),
+            (Instances::View(found), answer) => {
+                let can_serve =
+                    role != Role::Replaceable || found.iter().any(|entry| target.admits(entry));
+                let list = instances(call, selection, &found, (&options, true), role).await?;
+                let reply = headed(list, &answer, &options).header(BACKEND, "streaming");
+                return Ok((reply, can_serve));
+            }
+        },
     };
     // The view of a service that does not exist has the index of all names.
     let older = view::for_leader_if_older(call, name, (&options, &answer), |live| {

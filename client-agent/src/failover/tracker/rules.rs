@@ -114,6 +114,18 @@ impl Inner {
                     failing_since = None;
                     known.held_drains = Some(reply.held_drains);
                     known.imports.clone_from(&reply.imports);
+                    known.version = std::mem::take(&mut reply.version);
+                    if let (Some(changes), Some(before)) = (reply.changes.take(), &*latest.borrow())
+                    {
+                        let kept = before
+                            .entries
+                            .iter()
+                            .filter(|entry| !changes.names.contains(&entry.name));
+                        reply.entries.extend(kept.cloned());
+                        reply
+                            .entries
+                            .sort_by_cached_key(|entry| entry.name.to_lowercase());
+                    }
                     let now_ms = unix_ms(SystemTime::now());
                     for drain in &mut reply.drains {
                         drain.until_ms =

@@ -38,8 +38,8 @@ impl Views {
     }
 
     /// Separate views that are read with a client's token until `stop`. They are neither saved nor
-    /// checked against that token's permissions, so their content must not be served: it is only
-    /// for decisions about failover.
+    /// checked against that token's permissions, so their content may be served only when a server
+    /// has just authorised the read.
     #[must_use]
     pub(crate) fn for_token(&self, token: Option<String>, stop: CancellationToken) -> Self {
         let inner = &*self.0;

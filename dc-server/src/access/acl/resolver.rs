@@ -5,6 +5,7 @@
 )]
 
 pub(crate) mod filter;
+mod lease;
 mod replication;
 
 use std::collections::HashMap;
@@ -36,7 +37,7 @@ use crate::gateways::Gateways;
 use crate::gateways::client::client;
 use crate::store::credentials::{ConfiguredSecret, FIRST_TOKEN};
 use crate::store::history::Progress;
-use crate::store::{State, Store, Topic};
+use crate::store::{State, Store, Topic, Watch};
 
 /// Upper bound on the cached identities, for each cache.
 const MAX_IDENTITIES: usize = 4096;
@@ -121,6 +122,7 @@ struct Inner {
     derived: Mutex<HashMap<String, Accessors>>,
     /// Keys derived for the failover of copied prepared queries, by datacenter.
     lent: Mutex<HashMap<String, Accessors>>,
+    leases: lease::Leases,
     lookup_slots: Semaphore,
     copied: Mutex<ReplicationStatus>,
     /// Cached keys of auth methods.
@@ -178,6 +180,7 @@ impl Acls {
             primary_answers: Mutex::default(),
             derived: Mutex::default(),
             lent: Mutex::default(),
+            leases: Mutex::default(),
             lookup_slots: Semaphore::new(MAX_LOOKUPS),
             copied: Mutex::default(),
         }))
@@ -708,11 +711,24 @@ impl Acls {
             .map(tonic::Response::into_inner)
     }
 
+    /// Watches everything on which the permissions of a token depend. Resolve it afterwards.
+    pub(crate) fn watch_token(&self, credential: Credential<'_>) -> Watch {
+        let store = &self.0.store;
+        match credential.find(&store.state()) {
+            Some(token) => store.watch(&[
+                Topic::Token(token.accessor_id.as_str().into()),
+                Topic::Grants,
+            ]),
+            None => store.watch(&[Topic::Acls]),
+        }
+    }
+
     /// Completes when a token's identity or rights have changed.
     pub async fn until_changed(&self, credential: Credential<'_>, was: &Arc<Identity>) {
         loop {
-            let mut changes = self.0.store.watch(&[Topic::Acls]);
-            match self.resolve(credential).await {
+            let mut changes = self.watch_token(credential);
+            // Boxed, since the waiting takes far less room.
+            match Box::pin(self.resolve(credential)).await {
                 Ok(now) if Arc::ptr_eq(&now, was) || now.is(was) => {}
                 _ => return,
             }

@@ -33,7 +33,7 @@ pub(super) type CallSlots = (OwnedSemaphorePermit, client_limits::CallSlot);
 pub struct Limits {
     /// Short calls in flight.
     pub calls: usize,
-    /// Blocking queries and views in flight.
+    /// Blocking queries and streams in flight. A bundle of views is one stream.
     pub waits: usize,
     /// Bytes of a request's body.
     pub body: usize,

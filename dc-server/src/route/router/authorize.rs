@@ -3,10 +3,12 @@
 
 use std::sync::Arc;
 
-use causeway_proto::access::{Access, Authorizer, DENIED};
+use bytes::Bytes;
+use causeway_proto::access::{self, Access, Authorizer, DENIED};
 use causeway_proto::catalog::{RegisterRequest, ServiceHealth};
+use causeway_proto::health::ServiceHealthRequest;
 use causeway_proto::kv;
-use causeway_proto::meta::{Meta, direct_caller};
+use causeway_proto::meta::{Meta, Omit, direct_caller};
 use causeway_proto::method::{Kind, Method};
 use causeway_proto::rejection::Reason;
 use tokio::time::timeout_at;
@@ -19,7 +21,10 @@ use crate::access::acl::authorize::{AccessDecision, Need, ReplyFilter};
 use crate::access::acl::{self, Acls, Credential, Identity, confinement};
 use crate::access::exports::authorize;
 use crate::access::exports::enforcer::{filtered, follow};
+use crate::access::exports::policy::{Family, Op, Rights};
+use crate::access::frame::message;
 use crate::route::decide::{Proof, is_long};
+use crate::store::State;
 
 impl Router {
     /// Whether a caller in this process may read the key. Also `false` if this server does not know
@@ -157,10 +162,13 @@ impl Router {
                 authorize::authorize(call.method.path, &rights, &call.body, &self.store.state())
                     .inspect_err(|status| not_exported(from, status))?;
 
-            let inner = Call {
+            let mut inner = Call {
                 body: admitted.body.clone(),
                 ..call.clone()
             };
+            if call.meta.omit != Omit::Never && !exports_view(&rights, &call.body) {
+                inner.meta.omit = Omit::Never;
+            }
             let attempt = if call.method.kind == Kind::Read {
                 tokio::select! {
                     attempt = self.with_position(&inner, from, proof) => attempt?,
@@ -274,6 +282,15 @@ impl Router {
                     };
                     &itemized
                 }
+                AccessDecision::Part(_)
+                    if call.meta.omit != Omit::Never
+                        && !sees_all_instances(rights, &call.body, &self.store.state()) =>
+                {
+                    let mut whole = call.clone();
+                    whole.meta.omit = Omit::Never;
+                    itemized = whole;
+                    &itemized
+                }
                 _ => call,
             };
 
@@ -303,7 +320,7 @@ impl Router {
                         reply_filter,
                         identity.clone(),
                         (token, foreign),
-                        acls.clone(),
+                        acls,
                     ))
                 }
                 (Attempt::Answer(response), Some(reply_filter)) => Attempt::Answer(
@@ -348,6 +365,28 @@ impl Router {
         }
         Ok(classify(call, response, true))
     }
+}
+
+/// Whether nothing is filtered from the response to a health query. Only then may its caller take
+/// the instances from a view, which another token may have opened.
+fn sees_all_instances(rights: &Authorizer, request: &Bytes, state: &State) -> bool {
+    // Rules depend on the case of a name, which may differ between the instances.
+    let reads_each = |query: ServiceHealthRequest| {
+        state.service(&query.service).is_some_and(|row| {
+            let mut instances = row.instances().values();
+            instances.all(|instance| rights.service(&instance.service.name, Access::Read))
+        })
+    };
+    rights.can_read_all(access::Kind::Node)
+        && (rights.can_read_all(access::Kind::Service) || message(request).is_ok_and(reads_each))
+}
+
+/// Whether `exports` shows a datacenter the same in a view as in the response to a health query.
+fn exports_view(rights: &Rights, request: &Bytes) -> bool {
+    let has_details = |family| rights.services(family, Op::Read);
+    has_details(Family::View) == has_details(Family::Health)
+        && message::<ServiceHealthRequest>(request)
+            .is_ok_and(|query| rights.service(Family::View, Op::Read, &query.service))
 }
 
 /// Resolves a call's token. A datacenter that executes its copy of a prepared query presents a

@@ -6,7 +6,7 @@ use causeway_proto::acl::acl_client::AclClient;
 use super::*;
 use crate::access::acl;
 
-fn access_control(default: DefaultPolicy) -> acl::Settings {
+pub(super) fn access_control(default: DefaultPolicy) -> acl::Settings {
     acl::Settings {
         default,
         down: acl::DownPolicy::Deny,

@@ -341,7 +341,7 @@ options! {
     CIRCONUS_SUBMISSION_INTERVAL = "telemetry.circonus_submission_interval", Text, "", None, Unsupported, "A vendor's telemetry.";
     CIRCONUS_SUBMISSION_URL = "telemetry.circonus_submission_url", Text, "", None, Unsupported, "A vendor's telemetry.";
     CONNECT = "connect", Raw, "", None, Unsupported, "There is no service mesh. Where it is switched off (`enabled = false`), requests for its certificates say so.";
-    USE_STREAMING_BACKEND = "use_streaming_backend", Flag, "", None, Unsupported, "Newer than Consul 1.8: views are streams in any case.";
+    USE_STREAMING_BACKEND = "use_streaming_backend", Flag, "true", None, Used, "Takes the instances for blocking queries of `/v1/health/service` from a view, so that only changes cross the network. With `false`, the servers send all instances in every response.";
     RPC = "rpc", Raw, "", None, Unsupported, "Newer than Consul 1.8: streams are on in any case.";
     CACHE = "cache", Raw, "", None, Unsupported, "Limits of Consul's response cache; Causeway has views instead.";
     SEGMENTS = "segments", Raw, "", None, Unsupported, "Network segments: enterprise.";

@@ -16,8 +16,9 @@ use causeway_proto::method::Kind;
 use causeway_proto::peer::Peer;
 use causeway_proto::rejection::{self, Reason};
 use causeway_proto::trace;
+use causeway_rpc::bundle;
 use causeway_util::tasks::Tasks;
-use http::HeaderMap;
+use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use tokio::time::Instant;
@@ -58,6 +59,8 @@ pub(crate) struct CallHandler {
     /// Resources that it uses at this gateway, over all its links.
     pub(crate) budget: Arc<PeerBudget>,
     pub(crate) request_limit: usize,
+    /// The value of [`bundle::LINK`]. Servers limit the views in bundles, which are not seen here.
+    pub(crate) bundle_link: Option<HeaderValue>,
     /// Serves flows that have no connection of their own.
     pub(crate) flows: Tunnel,
     /// Serves relayed streams; `None` on a relayed link, which carries calls only.
@@ -166,6 +169,9 @@ async fn serve(handler: CallHandler, send: SendHalf, recv: RecvHalf) {
         Err(status) => return refuse(out, &status).await,
     };
     credentials::mark_secrets(&mut headers, &handler.from, &handler.secrets.load());
+    if let (Kind::Stream, Some(link)) = (class.kind, &handler.bundle_link) {
+        headers.insert(bundle::LINK, link.clone());
+    }
     let _permit = match handler
         .budget
         .call(Instant::now().into_std(), class.kind == Kind::Stream)

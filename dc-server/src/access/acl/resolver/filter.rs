@@ -1,10 +1,9 @@
 //! Filters responses, including the events of views, by what the caller may read.
 
-use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use causeway_proto::access::Authorizer;
+use causeway_proto::access::{Authorizer, Kind};
 use causeway_proto::channel::Response;
 use causeway_proto::meta::FILTERED;
 use causeway_proto::rejection::Reason;
@@ -14,9 +13,10 @@ use http_body_util::{BodyExt, Full, StreamBody};
 use tonic::Status;
 use tonic::body::Body;
 
+use super::super::Identity;
 use super::super::authorize::{self, ReplyFilter, VisibleInstances};
-use super::super::{Credential, Identity};
 use super::Acls;
+use super::lease::Lease;
 use crate::access::frame::{put, take};
 
 /// A response made here, from one message with its gRPC prefix.
@@ -63,36 +63,32 @@ struct FilteredStream {
     buffer: BytesMut,
     sees: Option<ReplyFilter>,
     credential: VisibleInstances,
-    identity: Arc<Identity>,
-    lapse: Pin<Box<dyn Future<Output = ()> + Send>>,
+    lease: Arc<Lease>,
     over: bool,
 }
 
 /// Filters a view. It ends when the token's rights change, so that the client subscribes again.
 /// `token`: the presented token, and whether another datacenter presented it (see
-/// [`Credential::new`]).
+/// [`super::Credential::new`]).
 pub(crate) fn follow(
     response: Response,
     sees: Option<ReplyFilter>,
     identity: Arc<Identity>,
-    (token, foreign): (Option<String>, bool),
-    acls: Acls,
+    token: (Option<String>, bool),
+    acls: &Acls,
 ) -> Response {
+    // The usual token for DNS sees every event, so nothing is decoded or remembered for it.
+    let rights = &identity.authorizer;
+    let sees_all = rights.can_read_all(Kind::Node) && rights.can_read_all(Kind::Service);
     response.map(|body| {
-        let was = identity.clone();
-        let lapse = Box::pin(async move {
-            acls.until_changed(Credential::new(token.as_deref(), foreign), &was)
-                .await
-        });
-        let following = FilteredStream {
+        let following = Box::new(FilteredStream {
             body,
             buffer: BytesMut::new(),
-            sees,
+            sees: sees.filter(|sees| !(sees_all && *sees == ReplyFilter::View)),
             credential: VisibleInstances::default(),
-            identity,
-            lapse,
+            lease: Lease::of(acls, token, identity),
             over: false,
-        };
+        });
         Body::new(StreamBody::new(futures::stream::unfold(
             following,
             |mut following| async move {
@@ -108,7 +104,7 @@ impl FilteredStream {
         while !self.over {
             let frame = tokio::select! {
                 biased;
-                () = &mut self.lapse => return Some(self.end()),
+                () = self.lease.lapsed.cancelled() => return Some(self.end()),
                 frame = self.body.frame() => frame?,
             };
             let data = match frame.map(Frame::into_data) {
@@ -116,6 +112,9 @@ impl FilteredStream {
                 Ok(Err(other)) => return Some(Ok(other)),
                 Err(status) => return Some(Err(status)),
             };
+            if !self.lease.holds() {
+                return Some(self.end());
+            }
             let Some(sees) = self.sees else {
                 return Some(Ok(Frame::data(data)));
             };
@@ -132,7 +131,7 @@ impl FilteredStream {
     fn messages(&mut self, sees: ReplyFilter) -> Result<Bytes, Status> {
         let mut out = BytesMut::new();
         while let Some(message) = take(&mut self.buffer)? {
-            let identity = &self.identity.authorizer;
+            let identity = &self.lease.identity.authorizer;
             let (seen, _) = match sees {
                 ReplyFilter::View => self.credential.filter(identity, message)?,
                 sees => authorize::filter_reply(sees, identity, message)?,

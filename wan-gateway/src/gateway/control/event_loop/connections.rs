@@ -526,7 +526,9 @@ impl Connections {
             budget: Arc::clone(budget),
         });
 
+        let views = context.config.limits.views_in;
         CallHandler {
+            bundle_link: format!("{views};{:x}", rand::random::<u64>()).parse().ok(),
             own: context.config.datacenter.as_str().into(),
             servers: context.servers.clone(),
             peer,
