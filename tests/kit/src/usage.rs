@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 /// User and system CPU time of the processes, in seconds.
-fn cpu(pids: &[u32]) -> f64 {
+pub fn cpu(pids: &[u32]) -> f64 {
     let one = |pid: &u32| -> Option<f64> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
         let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();

@@ -99,6 +99,7 @@ struct Shared {
     source: Mutex<Option<IpAddr>>,
     dialled: AtomicU64,
     packets: AtomicU64,
+    bytes: AtomicU64,
     lost: AtomicU64,
     /// Source connection IDs of QUIC Initial packets.
     handshakes: Mutex<HashSet<Vec<u8>>>,
@@ -119,6 +120,7 @@ impl Shared {
     /// Arrival time of a UDP packet; `None`: lost.
     fn packet(&self, direction: Direction, len: usize) -> Option<Instant> {
         self.packets.fetch_add(1, Ordering::SeqCst);
+        self.bytes.fetch_add(len as u64, Ordering::SeqCst);
         let arrives = self.fate(direction, len);
         if arrives.is_none() {
             self.lost.fetch_add(1, Ordering::SeqCst);
@@ -211,6 +213,7 @@ impl Wan {
             source: Mutex::default(),
             dialled: AtomicU64::new(0),
             packets: AtomicU64::new(0),
+            bytes: AtomicU64::new(0),
             lost: AtomicU64::new(0),
             handshakes: Mutex::default(),
         });
@@ -312,6 +315,11 @@ impl Wan {
     /// QUIC connections attempted so far.
     pub fn handshakes(&self) -> usize {
         self.shared.handshakes.lock().len()
+    }
+
+    /// The bytes in all UDP packets received so far.
+    pub fn udp_bytes(&self) -> u64 {
+        self.shared.bytes.load(Ordering::SeqCst)
     }
 
     /// UDP packets received so far, and how many of them were lost.
