@@ -108,9 +108,10 @@ fn restart(subject: &Subject, report: Report<'_>) {
 }
 
 fn node(subject: &Subject, report: Report<'_>) {
+    subject.register("other", 0, true);
     subject.register("quiet", 0, true);
     let work = || {
-        subject.register("quiet", 1, true);
+        subject.register("other", 0, false);
         sleep(SETTLE / 2);
         0
     };
