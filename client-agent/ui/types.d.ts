@@ -113,8 +113,8 @@ interface Cause {
   node?: string;
   service?: string;
   what: string;
-  /** Services that it leaves without a healthy instance. */
-  down?: string[];
+  /** Whether another instance holds its role. */
+  isStandby?: boolean;
   /** Instances that it concerns. */
   instances: number;
   /** Output of the first check. */
@@ -310,4 +310,21 @@ interface Decision {
   Addresses: string[];
   IsVirtual: boolean;
   Error: string;
+}
+
+/** An entry of `/v1/health/verdict`. */
+interface Verdict {
+  Datacenter: string;
+  Findings: Finding[];
+}
+
+interface Finding {
+  Name: string;
+  Severity: string;
+  Subject: string;
+  Summary: string;
+  Detail: string;
+  Impact: string;
+  Advice: string;
+  Since: string | null;
 }

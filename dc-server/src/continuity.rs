@@ -328,7 +328,6 @@ impl Continuity {
             Some(reason) => holds.insert(list.to_owned(), reason.to_owned()),
             None => holds.remove(list),
         };
-        metrics::gauge!("causeway_replication_holds").set(holds.len() as f64);
     }
 
     /// Describes a hold that concerns this datacenter, and its repair.

@@ -19,6 +19,7 @@ pub mod route;
 pub mod rpc;
 pub mod server;
 pub mod store;
+pub mod verdict;
 
 /// Deadline of tests for events that must happen. Generous, since it measures no speed.
 #[cfg(test)]

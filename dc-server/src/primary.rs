@@ -67,6 +67,8 @@ pub struct Primary {
     pause: tokio::sync::Notify,
     /// The last refusal of an announcement, by datacenter.
     refusals: Mutex<BTreeMap<String, String>>,
+    /// The primary that each related datacenter followed when it was last sent an announcement.
+    followed: Mutex<BTreeMap<String, String>>,
 }
 
 impl std::fmt::Debug for Primary {
@@ -87,6 +89,7 @@ impl Primary {
             copying: tokio::sync::RwLock::default(),
             pause: tokio::sync::Notify::new(),
             refusals: Mutex::default(),
+            followed: Mutex::default(),
         }
     }
 

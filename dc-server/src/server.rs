@@ -22,6 +22,7 @@ use causeway_proto::raft::raft_server::RaftServer;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_proto::status::status_server::StatusServer;
 use causeway_proto::status::{RaftConfigurationRequest, StatsReply};
+use causeway_proto::verdict::verdicts_server::VerdictsServer;
 use futures::Stream;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
@@ -54,6 +55,7 @@ use crate::rpc::events::Events;
 use crate::rpc::keyring::Keyring;
 use crate::rpc::{self, Handlers};
 use crate::store::Store;
+use crate::verdict::Inspector;
 
 /// Why a server could not be started.
 #[derive(Debug, thiserror::Error)]
@@ -88,6 +90,7 @@ pub struct Server {
     in_process: Arc<InProcessCalls>,
     draining: watch::Sender<bool>,
     router: Arc<Router>,
+    inspector: Arc<Inspector>,
     exports: Exports,
     copies: ReplicatedPrefixes,
     /// Datacenter, domain and validity of the certificates that it issues to agents.
@@ -241,8 +244,17 @@ impl Server {
         let requests = metrics::counter!("consul_rpc_request");
         let upload = handlers.upload.clone();
         let handlers = Arc::new(handlers);
+        let inspector = Arc::new(Inspector::new(
+            &config.node_name,
+            &config.data_dir,
+            consensus.clone(),
+            pilot.clone(),
+            primary.clone(),
+            copies.clone(),
+        ));
         let services = rpc::services(handlers.clone())
             .with(raft)
+            .with(VerdictsServer::from_arc(inspector.clone()))
             .with(EventsServer::new(Events(agent.events)))
             .with(KeyringsServer::new(Keyring(agent.keyring)))
             .with(StatusServer::new(StatusService::new(
@@ -334,6 +346,7 @@ impl Server {
             uuid,
             channel,
             router,
+            inspector,
             in_process,
             draining,
             exports,
@@ -371,6 +384,11 @@ impl Server {
     /// datacenter issued.
     pub fn agents(&self) -> Agents {
         signing::signer::agents(self.node.store.clone())
+    }
+
+    /// The source of the health verdict. It is complete while [`Inspector::run`] runs.
+    pub fn inspector(&self) -> Arc<Inspector> {
+        self.inspector.clone()
     }
 
     /// The export policy, which can be changed.

@@ -18,6 +18,7 @@ mod federation;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
+mod hashes;
 mod health;
 pub(crate) mod history;
 #[cfg(test)]
@@ -54,6 +55,7 @@ pub use snapshot::RestoreError;
 pub(crate) use state::fold;
 use state::{ChangeSet, Writer};
 pub use state::{Instance, NameConflict, NodeRow, Refusal, ServiceRow, State};
+use tokio::sync::oneshot;
 pub use txn::MAX_TXN_OPS;
 pub(crate) use txn::{has_writes, index_is_stale, lock_is_held};
 use watch::Watches;
@@ -117,13 +119,17 @@ pub struct Applied {
     pub events: Vec<Event>,
 }
 
+/// An index, and the receiver of the state at that index.
+type AwaitedState = (u64, oneshot::Sender<Arc<State>>);
+
 /// Publishes the newest [`State`] and wakes its watchers.
 #[derive(Debug)]
 pub struct Store {
     state: ArcSwap<State>,
     watches: Arc<Watches>,
-    /// Held while a new state is built: one writer at a time.
-    writer: Mutex<()>,
+    /// Held while a new state is built: one writer at a time. It has the index that
+    /// [`Store::state_at`] waits for.
+    writer: Mutex<Option<AwaitedState>>,
 }
 
 impl Default for Store {
@@ -143,13 +149,27 @@ impl Store {
         Self {
             state: ArcSwap::from_pointee(State::of(datacenter.into())),
             watches: Arc::new(Watches::default()),
-            writer: Mutex::new(()),
+            writer: Mutex::new(None),
         }
     }
 
     /// The newest state. Lock-free; holding it never blocks the writer.
     pub fn state(&self) -> Arc<State> {
         self.state.load_full()
+    }
+
+    /// The state at the current index or a later one, even in the middle of a batch. It never comes
+    /// if that entry does not concern the store, or if another index is requested meanwhile.
+    pub(crate) fn state_at(&self, index: u64) -> oneshot::Receiver<Arc<State>> {
+        let (sender, receiver) = oneshot::channel();
+        let mut awaited = self.writer.lock();
+        let state = self.state();
+        match state.index.cmp(&index) {
+            std::cmp::Ordering::Less => *awaited = Some((index, sender)),
+            std::cmp::Ordering::Equal => drop(sender.send(state)),
+            std::cmp::Ordering::Greater => {}
+        }
+        receiver
     }
 
     /// Applies one command as log entry `index`, and wakes the watchers of what it changed.
@@ -179,13 +199,11 @@ impl Store {
         if entries.is_empty() {
             return Vec::new();
         }
-        let _writer = self.writer.lock();
+        let mut awaited = self.writer.lock();
         let mut state = State::clone(&self.state.load());
         let mut touched = ChangeSet::default();
-        let one = |(index, entry): &(u64, Entry)| match entry {
-            Entry::Command(command, stamp) => {
-                apply(&mut state, *index, command, stamp, &mut touched)
-            }
+        let mut one = |state: &mut State, (index, entry): &(u64, Entry)| match entry {
+            Entry::Command(command, stamp) => apply(state, *index, command, stamp, &mut touched),
             Entry::Leader(node) => {
                 let index = *index + state.shift;
                 state.index = state.index.max(index);
@@ -198,7 +216,14 @@ impl Store {
             }
         };
 
-        let applied: Vec<_> = entries.iter().map(one).collect();
+        let mut applied = Vec::with_capacity(entries.len());
+        for entry in entries {
+            applied.push(one(&mut state, entry));
+            if let Some((_, waiter)) = awaited.take_if(|(index, _)| *index == state.index) {
+                // Fails if the waiter gave up.
+                let _ = waiter.send(Arc::new(state.clone()));
+            }
+        }
         first(&applied);
         self.publish(state, &touched);
         applied

@@ -10,27 +10,14 @@ groups:
           severity: critical
         annotations:
           summary: 'Prometheus cannot scrape {{ $labels.instance }}.'
-      - alert: CausewayNoLeader
-        expr: 'max by (dc) (consul_server_isLeader) == 0'
+      - alert: CausewayFinding
+        expr: 'max by (dc, name, severity) (causeway_findings{severity=~"failure|warning|unknown"}) > 0'
         for: 1m
         labels:
-          severity: critical
+          finding_severity: '{{ $labels.severity }}'
+          severity: '{{ if eq $labels.severity "failure" }}critical{{ else }}warning{{ end }}'
         annotations:
-          summary: '{{ $labels.dc }} has no leader and accepts no writes.'
-      - alert: CausewayServerUnhealthy
-        expr: 'consul_autopilot_healthy == 0'
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: 'A server of {{ $labels.dc }} is unhealthy. Run `causeway operator autopilot state`.'
-      - alert: CausewayDatacenterUnreachable
-        expr: 'max by (dc, datacenter) (causeway_gateway_site_linked) == 0'
-        for: 1m
-        labels:
-          severity: critical
-        annotations:
-          summary: '{{ $labels.dc }} cannot reach {{ $labels.datacenter }}. Run `causeway federation doctor {{ $labels.datacenter }}`.'
+          summary: '{{ $labels.dc }} has the finding "{{ $labels.name }}". `causeway health` says what it means, and what to do.'
       - alert: CausewayStaleAnswers
         expr: 'max by (dc, datacenter) (causeway_views_oldest_age_seconds) > 60'
         for: 1m
@@ -38,20 +25,6 @@ groups:
           severity: warning
         annotations:
           summary: 'Agents of {{ $labels.dc }} answer for {{ $labels.datacenter }} from outdated views.'
-      - alert: CausewayCertificateExpires
-        expr: 'causeway_certificate_seconds_left < 30 * 86400'
-        for: 1h
-        labels:
-          severity: warning
-        annotations:
-          summary: 'A certificate of {{ $labels.instance }} was not renewed, and expires within 30 days.'
-      - alert: CausewayCAExpires
-        expr: 'min by (dc) (causeway_authority_seconds_left) < 60 * 86400'
-        for: 1h
-        labels:
-          severity: warning
-        annotations:
-          summary: 'The CA expires within 60 days. Run `causeway federation rotate authority`.'
       - alert: CausewayRaftSnapshotFails
         expr: 'increase(causeway_raft_snapshot_failures_total[15m]) > 0 or (causeway_raft_snapshot_failures_total > 0 unless causeway_raft_snapshot_failures_total offset 15m)'
         for: 0m
@@ -73,13 +46,6 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }} is losing lines of its audit log. Check whether the disk of audit.path is full.'
-      - alert: CausewayReplicaHolds
-        expr: 'causeway_replication_holds > 0'
-        for: 1m
-        labels:
-          severity: critical
-        annotations:
-          summary: '{{ $labels.dc }} no longer follows a datacenter that has lost data. Run `causeway federation primary`.'
       - alert: CausewayBackupMissing
         expr: 'time() - max by (dc) (causeway_backup_last_success_timestamp_seconds) > 7200 or (max by (dc) (consul_server_isLeader) unless max by (dc) (causeway_backup_last_success_timestamp_seconds))'
         for: 30m

@@ -15,7 +15,7 @@
 //! * **Shared rules.** [`access`] has the ACL rules and tokens, [`name`] the valid names,
 //!   [`selector`] the conditions on the instances of a service,
 //!   [`imports`] the datacenters that may answer for a service, [`drain`] those to avoid,
-//!   [`member`] the gossip tags,
+//!   [`member`] the gossip tags, [`findings`] the parts of the health verdict,
 //!   [`kinds`] the kinds of config entries, [`registration`] the fields that older servers drop,
 //!   and [`vivaldi`] the network coordinates.
 //! * **Consul.** [`consul`] is the interface through which servers use Consul during a move.
@@ -28,6 +28,7 @@ mod call;
 mod change;
 pub mod consul;
 pub mod drain;
+pub mod findings;
 pub mod imports;
 pub mod jobs;
 pub mod kinds;
@@ -91,6 +92,11 @@ package!(
     journal,
     "causeway.journal.v1",
     "The journal of a datacenter: what changed lately."
+);
+package!(
+    verdict,
+    "causeway.verdict.v1",
+    "The health verdict; service `Verdicts`."
 );
 package!(status, "causeway.status.v1", "Service `Status`.");
 package!(

@@ -4,6 +4,7 @@
 mod certificates;
 mod timing;
 mod tokens;
+mod weakest;
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -186,6 +187,7 @@ fn endpoints() -> Vec<(String, String, &'static str)> {
 /// Public in Consul as well.
 const PUBLIC_PATHS: &[&str] = &[
     "/",
+    "/v1/status/health",
     "/v1/status/leader",
     "/v1/status/peers",
     "/v1/catalog/datacenters",

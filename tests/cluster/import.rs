@@ -354,6 +354,22 @@ fn there_and_back(name: &str, consul: Option<&str>) {
         );
         assert_eq!(output, (&json!("eu"), &json!(25)), "{hall}");
     }
+
+    // Another cluster of the same name does not own what the first one brought.
+    back.write("PUT", "/v1/kv/app/000", &json!("of the second"));
+    back.write("DELETE", "/v1/kv/app/002", &json!(""));
+    let (code, output) = ours.import("-delete -from", &back);
+    assert!(
+        code != Some(0) && output.contains("another cluster of this name"),
+        "{output}"
+    );
+    assert_eq!(ours.read("/v1/kv/app/000")[0]["Value"], "bmV3ZXI=");
+    assert_eq!(
+        ours.node
+            .request("GET", "/v1/kv/app/002", &ours.token, "")
+            .code,
+        200
+    );
 }
 
 #[test]

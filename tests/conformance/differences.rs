@@ -355,6 +355,13 @@ pub const DIFFERENCES: &[Difference] = &[
     ),
     row(
         Area::Http,
+        "txn-hidden-get",
+        "`get` in a transaction omits an object that the token may not read, and fails if that object is missing",
+        "The operation is denied in both cases",
+        "The response must not reveal whether a hidden object exists",
+    ),
+    row(
+        Area::Http,
         "txn-namespace",
         "A transaction ignores `?ns=`",
         "The response is 400, as it is for a single KV entry",

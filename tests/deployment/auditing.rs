@@ -248,6 +248,9 @@ fn find_refusals(deployment: &Deployment) {
             &["\"denied\"", operation, &reader.accessor],
         );
         assert_eq!(line["Author"]["Node"], agent.name, "{line}");
+        if path.ends_with("register") {
+            assert_eq!(line["Objects"], json!(["a"]), "{line}");
+        }
     }
 
     let journal = get(agent, "/v1/changes?all", &reader.secret);

@@ -2,27 +2,28 @@
 
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use regex::Regex;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::fixture::{Deployment, Machine, printed};
+use crate::fixture::{Deployment, Machine, Options, printed, succeeded};
 
 /// Waits until `causeway health` reports these states for dc1, dc2 and dc3, and returns its table.
 fn await_health<const N: usize>(machine: &Machine, token: &str, expected: [&str; N]) -> String {
-    let code = wait(&format!("the states {expected:?}"), TEST_TIMEOUT, || {
-        let output = machine.cli_as(token, &["health", "-format=json"]);
-        let reports: Vec<Value> = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        let states = reports
-            .iter()
-            .map(|report| report["State"].as_str().unwrap());
-        states
-            .eq(expected)
-            .then_some(output.status.code())
-            .ok_or_else(|| printed(&output))
+    let output = wait(&format!("the states {expected:?}"), TEST_TIMEOUT, || {
+        let output = machine.cli_as(token, &["health"]);
+        let text = String::from_utf8_lossy(&output.stdout).into_owned();
+        let rows = text.rsplit("\n\n").next().unwrap().lines().skip(1);
+        let is_expected = rows
+            .filter_map(|row| row.split_whitespace().nth(1))
+            .eq(expected);
+        let shown = printed(&output);
+        is_expected.then_some(output).ok_or(shown)
     });
-    assert_eq!(code, Some(if expected == ["healthy"; N] { 0 } else { 2 }));
-    let table = printed(&machine.cli_as(token, &["health"]));
-    println!("{table}");
-    table
+    assert_eq!(
+        output.status.code(),
+        Some(if expected == ["healthy"; N] { 0 } else { 2 })
+    );
+    println!("{}", printed(&output));
+    printed(&output)
 }
 
 fn assert_matches(text: &str, pattern: &str) {
@@ -48,19 +49,23 @@ fn health_never_calls_a_hidden_or_unreachable_datacenter_healthy() {
 
     let sick = deployment.agent("dc3");
     sick.set_healthy("web", false);
-    let table = await_health(agent, reader, ["healthy", "healthy", "failing"]);
-    assert_matches(
-        &table,
-        r"dc3 +critical +\d\S* +dc3-agent +web +service:web .*503",
-    );
+    let row = Regex::new(r"dc3 +critical +\d\S* +dc3-agent +web +service:web .*503").unwrap();
+    wait("the failing check", TEST_TIMEOUT, || {
+        let table = await_health(agent, reader, ["healthy", "healthy", "failing"]);
+        row.is_match(&table).then_some(()).ok_or(table)
+    });
     await_health(agent, without_web, ["healthy", "healthy", "hidden"]);
     await_health(
         agent,
         &deployment.token("dc2"),
         ["hidden", "healthy", "hidden"],
     );
-    let one = printed(&agent.cli_as(reader, &["health", "-datacenter", "dc3"]));
-    assert!(one.contains("failing") && !one.contains("dc2"), "{one}");
+    wait("one datacenter", TEST_TIMEOUT, || {
+        let one = printed(&agent.cli_as(reader, &["health", "-datacenter", "dc3"]));
+        (one.contains("failing") && !one.contains("dc2"))
+            .then_some(())
+            .ok_or(one)
+    });
     assert_eq!(
         agent.cli_as(reader, &["health", "-stale"]).status.code(),
         Some(1)
@@ -89,7 +94,35 @@ fn health_never_calls_a_hidden_or_unreachable_datacenter_healthy() {
 #[test]
 #[ignore = "needs root"]
 fn after_a_cut_the_doctor_leads_with_the_last_working_path() {
-    let deployment = Deployment::start("cut-doctor");
+    // dc2 and dc3 advertise the same private address, and dc2 has only TCP.
+    let prepare = |machine: &Machine| {
+        if machine.name == "dc3-server-1" {
+            machine.write_config(
+                "with-port.json",
+                &json!({"gateway": {"listen": "0.0.0.0:443"}}),
+            );
+        }
+    };
+    let deployment = Deployment::start_with(
+        "cut-doctor",
+        &Options {
+            prepare: &prepare,
+            ..Options::default()
+        },
+    );
+    deployment
+        .namespaces()
+        .filter("dc2", "meta l4proto udp drop");
+    for (name, expected) in [
+        ("dc2", "not needed while TCP passes"),
+        ("dc3", "not needed while dc2 is linked"),
+    ] {
+        wait("an expected state to be no failure", TEST_TIMEOUT, || {
+            let output = deployment.server(name).cli(&["federation", "doctor"]);
+            let text = succeeded(&output)?;
+            text.contains(expected).then_some(()).ok_or(text)
+        });
+    }
     let (server, root) = (deployment.server("dc3"), &deployment.token("dc1"));
     await_health(server, root, ["healthy"; 3]);
     deployment.cut("dc3");
@@ -106,7 +139,8 @@ fn after_a_cut_the_doctor_leads_with_the_last_working_path() {
         text
     };
 
-    await_health(server, root, ["unavailable", "unavailable", "healthy"]);
+    // dc3 itself fails once its replicas are out of date.
+    await_health(server, root, ["unavailable", "unavailable", "failing"]);
     // The first run may have started before the gateway noticed the cut.
     await_doctor(2, server);
     let text = await_doctor(2, server);

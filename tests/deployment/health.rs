@@ -384,6 +384,7 @@ fn failures_between_datacenters_are_reported() {
             "unreachable datacenters still exist"
         );
         let server = deployment.server("dc3");
+        crate::verdict::await_finding(server, &deployment.token("dc1"), "gateways", "failure");
         server.kill();
         server.start();
         wait(

@@ -29,4 +29,5 @@ mod quorum;
 mod recovery;
 mod resolver;
 mod tokens;
+mod verdict;
 mod zones;

@@ -184,6 +184,7 @@ fn web_fails_over(deployment: &Deployment) {
 
 fn works(deployment: &Deployment) {
     datacenters_are_listed_and_reached(deployment);
+    crate::verdict::await_green(deployment);
     web_fails_over(deployment);
 }
 

@@ -61,6 +61,7 @@ fn a_clone_does_not_answer_and_a_lost_name_is_used_again() {
     write(copy, "copy");
     await_clone(original, true);
     await_clone(copy, true);
+    crate::verdict::await_finding(original, root, "name", "failure");
     for _ in 0..20 {
         assert_eq!(read(), "original");
     }

@@ -105,18 +105,28 @@ impl<'a> Prometheus<'a> {
         wait(query, TEST_TIMEOUT, || self.query(query));
     }
 
-    /// Checks that the alerts are silent before the fault, and fire after it.
+    /// Checks that the alerts are silent before the fault, and fire after it. A name in lower case
+    /// stands for the alert on that finding.
     fn expect(&mut self, alerts: &[&'static str], fault: impl FnOnce()) {
+        let mut labels = Vec::new();
         for alert in alerts {
-            self.await_data(&format!(r#"absent(ALERTS{{alertname="{alert}"}})"#));
+            let (rule, name) = if alert.starts_with("Causeway") {
+                (*alert, "")
+            } else {
+                ("CausewayFinding", *alert)
+            };
+            self.fired.insert(rule);
+            labels.push(format!(r#"alertname="{rule}", name="{name}""#));
+        }
+        for labels in &labels {
+            self.await_data(&format!("absent(ALERTS{{{labels}}})"));
         }
         fault();
-        for alert in alerts {
+        for labels in &labels {
             self.await_data(&format!(
-                r#"ALERTS{{alertname="{alert}", alertstate="firing", dc="dc1"}}"#
+                r#"ALERTS{{{labels}, alertstate="firing", dc="dc1"}}"#
             ));
         }
-        self.fired.extend(alerts);
     }
 }
 
@@ -169,7 +179,7 @@ fn the_dashboard_has_data_and_a_fault_fires_each_alert() {
     prometheus.await_data("absent(ALERTS)");
 
     prometheus.await_data("causeway_replication_index > 0");
-    prometheus.expect(&["CausewayReplicaHolds"], || {
+    prometheus.expect(&["hold"], || {
         let source = deployment.server("dc3");
         source.kill();
         source.shell("rm -r dc3/data").unwrap();
@@ -177,9 +187,7 @@ fn the_dashboard_has_data_and_a_fault_fires_each_alert() {
     });
 
     // The view of dc2 takes a minute to become old enough, so its alert is awaited later.
-    prometheus.expect(&["CausewayDatacenterUnreachable"], || {
-        deployment.server("dc2").kill()
-    });
+    prometheus.expect(&["link"], || deployment.server("dc2").kill());
     prometheus.expect(&["CausewayBackupMissing"], || {
         first.shell("rm backups/*").unwrap();
     });
@@ -210,15 +218,13 @@ fn the_dashboard_has_data_and_a_fault_fires_each_alert() {
                 .ok_or(log)
         });
     });
-    prometheus.expect(&["CausewayProcessDown", "CausewayServerUnhealthy"], || {
-        third.kill()
-    });
-    prometheus.expect(&["CausewayCertificateExpires", "CausewayCAExpires"], || {
+    prometheus.expect(&["CausewayProcessDown", "server"], || third.kill());
+    prometheus.expect(&["certificate"], || {
         // The gateway gets its certificate from a second CA, and both expire soon.
         third
             .shell(
                 "causeway tls ca create -days 20
-             causeway tls cert create -gateway -days 10
+             causeway tls cert create -gateway -days 20
              cat consul-agent-ca.pem >> dc1/consul-agent-ca.pem
              mv dc1-gateway-consul-0*.pem dc1/",
             )
@@ -229,7 +235,7 @@ fn the_dashboard_has_data_and_a_fault_fires_each_alert() {
         r#"ALERTS{alertname="CausewayStaleAnswers", alertstate="firing", datacenter="dc2"}"#,
     );
     prometheus.fired.insert("CausewayStaleAnswers");
-    prometheus.expect(&["CausewayNoLeader"], || {
+    prometheus.expect(&["servers"], || {
         second.kill();
         third.kill();
     });

@@ -182,6 +182,34 @@ fn registering_an_exported_service_opens_nothing_else() {
         refused.text()
     );
 
+    // The port of a service that has another owner, and is not exported.
+    export(
+        &deployment,
+        &json!({"to": "dc1", "services": ["db-*"], "operations": ["connect"]}),
+    );
+    let alias = json!({"Name": "db-alias", "Port": agent.service_address("web").port()});
+    agent
+        .put("/v1/agent/service/register", &token, &alias.to_string())
+        .ok()
+        .unwrap();
+    let to_alias = virtual_address(caller, "db-alias.service.dc2.consul");
+    // The agent of the service may learn of the export later than the caller's.
+    wait("a refusal", TEST_TIMEOUT, || {
+        match answer(caller, to_alias) {
+            Ok(text) => Err(text),
+            Err(_) => caller
+                .get("/v1/internal/reach", &deployment.token("dc1"))
+                .ok()
+                .and_then(|listed| {
+                    listed
+                        .text()
+                        .contains("another service of that agent")
+                        .then_some(())
+                        .ok_or(listed.text())
+                }),
+        }
+    });
+
     // A block says otherwise.
     let network = format!("{}/32", server.address);
     let mut block = json!({"to": "dc1", "services": ["*"], "operations": ["read", "write", "connect"], "networks": [network]});

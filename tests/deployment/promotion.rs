@@ -307,11 +307,15 @@ fn a_secondary_cannot_take_over_alone_and_a_standby_is_added() {
     assert_eq!([one, two, three].map(primary_of), ["dc1", "dc2", "dc1"]);
 
     for command in [&["federation", "primary"][..], &["health"]] {
-        let shown = succeeded(&one.cli(command)).unwrap_err();
-        assert!(
-            shown.contains("both dc1 and dc2 count as the primary"),
-            "{shown}"
-        );
+        let output = wait("the split to be named", TEST_TIMEOUT, || {
+            let output = one.cli(command);
+            let shown = printed(&output);
+            shown
+                .contains("both dc1 and dc2 count as the primary")
+                .then_some(output)
+                .ok_or(shown)
+        });
+        assert_eq!(output.status.code(), Some(2));
     }
 
     // The operators of dc3 may follow it, and those of dc1 may take the role back.

@@ -181,6 +181,7 @@ fn a_lock_outlives_the_datacenter_of_its_holder() {
     );
     let (deployment, members) = (&quorum.deployment, &quorum.members);
     quorum.await_voters(0);
+    crate::verdict::await_green(deployment);
 
     let refusal = |token: &str, path, body| members[1].put(path, token, body).ok().err().unwrap();
     assert!(refusal("", "/v1/kv/lock", "").contains("403"));
@@ -245,6 +246,12 @@ fn a_lock_outlives_the_datacenter_of_its_holder() {
             .is_err()
     );
 
+    crate::verdict::await_finding(
+        deployment.server("dc1"),
+        &deployment.token("dc1"),
+        "quorum",
+        "failure",
+    );
     deployment.heal("dc1");
     quorum.await_copy(0, "during", "the cut");
     assert_eq!(

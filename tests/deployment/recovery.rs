@@ -55,7 +55,7 @@ fn replicas_hold_against_an_empty_primary_until_it_is_accepted() {
             .as_array()
             .unwrap()
             .iter()
-            .any(|it| it["Check"] == "primary" && it["Verdict"] == "FAIL");
+            .any(|it| it["Check"] == "hold" && it["Verdict"] == "FAIL");
         is_found.then_some(()).ok_or(findings.to_string())
     });
 
@@ -75,6 +75,9 @@ fn replicas_hold_against_an_empty_primary_until_it_is_accepted() {
                 .ok_or(path.to_owned())
         });
     }
+    // The policy for DNS was among the losses.
+    crate::verdict::await_finding(three, &world.admin, "lookups", "failure");
+    world.deployment.publish();
     world.revoked.push(token.secret);
     world.await_health();
 }

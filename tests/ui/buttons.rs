@@ -143,9 +143,13 @@ fn the_doctor_is_asked(browser: &Browser, agent: &Node) {
         .as_str()
         .unwrap()
         .to_owned();
-    // The other end answers once a minute.
+    // The other end answers once a minute, and the health of servers and services may have changed.
     let mut findings = list(agent, "/v1/federation/doctor/dc2");
-    findings.retain(|finding| finding["Check"] != "far end");
+    findings.retain(|finding| {
+        !["far end", "server", "servers", "service", "node"]
+            .iter()
+            .any(|name| finding["Check"] == *name)
+    });
     assert!(findings.len() > 4, "{findings:?}");
     for finding in &findings {
         let words = format!(

@@ -347,7 +347,7 @@ fn figures_of_a_large_catalog() {
     }
     table.push((
         "first paint, ms: in a new browser; later",
-        paints(&browser, &address(agent, ""), "fail in dc1"),
+        paints(&browser, &address(agent, ""), " in dc1, and "),
     ));
 
     let files = "return performance.getEntries().filter(e => e.encodedBodySize && !e.name.includes('/v1/')).reduce((sum, e) => sum + e.encodedBodySize, 0)";
@@ -401,7 +401,7 @@ fn figures_of_a_large_catalog() {
     );
     let alone = work(agent);
     browser.go(&address(agent, ""));
-    browser.read("fail in dc1");
+    browser.read(" in dc1, and ");
     let words = [
         "pages of what fails opened at once, ms until all are answered",
         "a change of one check, bytes to each",

@@ -33,7 +33,7 @@ pub fn red_is_for_outages(browser: &Browser, agent: &Node) {
     instance("api-1", "critical");
     instance("api-2", "passing");
     for (path, text) in [
-        ("", "1 service is degraded in dc1"),
+        ("", "api is degraded in dc1"),
         ("~datacenters", "1 critical"),
         ("~datacenters/dc1", "1 critical"),
         ("dc1/services", "1 critical"),
@@ -70,7 +70,7 @@ pub fn red_is_for_outages(browser: &Browser, agent: &Node) {
     let check = json!({"CheckID": "disk", "Name": "disk", "Status": "critical"});
     let on_node = |node: &str, service: &str| json!({"Node": node, "Address": "192.0.2.7", "Service": {"Service": service}, "Check": check});
     put(agent, "/v1/catalog/register", &on_node("old-1", "web"));
-    shows_without_red(browser, agent, "", "1 node is degraded in dc1");
+    shows_without_red(browser, agent, "", "The node old-1 is failing in dc1");
     put(
         agent,
         "/v1/catalog/register",

@@ -28,6 +28,7 @@ podNetworks: []
 imports: []
 
 # The `exports` blocks of the servers. Blocks with "connect" get podNetworks as their default networks.
+# Unlike in a configuration file, an empty list sets no limit: other datacenters may read and write whatever their tokens allow.
 exports: []
 
 sync:

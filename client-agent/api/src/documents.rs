@@ -27,6 +27,7 @@ pub mod resolve;
 pub mod snapshot;
 #[cfg(test)]
 mod tests;
+pub mod verdict;
 
 use serde::{Deserialize, Deserializer};
 

@@ -948,6 +948,7 @@ pub(crate) fn context(servers: &Servers) -> (Context, Arc<FakeRegistry>) {
         ..Info::default()
     };
     let context = Context {
+        metrics_read: Arc::default(),
         channel: servers.channel(),
         memory: None,
         acls: None,

@@ -36,6 +36,11 @@ pub enum DestinationError {
     /// A Causeway process listens there.
     #[error("connections never lead to a port of Causeway itself")]
     OwnPort,
+    /// The instance would be a way around the exports of another service.
+    #[error(
+        "another service of that agent has this port, and is not exported to the caller; export both, or register both with one token"
+    )]
+    OtherService,
     /// IPv6 has no other loopback address to give the caller.
     #[error(
         "a service at ::1 would take the caller for a local one; register it at 127.0.0.1, or add ::1/128 to \"networks\" in the block of \"exports\""
@@ -57,6 +62,8 @@ pub struct Surroundings<'a> {
     pub members: &'a [Member],
     /// The service in this agent's registry that has the ID of the instance.
     pub registered: Option<&'a Service>,
+    /// Services of other owners in that registry, to which the caller may not connect.
+    pub closed: &'a [Service],
     /// The networks that the export names.
     pub networks: &'a [Network],
 }
@@ -85,6 +92,15 @@ impl Surroundings<'_> {
 
         let node = instance.node.as_ref().map_or("", |node| node.name.as_str());
         if node.eq_ignore_ascii_case(self.node) {
+            if is_local
+                && self
+                    .closed
+                    .iter()
+                    .flat_map(registered_ports)
+                    .any(|port| port == to.port())
+            {
+                return Err(DestinationError::OtherService);
+            }
             let is_registered = self
                 .registered
                 .zip(instance.service.as_ref())
@@ -202,6 +218,7 @@ mod tests {
             node: "gw",
             members: &members,
             registered: registered.as_ref(),
+            closed: &[],
             networks: &networks,
         };
 

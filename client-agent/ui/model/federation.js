@@ -1,6 +1,5 @@
 /** Datacenters and the links to them, from what the API says of both. Pure. */
 
-import { subject } from './drains.js';
 import { byName } from './order.js';
 import { span, trip } from './time.js';
 
@@ -191,77 +190,5 @@ export const tolerance = (spare) => `tolerates ${spare > 0 ? count(spare, 'serve
 
 /** @typedef {Pick<Answer, 'status' | 'error' | 'data'>} Report */
 
-/** Milliseconds for which the copy of the ACLs may lag before that counts as a failure. */
-const MAX_ACL_LAG = 10_000;
-
 /** Whether a read failed for another reason than a missing permission. @param {Report} [answer] */
 export const hasFailed = (answer) => Boolean(answer?.error) && (answer?.status === 0 || (answer?.status ?? 0) >= 500);
-
-/**
- * Failures of the sources that health is read from. Without them, missing or remembered answers would look like good ones.
- * @param {Report | undefined} links the answer of a gateway of this datacenter
- * @param {[string, Report | undefined][]} servers each datacenter with the answer of its servers
- * @param {Report} [replication] the answer of `/v1/acl/replication`
- * @returns {string[]} parts of a sentence
- */
-export function outages(links, servers, replication) {
-  const parts = [];
-  const failed = servers.filter(([, answer]) => hasFailed(answer));
-  if (failed.length) parts.push(`the servers of ${list(failed.map(([name]) => name))} do not answer or have no leader`);
-  // "No path" is the answer in a datacenter that has no gateway.
-  if (hasFailed(links) && !links?.error?.includes('No path')) parts.push('no gateway answers, so the links are not known');
-  const copy = replication?.data;
-  if (copy?.LastErrorMessage && !(copy.Running && copy.LagMilliseconds < MAX_ACL_LAG)) parts.push(`ACLs are not replicated from ${copy.SourceDatacenter}`);
-  return parts;
-}
-
-/**
- * All of it in one sentence: the worst first.
- * @param {Datacenter[]} all
- * @param {Cause[]} causes
- * @param {string[]} leaderless datacenters whose servers have no leader
- * @param {boolean} [whole] whether the token sees all of it
- * @param {string[]} [silent] datacenters that do not say what fails
- * @param {string[]} [failures] from `outages`
- * @returns {{tone: Tone, text: string}}
- */
-export function sentence(all, causes, leaderless, whole = true, silent = [], failures = []) {
-  /** @type {string[]} */
-  const parts = [];
-  const cut = all.filter((dc) => !dc.reachable && !dc.left).map((dc) => dc.name);
-  if (cut.length) parts.push(`${list(cut)} ${cut.length > 1 ? 'are' : 'is'} unreachable`);
-  if (leaderless.length) parts.push(`${list(leaderless)} ${leaderless.length > 1 ? 'have' : 'has'} no leader`);
-  parts.push(...failures.map((part, i) => (parts.length + i ? part : capital(part))));
-  const down = causes.filter((cause) => cause.down?.length);
-  const names = [...new Set(down.flatMap((cause) => cause.down ?? []))].sort(byName);
-  if (names.length) parts.push(`${names.length > 2 ? count(names.length, 'service') : list(names)} ${names.length > 1 ? 'are' : 'is'} down in ${where(down)}`);
-  parts.push(...affected(causes.filter((cause) => cause.tone === 'bad' && !cause.down?.length), 'fails', 'fail'));
-  if (parts.length) return { tone: 'bad', text: `${parts.join(', ')}.` };
-  const slow = all.filter((dc) => linkTone(dc) === 'warn').map((dc) => dc.name);
-  if (slow.length) parts.push(`the link to ${list(slow)} is worse than usual`);
-  parts.push(...affected(causes.filter((cause) => cause.tone === 'warn'), 'is degraded', 'are degraded'));
-  if (silent.length) parts.push(`the health of ${list(silent)} is not known`);
-  if (parts.length) return { tone: 'warn', text: `${capital(parts.join(', '))}.` };
-  if (!whole) return { tone: 'none', text: 'No failure is visible with your permissions.' };
-  const drained = all.flatMap((dc) => dc.drains ?? []).map(subject);
-  if (drained.length) return { tone: 'off', text: `Nothing is failing. ${list(drained)} ${drained.length > 1 ? 'are' : 'is'} drained as planned.` };
-  // Without a gateway, nobody counts them.
-  if (!all.some((dc) => dc.catalog)) return { tone: 'good', text: `All is well${all.length > 1 ? `: ${all.length} datacenters are linked` : ''}.` };
-  const passing = all.reduce((sum, dc) => sum + (dc.catalog?.passing ?? 0), 0);
-  const linked = all.length > 1 ? `${all.length} datacenters are linked, ` : '';
-  return { tone: 'good', text: `All is well: ${linked}${count(passing, 'instance')} ${passing === 1 ? 'is' : 'are'} healthy.` };
-}
-
-/** The datacenters of some causes. @param {Cause[]} causes */
-function where(causes) {
-  const names = [...new Set(causes.map((cause) => cause.dc))].sort(byName);
-  return names.length > 3 ? `${names.length} datacenters` : list(names);
-}
-
-/** The services and nodes of some causes as a part of a sentence, if there are any. @param {Cause[]} causes @param {string} one @param {string} many verbs */
-function affected(causes, one, many) {
-  const services = new Set(causes.map((cause) => cause.service).filter(Boolean)).size;
-  const nodes = new Set(causes.filter((cause) => !cause.service).map((cause) => `${cause.dc} ${cause.node}`)).size;
-  const said = [services && count(services, 'service'), nodes && count(nodes, 'node')].filter(Boolean).join(' and ');
-  return said ? [`${said} ${services + nodes === 1 ? one : many} in ${where(causes)}`] : [];
-}

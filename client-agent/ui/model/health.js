@@ -52,25 +52,6 @@ export function grouped(checks, by) {
 
 /** @typedef {ReturnType<typeof outOfService>} Out */
 
-/** A service by its entries in the catalog. @param {{Node: string, ServiceID: string}[]} instances @param {string} name @param {Out} out */
-export function toneInCatalog(instances, name, out) {
-  const own = grouped(out.services.get(name) ?? [], (check) => `${check.Node} ${check.ServiceID}`);
-  return serviceTone(instances.map(({ Node, ServiceID }) => instanceTone([...(out.nodes.get(Node) ?? []), ...(own.get(`${Node} ${ServiceID}`) ?? [])])));
-}
-
-/**
- * A critical check is an outage only if it leaves a service without a healthy instance. Where that cannot be found out, it stays red.
- * @param {Cause} cause
- * @param {string[] | undefined} services that it affects; `undefined`: not known
- * @param {(service: string) => Tone} toneOfService `none`: not known
- * @returns {Cause}
- */
-export function judged(cause, services, toneOfService) {
-  if (cause.tone !== 'bad' || !services) return cause;
-  const down = [...new Set(services)].filter((name) => toneOfService(name) === 'bad');
-  return { ...cause, down, tone: down.length || services.some((name) => toneOfService(name) === 'none') ? 'bad' : 'warn' };
-}
-
 export const WORDS = { bad: 'critical', warn: 'warning', off: 'maintenance', good: 'passing', none: 'unknown' };
 
 /** When its status changed last, in milliseconds; `undefined`: not told. @param {Check} check */

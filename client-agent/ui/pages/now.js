@@ -8,49 +8,65 @@ import { useGuest } from '../data/identity.js';
 import { Answers } from '../parts/answers.js';
 import { LinkChange } from '../parts/changes.js';
 import { Drains } from '../parts/drains.js';
+import { Findings } from '../parts/findings.js';
 import { Timeline, TimelineLegend, Trips } from '../parts/graphs.js';
 import { FederationMap } from '../parts/map.js';
 import { Risks } from '../parts/risks.js';
 import { Link, Sign, Since, useFirst } from '../parts/words.js';
 import { latest } from '../model/changes.js';
-import { count, FEW, hasFailed, linkLine, linkTone, list, outages, seesAll, sentence, tolerance } from '../model/federation.js';
+import { count, FEW, hasFailed, linkLine, linkTone, seesAll, tolerance } from '../model/federation.js';
+import { worse } from '../model/health.js';
 import { links as linkChanges } from '../model/history.js';
 import { span } from '../model/time.js';
+import { judged, merged, sentence } from '../model/verdict.js';
 import { to } from '../route.js';
-import { html, useMemo } from '../ui.js';
+import { html, useEffect, useMemo, useState } from '../ui.js';
 
 /** Causes that are listed at first, so that what is below them is seen, and when all are wanted. */
 const LISTED = 12;
 const MOST = 500;
 /** The same of links, and of datacenters that say nothing. */
 const LINKS = 4;
+/** In a larger federation, asking every datacenter for its verdict would keep idle links open. */
+const MESH = 12;
+/** Milliseconds between reads of the verdict, and again for every ten findings in it. */
+const POLL = 3000;
 
 export function Now() {
   const { all: linked, answer } = useFederation();
-  const { all, drains, failing } = useImpact(linked, { outages: true });
+  const { all: counted, drains, failing } = useImpact(linked);
+  const isLarge = linked.length > MESH;
+  const [every, setEvery] = useState(POLL);
+  const verdict = useRead(answer ? `/v1/health/verdict${isLarge ? `?dc=${encodeURIComponent(config.datacenter)}` : ''}` : '', { every });
+  const verdicts = (!verdict?.error && verdict?.data) || [];
+  useEffect(() => setEvery(POLL * Math.min(10, 1 + Math.floor(merged(verdicts).length / 10))), [verdict?.id]);
+  const found = failing.causes.map((cause) => judged(cause, verdicts)).sort(worse);
+  const all = counted.map(({ catalog, ...dc }) => {
+    const standby = found.reduce((sum, cause) => sum + (cause.isStandby && cause.dc === dc.name ? cause.instances : 0), 0);
+    return { ...dc, catalog: catalog && { ...catalog, critical: Math.max(0, catalog.critical - standby) } };
+  });
   const asked = all.length <= FEW ? all.filter((dc) => dc.reachable) : all.slice(0, 1);
   const states = useReads(
     asked.map((dc) => ({ path: `/v1/operator/autopilot/state?dc=${encodeURIComponent(dc.name)}`, every: dc.local ? 3000 : 15_000 })),
   );
-  const leaderless = asked.filter((dc, i) => states[i]?.data && !states[i].data.Leader).map((dc) => dc.name);
   const guest = useGuest();
   const partly = guest || !failing.whole || !seesAll([answer]);
-  const replication = useRead('/v1/acl/replication', { every: 5000 });
-  const failures = outages(answer, asked.map((dc, i) => [dc.name, states[i]]), replication);
-  const { tone, text } = sentence(all, failing.causes, leaderless, !partly, failing.silent.map((dc) => dc.name), failures);
-  const [causes, moreCauses] = useFirst(failing.causes, LISTED);
-  const [links, moreLinks] = useFirst(['bad', 'warn'].flatMap((tone) => all.filter((dc) => linkTone(dc) === tone)), LINKS);
+  const headline = verdict && sentence(verdict, all);
+  const [causes, moreCauses] = useFirst(found, LISTED);
+  const [links, moreLinks] = useFirst(all.filter((dc) => linkTone(dc) === 'warn'), LINKS);
   const [silent, moreSilent] = useFirst(failing.silent, LINKS);
   return html`
-    <h1 class="sentence" tabindex="-1" role="status">${answer && failing.known ? html`<${Sign} tone=${tone} /><span>${text}</span>` : 'Loading …'}</h1>
+    <h1 class="sentence" tabindex="-1" role="status">${headline ? html`<${Sign} tone=${headline.tone} /><span>${headline.text}</span>` : 'Loading …'}</h1>
     <div class="halves">
       <section>
+        ${isLarge && html`<p class="note">The other datacenters were not asked for their findings. <code>causeway health</code> asks all of them.</p>`}
+        <${Findings} verdicts=${verdicts} skew=${answer?.skew} />
         ${links.length > 0 &&
         html`<h2>Links</h2>
           <ul class="causes">${links.map(
             (dc) => html`<li key=${dc.name}><${Sign} tone=${linkTone(dc)} />
-              <div><p><${Link} to=${to.datacenter(dc.name)} class="name">${dc.name}<//> ${linkLine(dc)}</p>
-              ${(dc.fallback || dc.error) && html`<p class="output">${dc.fallback || dc.error}</p>`}</div></li>`,
+              <div><p>The link to <${Link} to=${to.datacenter(dc.name)} class="name">${dc.name}<//> is worse than usual: ${linkLine(dc)}</p>
+              ${dc.fallback && html`<p class="output">${dc.fallback}</p>`}</div></li>`,
           )}</ul>${moreLinks}`}
         <${Drains} ...${drains} />
         <h2 id="failing">Health checks</h2>
@@ -103,7 +119,7 @@ function Silent({ dc: { name, catalog } }) {
 
 /** @param {{cause: Cause, skew?: number}} props */
 function One({ cause, skew }) {
-  const { tone, dc, node, service, what, instances, output, since, asOf, down } = cause;
+  const { tone, dc, node, service, what, instances, output, since, asOf } = cause;
   const place = [html`<${Link} to=${to.datacenter(dc)}>${dc}<//>`];
   if (service && node) place.push(html`<${Link} to=${to.node(dc, node)}>${node}<//>`);
   if (instances > 1 || (instances && !service)) place.push(count(instances, 'instance'));
@@ -113,7 +129,6 @@ function One({ cause, skew }) {
   return html`<li><${Sign} tone=${tone} word=${{ bad: 'outage', warn: 'degraded' }[String(tone)]} />
     <div>
       <p>${service ? html`<${Link} to=${to.service(dc, service)} class="name">${service}<//>` : html`node <${Link} to=${to.node(dc, node ?? '')} class="name">${node}<//>`} ${what}</p>
-      ${down && down.length > 0 && html`<p class="bad">${list(down)} ${down.length > 1 ? 'have' : 'has'} no healthy instance in ${dc}</p>`}
       <p class="dim">${place.map((part, i) => html`${i > 0 && ' · '}${part}`)}</p>
       ${output && html`<p class="output" title=${output}>${output}</p>`}
     </div></li>`;

@@ -6,7 +6,7 @@ import { test } from 'node:test';
 import { roundTrip } from '../model/coordinates.js';
 import { describe } from '../model/changes.js';
 import { diff } from '../model/diff.js';
-import { datacenters, failingIn, linkLine, linkTone, memory, seesAll, outages, sentence, tone } from '../model/federation.js';
+import { datacenters, failingIn, linkLine, linkTone, memory, seesAll, tone } from '../model/federation.js';
 import { matcher, sortKey } from '../model/filter.js';
 import { byName } from '../model/order.js';
 import { causes } from '../model/health.js';
@@ -114,11 +114,7 @@ test('a relay is named before it is dialled', () => {
 
 test('nothing is said to be well that the token may not see', () => {
   const [dc] = datacenters([site('dc1')], memory(), 0);
-  assert.deepEqual(sentence([dc], [], []), { tone: 'good', text: 'All is well.' });
-  assert.deepEqual(sentence([dc], [], [], false), { tone: 'none', text: 'No failure is visible with your permissions.' });
-  assert.equal(sentence([dc], causes('dc1', [check({})]), [], false).tone, 'bad');
   assert.equal(tone({ ...dc, hidden: true }), 'none');
-  assert.deepEqual(sentence([dc], [], [], true, ['dc2']), { tone: 'warn', text: 'The health of dc2 is not known.' });
 });
 
 test('a datacenter without a summary is asked what fails, and one that refuses is not taken for well', () => {
@@ -195,16 +191,6 @@ test('loss is that of the last minute', () => {
   const known = memory();
   const at = (now, sent, lost) => datacenters([site('dc2', { Links: [{ Chosen: true, ID: 1, Gateway: 'g', Transport: 'quic', SentPackets: sent, LostPackets: lost }] })], known, now)[0].loss;
   assert.deepEqual([at(0, 10_000, 5000), at(10_000, 10_200, 5010), at(71_000, 11_200, 5010)], [0, 0.05, 0]);
-});
-
-test('the worst is said first', () => {
-  const all = datacenters([site('dc1'), site('dc2', { State: 'unreachable' })], memory(), 0);
-  const found = causes('dc1', [check({}), check({ Node: 'n2', CheckID: 'serfHealth', ServiceName: '', ServiceID: '' })]);
-  assert.equal(sentence(all, found, ['dc1']).text, 'dc2 is unreachable, dc1 has no leader, 1 service and 1 node fail in dc1.');
-  assert.equal(sentence([all[0]], [], []).tone, 'good');
-  const said = (names) => sentence(datacenters(names.map((name) => site(name)), memory(), 0), names.flatMap((name) => causes(name, [check({})])), []).text;
-  assert.equal(said(['a', 'b', 'c']), '1 service fails in a, b and c.');
-  assert.equal(said(['a', 'b', 'c', 'd']), '1 service fails in 4 datacenters.');
 });
 
 test('no two labels at the rim touch, and nothing moves when one is cut off', () => {
@@ -291,21 +277,6 @@ test('a file of keys is read as it was written, and says what is wrong with it',
   for (const [text, why] of [['{', /not valid JSON/], ['{}', /no list/], ['[{"value":""}]', /Entry 1 .* no "key"/], ['[{"key":"a","value":"?"}]', /base64/], ['[{"key":"a","value":"","flags":-1}]', /flags/]]) {
     assert.throws(() => imported(text), why);
   }
-});
-
-test('a source that fails is never read as good news', () => {
-  const all = datacenters([site('dc1')], memory(), 0);
-  const said = (...sources) => sentence(all, [], [], true, [], outages(...sources));
-  const good = { status: 200, data: { Leader: 'a' } };
-  const remembered = { ...good, status: 500, error: 'No cluster leader' };
-  assert.equal(said(good, [['dc1', good]], good).tone, 'good');
-  assert.equal(said({ status: 500, error: 'No path to datacenter' }, [['dc1', { status: 403, error: 'Permission denied' }]]).tone, 'good');
-
-  assert.deepEqual(said(good, [['dc1', remembered]]), { tone: 'bad', text: 'The servers of dc1 do not answer or have no leader.' });
-  assert.equal(said({ status: 0, error: 'the agent does not answer' }, []).text, 'No gateway answers, so the links are not known.');
-  const copy = (LagMilliseconds) => ({ status: 200, data: { Running: true, SourceDatacenter: 'dc0', LastErrorMessage: 'refused', LagMilliseconds } });
-  assert.equal(said(good, [], copy(500)).tone, 'good');
-  assert.equal(said(good, [], copy(60_000)).text, 'ACLs are not replicated from dc0.');
 });
 
 test('a map of a thousand datacenters shows ours, the hub and the failing ones', () => {

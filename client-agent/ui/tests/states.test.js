@@ -4,12 +4,13 @@ import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
 import { drainLine, merged } from '../model/drains.js';
-import { asUsual, datacenters, described, linkTone, memory, sentence, tolerance, tone } from '../model/federation.js';
-import { causes, judged, outOfService, toneInCatalog } from '../model/health.js';
+import { asUsual, datacenters, described, linkTone, memory, tolerance, tone } from '../model/federation.js';
+import { causes, outOfService } from '../model/health.js';
 import { periods } from '../model/history.js';
 import { nodeTone } from '../model/nodes.js';
 import { criticalAt } from '../model/past.js';
 import { standing } from '../model/services.js';
+import { judged, sentence } from '../model/verdict.js';
 
 const site = (name, more) => ({ Datacenter: name, Local: name === 'dc1', State: 'linked', SinceMs: 0, RttUs: 2300, Path: 'quic', Links: [], ...more });
 const one = (more) => datacenters([site('dc2', more)], memory(), 0)[0];
@@ -36,8 +37,6 @@ test('a datacenter is red only if it is unreachable, and a drain does not hide t
   const of = (more, drained, maintenance) => described([one({ Catalogue, ...more })], drained, new Map([['dc2', maintenance]]));
   const cases = [of({}, [], 0), of({}, [], 1), of({}, [], 2), of({}, drains, 0), of({ State: 'unreachable' }, drains, 0)];
   assert.deepEqual(cases.map(([dc]) => tone(dc)), ['warn', 'warn', 'good', 'off', 'bad']);
-  assert.deepEqual(sentence(cases[3], [], []), { tone: 'off', text: 'Nothing is failing. dc2 is drained as planned.' });
-  assert.equal(sentence(cases[4], [], []).text, 'dc2 is unreachable.');
 });
 
 test('a service is red only if an instance fails and none is healthy, on every page', () => {
@@ -57,21 +56,30 @@ test('a service is red only if an instance fails and none is healthy, on every p
     const out = outOfService(checks);
     const ChecksCritical = instances.flatMap(({ Node, ServiceID }) => checks.filter((check) => check.Node === Node && ['', ServiceID].includes(check.ServiceID))).length;
     const summary = { Name: 'web', Nodes: ['n1', 'n2'], InstanceCount: 3, ChecksCritical, ChecksWarning: 0 };
-    assert.deepEqual([toneInCatalog(instances, 'web', out), standing(summary, out).tone], [expected, expected], JSON.stringify(checks));
+    assert.deepEqual(standing(summary, out).tone, expected, JSON.stringify(checks));
   }
   const unexplained = (ChecksCritical) => standing({ Name: 'web', Nodes: ['n1'], InstanceCount: 2, ChecksCritical, ChecksWarning: 0 }, outOfService([])).tone;
   assert.deepEqual([1, 2].map(unexplained), ['warn', 'bad']);
 });
 
-test('a failure stays red unless every service that it affects is known to be up', () => {
-  const [cause] = causes('dc1', [dead('n1')]);
-  const said = (services) => sentence([], [judged(cause, services, (name) => ({ up: 'warn', gone: 'bad', hidden: 'none' })[name])], []);
-  assert.deepEqual([['up'], ['up', 'gone'], ['up', 'hidden'], undefined].map(said), [
-    { tone: 'warn', text: '1 node is degraded in dc1.' },
-    { tone: 'bad', text: 'gone is down in dc1.' },
-    { tone: 'bad', text: '1 node fails in dc1.' },
-    { tone: 'bad', text: '1 node fails in dc1.' },
-  ]);
+const verdicts = (...findings) => [{ Datacenter: 'dc1', Findings: findings.map(([Name, Severity, Subject, Summary]) => ({ Name, Severity, Subject, Summary })) }];
+
+test('a critical check has the colour of its finding, and is red without one', () => {
+  const [cause] = causes('dc1', [failing('n1', 'a')]);
+  const cases = [['service', 'warning', 'web'], ['service', 'failure', 'web'], ['role', 'note', 'web'], ['node', 'warning', 'n1']];
+  assert.deepEqual(cases.map((finding) => judged(cause, verdicts(finding)).tone), ['warn', 'bad', 'off', 'bad']);
+});
+
+test('the headline is the worst finding, and is good only for a whole and current verdict', () => {
+  const said = (data, more, all = [{ name: 'dc1' }]) => Object.values(sentence({ status: 200, data, ...more }, all)).join(': ');
+  const drained = ['drain', 'planned', 'dc2', 'dc2 is drained'];
+  assert.equal(said(verdicts(['lookups', 'note', 'dc1', 'unpublished'])), 'good: All is well.');
+  assert.equal(said(verdicts(drained)), 'off: Nothing is failing. dc2 is drained as planned.');
+  assert.equal(said(verdicts(drained, ['lookups', 'failure', 'dc1', 'no name resolves'], ['hold', 'failure', 'dc1', 'held'])), 'bad: No name resolves, and 1 more finding.');
+  assert.equal(said(verdicts(drained, ['release', 'unknown', 'dc2', 'dc2 is old'])), 'none: dc2 is old.');
+  assert.equal(said(verdicts(), { status: 0, error: 'no answer' }), 'bad: The health is not known: no answer.');
+  assert.equal(said(undefined, { status: 403, error: 'denied' }), 'none: No failure is visible with your permissions.');
+  assert.equal(said(verdicts(), {}, [{ name: 'dc1' }, {}]), 'none: Nothing is failing in dc1 or on its links.');
 });
 
 test('a node is red only if it does not answer, and maintenance is no failure of the past', () => {

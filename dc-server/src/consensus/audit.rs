@@ -146,7 +146,16 @@ pub(crate) fn describe(command: &Kind, state: &State) -> Option<(String, Vec<Str
             )
         }
         Kind::Acl(change) if change.primary_record.is_some() => {
-            ("primary.set".into(), acl_objects(change, state))
+            let primary = names(
+                change
+                    .primary_record
+                    .iter()
+                    .map(|it| ("datacenter", &it.datacenter)),
+            );
+            (
+                "primary.set".into(),
+                [primary, acl_objects(change, state)].concat(),
+            )
         }
         Kind::Acl(change) => ("acl".into(), acl_objects(change, state)),
         Kind::Restore(chunk) if chunk.last => ("snapshot.restore".into(), Vec::new()),

@@ -38,6 +38,7 @@ impl Primary {
                 continue;
             }
             self.refusals.lock().clear();
+            self.followed.lock().clear();
             tokio::select! {
                 () = self.announce_forever(&record, job) => {}
                 () = self.until_replaced(&record) => {}
@@ -72,7 +73,7 @@ impl Primary {
     }
 
     /// Describes a disagreement about the primary, and its repair.
-    pub(super) fn split(&self) -> Option<String> {
+    pub(crate) fn split(&self) -> Option<String> {
         let ours = self.record();
         let rival = self.rival.lock().clone().filter(|(rival, at)| {
             at.elapsed() < 3 * RECHECK_INTERVAL
@@ -80,6 +81,16 @@ impl Primary {
                 && rival.datacenter != ours.datacenter
         });
         rival.map(|(rival, _)| two_primaries(&ours.datacenter, &rival.datacenter))
+    }
+
+    /// As [`Self::split`], for a datacenter that refuses to follow the promotion which this one has.
+    pub(crate) fn dissent(&self) -> Option<String> {
+        let ours = self.record().datacenter;
+        let followed = self.followed.lock().clone();
+        let (_, theirs) = followed
+            .iter()
+            .find(|(name, theirs)| **theirs != ours && self.refusal_of(name).is_some())?;
+        Some(two_primaries(&ours, theirs))
     }
 
     async fn announce_forever(&self, record: &PrimaryRecord, job: &Job) {
@@ -164,8 +175,12 @@ impl Primary {
             self.note_rival(&theirs);
         }
         if !is_related(record, &theirs) || !is_news(record, &theirs) {
+            self.followed.lock().remove(datacenter);
             return Ok(());
         }
+        self.followed
+            .lock()
+            .insert(datacenter.to_owned(), theirs.datacenter);
         if !standing.outdated.is_empty() {
             return Err(Reason::Refused.status(format!(
                 "servers of an earlier release cannot follow a promotion ({}): upgrade them",

@@ -498,6 +498,18 @@ impl Writer<'_> {
             {
                 record.dropped.clone_from(&old.dropped);
             }
+            if self
+                .state
+                .acl_primary()
+                .is_none_or(|old| old.term != record.term)
+            {
+                self.record_change(What::Acl(ItemChange {
+                    action: Action::Changed.into(),
+                    r#type: "primary".to_owned(),
+                    id: String::new(),
+                    name: record.datacenter.clone(),
+                }));
+            }
             self.state.acls.primary = Some(Arc::new(record));
             // Wakes the datacenters that copy these tables.
             [Kind::Token, Kind::Policy, Kind::Role]

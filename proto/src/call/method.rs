@@ -201,6 +201,13 @@ pub const TABLE: &[Method] = &[
     row("/causeway.status.v1.Status/Stats", Kind::Local, false),
     row("/causeway.txn.v1.Txn/Apply", Kind::Write, true),
     row("/causeway.txn.v1.Txn/Read", Kind::Read, true),
+    row("/causeway.verdict.v1.Verdicts/Hash", Kind::Servers, false),
+    row(
+        "/causeway.verdict.v1.Verdicts/Inspect",
+        Kind::Servers,
+        false,
+    ),
+    row("/causeway.verdict.v1.Verdicts/Report", Kind::Local, true),
     row("/causeway.view.v1.Views/Subscribe", Kind::Stream, true),
 ];
 

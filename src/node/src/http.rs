@@ -132,6 +132,7 @@ pub(super) struct Parts {
     pub(super) server: Option<Arc<dyn InProcess>>,
     pub(super) info: Arc<Info>,
     pub(super) metrics: Option<Arc<Metrics>>,
+    pub(super) metrics_read: Arc<tokio::sync::Notify>,
     pub(super) tap: crate::log::Tap,
     pub(super) reload: Action,
     pub(super) leave: Action,
@@ -166,6 +167,7 @@ pub(super) async fn start(shared: &Shared, parts: Parts) -> Result<Api, StartErr
         reload: parts.reload,
         leave: parts.leave,
         metrics: parts.metrics,
+        metrics_read: parts.metrics_read,
         prometheus: !plan
             .settings
             .duration(&t::TELEMETRY_PROMETHEUS_RETENTION_TIME)

@@ -49,6 +49,7 @@ mod start;
 mod systemd;
 mod telemetry;
 mod tunnel;
+mod verdict;
 mod watches;
 
 use std::process::ExitCode;

@@ -25,7 +25,7 @@ use super::agent::Agent;
 use super::certificates::{self, TlsRules};
 use super::rate_limits::LimitSettings;
 use super::shared::Shared;
-use super::{agent, checks, dns, gateway, server, telemetry, watches};
+use super::{agent, check, checks, dns, gateway, server, telemetry, watches};
 
 /// Explains why the configuration could not be reloaded.
 #[derive(Debug, thiserror::Error)]
@@ -46,6 +46,9 @@ pub(super) enum ReloadError {
     Registration(#[from] agent::RegistrationError),
 }
 
+/// The size and the modification time of each configuration file.
+type Files = BTreeMap<PathBuf, (u64, Option<SystemTime>)>;
+
 /// Components that a reload changes.
 pub(super) struct Reloader {
     pub(super) sources: Sources,
@@ -65,6 +68,8 @@ pub(super) struct Reloader {
     pub(super) watches: OnceLock<Watches>,
     /// Serialises reloads.
     pub(super) turn: tokio::sync::Mutex<()>,
+    /// The files that were last found valid; `None`: they must be validated again.
+    pub(super) valid_files: tokio::sync::Mutex<Option<Files>>,
     /// Changed keys that need a restart, as last logged.
     pub(super) waiting: Mutex<Vec<&'static str>>,
     /// Notified after each reload.
@@ -75,6 +80,25 @@ impl Reloader {
     /// Reads the configuration and applies the reloadable settings. The error names the file or
     /// key.
     pub(super) async fn reload(&self) -> Result<(), ReloadError> {
+        let result = Box::pin(self.load(true)).await;
+        // It may have met a fault in a file that the configuration only names.
+        *self.valid_files.lock().await = None;
+        result
+    }
+
+    /// Checks that this process could start with its configuration as it is on disk. A valid one is
+    /// read again only after a change or a reload.
+    pub(super) async fn validate(&self) -> Result<(), ReloadError> {
+        let mut valid = self.valid_files.lock().await;
+        let current = Some(files(&self.sources.paths));
+        if *valid != current {
+            Box::pin(self.load(false)).await?;
+            *valid = current;
+        }
+        Ok(())
+    }
+
+    async fn load(&self, applies: bool) -> Result<(), ReloadError> {
         let _turn = self.turn.lock().await;
         let shared = &*self.shared;
         let agent = &*self.agent;
@@ -115,6 +139,11 @@ impl Reloader {
             running.check(&dns)?;
         }
 
+        if !applies {
+            check::without_zones(&plan)?;
+            return Ok(());
+        }
+
         // From here on only I/O errors can occur.
         self.level.set(filter)?;
         for (material, staged) in staged {
@@ -138,6 +167,11 @@ impl Reloader {
             .views
             .set_stale_limit(plan.settings.duration(&t::FEDERATION_STALE_IF_UNREACHABLE));
         if let Some(exports) = &self.exports {
+            if plan.exports.rules.is_none() && exports.watch().borrow().rules.is_some() {
+                tracing::warn!(
+                    "other datacenters may now read and write all data that their tokens allow, because no block of \"exports\" limits requests any more; blocks with only \"connect\" do not. To close this datacenter again, add a file with exports = []"
+                );
+            }
             exports.set(plan.exports.clone());
             exports.set_imports(plan.imports.clone());
         }
@@ -178,6 +212,8 @@ impl Reloader {
             watches::set(watches, &plan.watches);
         }
         self.log_waiting(&plan);
+        // Updates the notice on certificates.
+        shared.to_do.send_modify(|_| ());
         self.reloaded.send_replace(());
         tracing::info!("configuration reloaded");
         Ok(())
@@ -245,7 +281,7 @@ pub(super) async fn follow_files(reloader: Arc<Reloader>) {
 }
 
 /// Files at these paths and in these directories, with size and modification time.
-fn files(paths: &[PathBuf]) -> BTreeMap<PathBuf, (u64, Option<SystemTime>)> {
+pub(super) fn files(paths: &[PathBuf]) -> Files {
     let inside = |path: &PathBuf| -> Vec<PathBuf> {
         match std::fs::read_dir(path) {
             Ok(listing) => listing

@@ -15,7 +15,7 @@ use causeway_server::server::Server;
 use causeway_util::tasks::Tasks;
 use futures::StreamExt;
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::acl::Acl;
@@ -31,7 +31,7 @@ use super::shared::Shared;
 use super::telemetry::sinks::Sinks;
 use super::{
     address, agent, auto_encrypt, check, dns, gateway, gossip, http, ports, renewal, server,
-    systemd, telemetry, watches,
+    systemd, telemetry, verdict, watches,
 };
 use crate::datadir;
 use crate::log::Level;
@@ -44,6 +44,7 @@ pub(super) async fn start(
     large_reads: &Handle,
 ) -> Result<(Node, Signals), StartError> {
     // Checks without side effects.
+    let valid_files = reload::files(&sources.paths);
     let mut warnings = check::without_zones(&plan)?;
     warnings.extend(certificates::disable_rpc_tls_if_https_only(&mut plan));
     let mut data_dir = datadir::inspect(&plan)?;
@@ -199,6 +200,7 @@ pub(super) async fn start(
     }
 
     let tap = level.tap();
+    let are_metrics_pushed = sinks.exist();
     let metrics = metrics.map(|handle| {
         let measured = (server.as_ref().map(Server::channel), gossip.members());
         telemetry::start(
@@ -229,9 +231,21 @@ pub(super) async fn start(
         meta: info.meta.clone(),
         watches: OnceLock::new(),
         turn: tokio::sync::Mutex::default(),
+        valid_files: Some(valid_files).into(),
         waiting: Default::default(),
         reloaded: watch::Sender::new(()),
     });
+
+    let metrics_read = Arc::new(Notify::new());
+    if let Some(server) = &server {
+        verdict::start(
+            server.inspector(),
+            &reloader,
+            notice.clone(),
+            metrics_read.clone(),
+            are_metrics_pushed,
+        );
+    }
 
     let (ended, ends) = mpsc::channel(4);
     let parts = http::Parts {
@@ -243,6 +257,7 @@ pub(super) async fn start(
             .map(|server| -> Arc<dyn InProcess> { server.in_process() }),
         info,
         metrics,
+        metrics_read,
         tap,
         reload: reload::action(reloader.clone()),
         leave: leave_action(ended, gossip.clone()),

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use causeway_agent::registry::Registry;
+use causeway_agent::registry::{Registry, Source};
 use causeway_agent::resolver::Matcher;
 use causeway_agent::tunnel::host::Host;
 use causeway_agent::tunnel::{
@@ -158,11 +158,17 @@ pub(super) fn offer(block: &offers::Offer) -> Arc<Offer> {
 pub(super) fn registered(registry: &Registry) -> RegisteredService {
     let registry = registry.clone();
     Arc::new(move |id| {
-        registry
-            .snapshot()
+        let all = registry.snapshot();
+        let own = all.services.get(id)?;
+        // The files are the operator's, who may give one port several names.
+        let others = all
             .services
-            .get(id)
-            .map(|local| local.service.clone())
+            .values()
+            .filter(|other| own.source == Source::Api && other.token != own.token);
+        Some((
+            own.service.clone(),
+            others.map(|other| other.service.clone()).collect(),
+        ))
     })
 }
 

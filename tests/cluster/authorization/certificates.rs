@@ -39,7 +39,7 @@ async fn call(
 }
 
 /// As [`call`], with a message of less than 256 bytes.
-async fn call_with(
+pub(super) async fn call_with(
     channel: &Channel,
     path: &str,
     token: Option<&str>,
@@ -102,7 +102,7 @@ async fn call_with(
     )
 }
 
-fn material(federation: &Federation, dir: &Path, of: &str) -> Files {
+pub(super) fn material(federation: &Federation, dir: &Path, of: &str) -> Files {
     Files {
         ca: vec![federation.dir.0.join("certs/consul-agent-ca.pem")],
         cert: Some(dir.join(format!("{of}-consul-0.pem"))),

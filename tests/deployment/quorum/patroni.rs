@@ -144,6 +144,8 @@ fn an_empty_primary_and_drains_fail_no_write_and_no_lookup() {
         Ok(())
     };
     wait("the database", TEST_TIMEOUT, probe);
+    let verdict = crate::verdict::await_green(deployment);
+    assert!(verdict.contains("pg-primary is held in dc2"), "{verdict}");
 
     // Patroni gives up a lock that it cannot renew before a session of the same TTL ends.
     let outlast_the_lock = || {

@@ -9,6 +9,38 @@ use causeway_testkit::manual::code_block;
 
 use super::{Quorum, install};
 use crate::fixture::{Options, Uplink, copy_directory};
+use crate::verdict::{await_finding, await_green};
+
+/// Gives one member a certificate whose CA expires soon.
+fn let_certificates_age(quorum: &Quorum) {
+    let first = &quorum.members[0];
+    first
+        .shell(
+            "causeway tls ca create -days 20; causeway tls cert create -server -dc global -days 20",
+        )
+        .unwrap();
+    for member in &quorum.members {
+        let (from, to) = (first.home.display(), member.config_dir.display());
+        member
+            .shell(&format!(
+                "cat {from}/consul-agent-ca.pem >> {to}/consul-agent-ca.pem; causeway reload"
+            ))
+            .unwrap();
+    }
+    first
+        .shell(&format!(
+            "mv global-server-* {}; causeway reload",
+            first.config_dir.display()
+        ))
+        .unwrap();
+    let deployment = &quorum.deployment;
+    await_finding(
+        deployment.server("dc1"),
+        &deployment.token("dc1"),
+        "quorum",
+        "warning",
+    );
+}
 
 fn renew_certificates(quorum: &Quorum) {
     let safe = quorum.deployment.agent("dc1");
@@ -94,7 +126,9 @@ fn a_lock_outlives_new_certificates_and_a_new_datacenter() {
     let holder = quorum.session(0, Duration::from_secs(3600));
     quorum.write(0, &format!("lock?acquire={holder}"), "");
 
+    let_certificates_age(&quorum);
     renew_certificates(&quorum);
+    await_green(&quorum.deployment);
     replace_datacenter(&mut quorum);
 
     quorum.members[1].kill();

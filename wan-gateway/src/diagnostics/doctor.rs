@@ -254,6 +254,8 @@ pub(crate) struct Address {
     pub(crate) has_links: bool,
     /// Whether its gateway has a UDP link that it dialled itself.
     pub(crate) dials_us: bool,
+    /// Whether its gateway has dialled a link over TCP, or answers a dial over TCP or a proxy.
+    pub(crate) has_tcp: bool,
     /// See [`idle::is_on_demand`].
     pub(crate) is_on_demand: bool,
     /// Whether the check was requested for its datacenter by name.
@@ -280,9 +282,16 @@ impl Address {
         {
             return true;
         }
+        if self.is_optional() && self.text.rsplit_once(':').unzip().0 == Some(self.from.as_str()) {
+            return true;
+        }
         let leads_elsewhere = matches!(
             fault,
-            Fault::Refused | Fault::BrokenOff | Fault::Protocol | Fault::Authority
+            Fault::Refused
+                | Fault::BrokenOff
+                | Fault::Protocol
+                | Fault::Authority
+                | Fault::Certificate
         );
         self.is_optional() && (is_network_fault(fault) || fault == Fault::Mute || leads_elsewhere)
     }
@@ -509,15 +518,18 @@ fn uplink(dialled: &[DialResult], linked: &BTreeSet<String>) -> Option<Finding> 
 
 /// Advice at the end of a conflict between two datacenters of one name.
 pub(crate) const RENAME_ADVICE: &str = "Give one of them another name, or stop it";
-const NAME_TAKEN_ADVICE: &str = "give one of the two datacenters another name, or stop it; this check passes within five minutes after that";
+const NAME_TAKEN_ADVICE: &str = "give one of the two datacenters another name, or stop it; this check passes within two minutes after that. If the datacenter was just rebuilt, wait a few seconds instead";
 /// Advice at the end of a conflict between two processes of one gateway.
 pub(crate) const CLONE_ADVICE: &str = "Stop the copy, and delete its data directory";
 
-/// Reports a conflict; `text` ends with [`RENAME_ADVICE`] or [`CLONE_ADVICE`].
+/// Advice at the end of the refusal of a datacenter whose predecessor is no longer linked.
+pub(crate) const WAIT_ADVICE: &str = "Wait a few seconds";
+
+/// Reports a conflict; `text` ends with its advice.
 fn name_taken(datacenter: &str, text: &str) -> Finding {
-    let (found, advice) = match text.strip_suffix(CLONE_ADVICE) {
-        Some(found) => (found, CLONE_ADVICE),
-        None => (text.trim_end_matches(RENAME_ADVICE), NAME_TAKEN_ADVICE),
+    let (found, advice) = match text.rsplit_once(". ").unwrap_or((text, RENAME_ADVICE)) {
+        (found, RENAME_ADVICE) => (found, NAME_TAKEN_ADVICE),
+        other => other,
     };
     let found = found.trim_end_matches([' ', '.']).to_owned();
     Finding::new(CheckResult::Fail, "name", datacenter, found, advice)
@@ -584,6 +596,15 @@ fn udp(address: &Address, dialled: &Result<Duration, DialError>) -> Finding {
             Finding::new(CheckResult::Skip, "udp", &address.text, found, "")
         }
         Err(error) if address.is_out_of_reach(error.fault) => address.skipped("udp", error),
+        Err(error)
+            if address.has_tcp
+                && !address.is_requested
+                && (is_network_fault(error.fault) || error.fault == Fault::Refused) =>
+        {
+            let found = format!("{error}; not needed while TCP passes");
+            let advice = address.network_advice("UDP", error.fault);
+            Finding::new(CheckResult::Skip, "udp", &address.text, found, &advice)
+        }
         Err(error) => {
             let check = match error.fault {
                 fault if fault.concerns_certificate() => "certificate",
@@ -639,6 +660,10 @@ fn tcp(address: &Address, dialled: &Result<Duration, DialError>, udp_passes: boo
             }
             if address.is_out_of_reach(error.fault) {
                 return address.skipped("tcp", error);
+            }
+            if address.has_tcp && !address.is_requested && !certificate {
+                let found = format!("{error}; not needed while its gateway dials this one");
+                return Finding::new(CheckResult::Skip, "tcp", &address.text, found, "");
             }
             let advice = address.advice("TCP", error.fault);
             Finding::new(

@@ -9,6 +9,8 @@ use causeway_proto::federation::v1::{GatewayState, GatewayStatus, PathChange};
 
 /// Most changes kept.
 const MAX_CHANGES: usize = 10_000;
+/// Most datacenters remembered; more than a federation has.
+const MAX_MEMBERS: usize = 4096;
 /// Time for which changes are kept, in milliseconds.
 const RETENTION_MS: u64 = 24 * 3600 * 1000;
 
@@ -33,6 +35,9 @@ pub struct History {
     /// Whether nothing was recorded since the restart.
     resumed: bool,
     last_seen: BTreeMap<String, LastSeen>,
+    /// Every datacenter that was ever listed, with the Unix time in milliseconds at which it was
+    /// lost; 0: it is linked. Unlike its records, an entry never expires.
+    members: BTreeMap<String, u64>,
     /// Earlier changes may be missing; Unix milliseconds.
     since: u64,
     digest: u64,
@@ -84,6 +89,7 @@ impl History {
             self.record_change(unix_ms, status);
         }
         self.resumed = false;
+        self.record_members(unix_ms, statuses);
 
         let shown: BTreeSet<&str> = statuses
             .iter()
@@ -102,6 +108,36 @@ impl History {
             self.since = self.changes.front().map_or(unix_ms, |first| first.time_ms);
         }
         true
+    }
+
+    fn record_members(&mut self, unix_ms: u64, statuses: &[GatewayStatus]) {
+        let mut linked = BTreeSet::new();
+        for status in statuses.iter().filter(|status| !status.local) {
+            let Some(record) = &status.record else {
+                continue;
+            };
+            if status.state() == GatewayState::Linked {
+                linked.insert(&record.datacenter);
+            }
+            let is_new =
+                !record.gateways.is_empty() && !self.members.contains_key(&record.datacenter);
+            if is_new && self.members.len() < MAX_MEMBERS {
+                self.members.insert(record.datacenter.clone(), 0);
+                self.revision += 1;
+            }
+        }
+        for (name, lost_at) in &mut self.members {
+            if linked.contains(name) != (*lost_at == 0) {
+                *lost_at = if *lost_at == 0 { unix_ms } else { 0 };
+                self.revision += 1;
+            }
+        }
+    }
+
+    /// The datacenters that were listed once and are not linked now, with the time of their loss.
+    pub fn lost(&self) -> BTreeMap<String, u64> {
+        let lost = self.members.iter().filter(|(_, at)| **at > 0);
+        lost.map(|(name, at)| (name.clone(), *at)).collect()
     }
 
     fn record_change(&mut self, unix_ms: u64, status: &GatewayStatus) {

@@ -372,6 +372,7 @@ impl Gateway {
             .iter()
             .filter_map(|s| s.record.as_ref())
             .any(|s| s.datacenter == datacenter);
+        known |= self.history.borrow().lost().contains_key(&datacenter);
         // A datacenter that redeemed a token holds a certificate, whether or not it has linked.
         if let (false, None, Some(join)) = (known, readmission, &self.join) {
             known = join.has_certified(&datacenter).await;

@@ -379,6 +379,8 @@ pub struct Context {
     pub leave: Action,
     /// Metrics; `None`: they are off.
     pub metrics: Option<Arc<Metrics>>,
+    /// Notified when a client reads them, so that those which take work to compute are updated.
+    pub metrics_read: Arc<tokio::sync::Notify>,
     /// Whether metrics are also available in Prometheus' format
     /// (`telemetry.prometheus_retention_time` above 0).
     pub prometheus: bool,

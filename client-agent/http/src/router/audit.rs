@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use causeway_api::decode::{self, Fields};
 use causeway_proto::audit::{self, Event, Outcome, Pending, Record};
 use causeway_proto::journal::Author;
 use http::{Method, StatusCode};
@@ -61,7 +62,23 @@ fn of_call(call: &Call<'_>, endpoint: &Endpoint) -> Record {
     if !may_be_secret && !call.rest.is_empty() {
         record.objects.push(call.rest.clone());
     }
+    if matches!(
+        endpoint.path,
+        "/v1/agent/service/register" | "/v1/agent/check/register"
+    ) {
+        record.objects.extend(registered_id(&call.body));
+    }
     record
+}
+
+/// The ID in the definition of a service or a check.
+fn registered_id(body: &[u8]) -> Option<String> {
+    let body = decode::parse(body).ok()?;
+    let fields = Fields::of(&body, false).ok()?;
+    ["ID", "CheckID", "Name"]
+        .iter()
+        .filter_map(|name| fields.text(name).ok())
+        .find(|id| !id.is_empty())
 }
 
 fn is_write(method: &Method, path: &str) -> bool {

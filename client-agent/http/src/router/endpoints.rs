@@ -15,7 +15,7 @@ use crate::v1::internal::{link_status, reach, resolve, ui};
 use crate::v1::operator::{autopilot, drain, keyring, moving, rotate};
 use crate::v1::{
     acl, agent, catalog, changes, config, coordinate, event, federation, health, internal, kv,
-    mesh, operator, primary, query, session, snapshot, status, txn,
+    mesh, operator, primary, query, session, snapshot, status, txn, verdict,
 };
 
 /// Support of an endpoint for blocking queries.
@@ -383,7 +383,7 @@ pub(crate) const TABLE: &[Endpoint] = &[
     row("/v1/exported-services", GET, Right::Known, later!(mesh::nothing), "Service mesh: no exported services. `exports` of the configuration says what other datacenters may read.").params(&["dc"]).reads(),
     row("/v1/federation/doctor/", GET, Right::Doctor, later!(federation::doctor), "Checks what links to other datacenters need, at each end.").codes(&[404]),
     row("/v1/federation/gateway/remove/", PUT, Right::Operator, later!(federation::remove_gateway), "Removes a gateway of this datacenter that is gone, in every datacenter.").codes(&[404]),
-    row("/v1/federation/primary", GET_PUT, Right::Servers, later!(primary::answer), "The primary as each datacenter knows it, and the writes that this datacenter lost when another one was promoted. PUT promotes `to`; with `force`, without the current primary. 409 lists the writes that would be lost, unless `accept-loss` is given. `accept-split` promotes although others will not follow. `accept-source`, in place of `to`, makes the replicas that hold follow this datacenter. GET with `own` returns only this datacenter, and needs no token.").params(&["accept-loss", "accept-source", "accept-split", "dc", "force", "own", "to"]).codes(&[409]),
+    row("/v1/federation/primary", GET_PUT, Right::Servers, later!(primary::answer), "The primary as each datacenter knows it, and the writes that this datacenter lost when another one was promoted. PUT promotes `to`; with `force`, without the current primary. 409 lists the writes that would be lost, unless `accept-loss` is given. `accept-split` promotes although others will not follow. `accept-source`, in place of `to`, makes the replicas that hold follow this datacenter.").params(&["accept-loss", "accept-source", "accept-split", "dc", "force", "to"]).codes(&[409]),
     row("/v1/federation/readmit/", PUT, Right::Operator, later!(federation::readmit), "Readmits a datacenter that was removed. Certificates issued before are refused; `old-certificates` accepts them again, also later. Needs `acl:write`, too.").params(&["old-certificates"]).codes(&[404]),
     row("/v1/federation/remove/", PUT, Right::Operator, later!(federation::remove), "Removes a datacenter from the federation, everywhere. The current primary needs `force`.").params(&["force"]).codes(&[404]),
     row("/v1/federation/sites", GET, Right::Operator, later!(federation::datacenters), "Datacenters that this gateway knows.").codes(&[404]),
@@ -395,6 +395,7 @@ pub(crate) const TABLE: &[Endpoint] = &[
     row("/v1/health/service/", GET, Right::Servers, later!(health::service), "Instances of a service with their checks. The service's `service-resolver` applies: its redirect, its default subset or the one in `subset`, and its failover. `subset=*` ignores that entry.").params(&["dc", "subset", "tag", "near", "node-meta", "passing", "filter"]).spaced().read(),
     row("/v1/health/services", GET, Right::Servers, later!(ui::services), "Services with their tags and nodes, and counts of instances, and of checks by status. `ModifyTime`: when the registration of an instance changed last. With `brief`, only the numbers of instances by health.").params(&["brief", "dc", "filter"]).spaced().read().large(),
     row("/v1/health/state/", GET, Right::Servers, later!(health::state), "Checks in a state; `any` for all.").params(&["dc", "near", "node-meta", "filter"]).spaced().read().large(),
+    row("/v1/health/verdict", GET, Right::Servers, later!(verdict::answer), "The state and the findings of every datacenter, or of `dc`. `checks` adds the checks that are not passing.").params(&["checks", "dc"]),
     row("/v1/imported-services", GET, Right::Known, later!(mesh::nothing), "Service mesh: no imported services.").params(&["dc"]).reads(),
     row("/v1/internal/acl/authorize", POST, Right::Known, Handler::Now(acl::authorize), "Rights of the token: a list of `Resource`, `Access` and `Segment`, each answered with `Allow`.").codes(&[401]),
     row("/v1/internal/elsewhere", GET, Right::Known, later!(internal::elsewhere), "Services that another datacenter answers for now: those of config entries of kind `service-resolver`, and those that this agent was asked for lately. Of those that nobody asked for, 32 at most are looked for at other datacenters; the header `X-Causeway-Unasked` counts the others."),
@@ -443,6 +444,7 @@ pub(crate) const TABLE: &[Endpoint] = &[
     row("/v1/session/renew/", PUT, Right::Servers, later!(session::renew), "Renews the TTL of a session.").params(&["dc"]).spaced().codes(&[404]),
     row("/v1/snapshot", GET_PUT, Right::Snapshot, later!(snapshot::snapshot), "An archive of the whole state; PUT restores one, whole or not at all. `summary` returns what changed. `force` lets another cluster's snapshot replace data that other datacenters replicate.").params(&["dc", "force", "summary"]).modes().codes(&[413]).body(BodyLimit::Archive),
     row("/v1/snapshot/dry-run", PUT, Right::Snapshot, later!(snapshot::dry_run), "The changes that a restore of the archive in the body would make.").params(&["dc", "force"]).codes(&[413]).body(BodyLimit::Archive),
+    row("/v1/status/health", GET, Right::Open, later!(status::health), "For an HTTP check of this process: 503 without a leader, and 429 while its certificates need an operator.").codes(&[429, 503]),
     row("/v1/status/leader", GET, Right::Open, later!(status::leader), "Address of the leader.").params(&["dc"]),
     row("/v1/status/peers", GET, Right::Open, later!(status::peers), "Addresses of the servers.").params(&["dc"]),
     row("/v1/txn", PUT, Right::Servers, later!(txn::apply), "Applies up to 128 operations on keys, nodes, services and checks, all or none; 409 and the errors if none.").params(&["dc"]).spaced().modes().codes(&[409, 413]).body(BodyLimit::Txn),

@@ -2,9 +2,8 @@
 
 mod admission;
 mod connections;
+mod findings;
 mod renewal;
-mod replicas;
-mod servers;
 mod single_points;
 
 use std::time::Duration;
@@ -17,18 +16,16 @@ use causeway_api::documents::federation::{
 };
 use causeway_api::render::Seq;
 use causeway_proto::access::Secret;
+use causeway_proto::acl::ReplicationRequest;
 use causeway_proto::acl::acl_client::AclClient;
-use causeway_proto::acl::{ReplicationReply, ReplicationRequest};
 use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{
     Candidate, DirectoryReply, DirectoryRequest, ExamineRequest, GatewayState, GatewayStatus,
 };
 use causeway_proto::meta::{Consistency, Meta};
-use causeway_proto::rejection::Reason;
 use causeway_util::{duration, uuid};
 use http::Method;
 use serde_json::Value;
-use tonic::Status;
 
 use crate::call::backend::{FederationBackend, Finding, TokenPurpose, TokenRequest};
 use crate::call::{Call, call_once};
@@ -40,7 +37,7 @@ use crate::message::reply::Reply;
 const MAX_TOKENS: usize = 3;
 /// Timeout of a gateway's checks, which have timeouts of their own.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(25);
-/// Timeout for servers to report their replication.
+/// Timeout for one question to the servers.
 const SERVERS_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) fn state(state: GatewayState) -> &'static str {
@@ -281,65 +278,46 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
             None => examine(call, selected.clone().unwrap_or_default()).await,
         }
     };
-    let other = selected
-        .as_deref()
-        .filter(|name| !name.eq_ignore_ascii_case(own));
-    let there = async {
-        match other {
-            Some(name) => replication(call, Some(name.to_owned())).await.ok(),
-            None => None,
-        }
-    };
-    let meta = Meta {
-        datacenter: None,
-        ..call.meta()?
-    };
     // Without a gateway nothing is renewed by design, and the other checks report gateways that are
     // down.
     let federation = async {
         let Ok(known) = query_datacenters(call).await else {
             return Vec::new();
         };
-        let (renewal, only_holder) = renewal::finding(call, &known.gateways).await;
+        let ((renewal, only_holder), others) = tokio::join!(
+            Box::pin(renewal::finding(call, &known.gateways)),
+            Box::pin(findings::of_others(
+                call,
+                &known.gateways,
+                selected.as_deref()
+            ))
+        );
         let notes = single_points::findings(own, &known.gateways, only_holder.as_deref());
-        [renewal].into_iter().chain(notes).collect()
+        [vec![renewal], notes, others].concat()
     };
 
-    let (looked, here, there, replicas, federation) = tokio::join!(
+    let (looked, here, federation) = tokio::join!(
         look,
-        replication(call, None),
-        there,
-        Box::pin(replicas::findings(call, &meta)),
+        Box::pin(findings::of(call, own, selected.as_deref())),
         Box::pin(federation)
     );
-
-    let silent = here
-        .as_ref()
-        .err()
-        .filter(|status| servers::are_silent(status));
+    let is_explained = here.iter().any(|it| match it.check.as_str() {
+        // The servers would have forwarded the request to a gateway.
+        "servers" | "gateways" => call.ctx.federation.is_none(),
+        // The gateway no longer has an address of the selected datacenter.
+        "link" => selected.is_some(),
+        _ => false,
+    });
     let mut findings = match looked {
-        // The servers would have forwarded the request to a gateway. What this machine knows itself
-        // is still reported.
-        Err(_) if silent.is_some() && call.ctx.federation.is_none() => Vec::new(),
+        Err(_) if is_explained => Vec::new(),
         looked => looked?,
     };
-    findings.extend(silent.map(|status| servers::silent(own, status)));
-    findings.extend(here.iter().flat_map(|reply| servers::findings(own, reply)));
-    // If the link is down, other checks report it.
-    findings.extend(
-        other
-            .zip(there)
-            .into_iter()
-            .flat_map(|(name, reply)| servers::findings(name, &reply)),
-    );
-    findings.extend(replicas.into_iter().chain(federation).chain(connections));
+    findings::merge(&mut findings, [here, federation, connections].concat());
 
-    // A gateway checks only its own certificate. One in this process has found what the agent would
-    // report.
-    let is_own = |f: &Finding| {
-        f.check == "certificate" && f.verdict == "FAIL" && f.at == *own && f.subject == *own
-    };
-    let is_found = call.ctx.federation.is_some() && findings.iter().any(is_own);
+    // The verdict covers the certificates of servers and gateways only.
+    let is_found = findings
+        .iter()
+        .any(|it| it.check == "certificate" && it.subject == call.ctx.info.node_name);
     let notice = call.ctx.notice.load_full();
     if let Some(notice) = notice.as_ref().and_then(|notice| notice.to_str().ok())
         && !is_found
@@ -355,27 +333,6 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
     }
 
     call.json(&Seq(findings.iter()))
-}
-
-/// Status of ACL replication, here or in another datacenter. Reading it needs no token.
-async fn replication(
-    call: &Call<'_>,
-    datacenter: Option<String>,
-) -> Result<ReplicationReply, Status> {
-    let meta = Meta {
-        datacenter,
-        trace: Some(call.trace),
-        ..Meta::default()
-    };
-    let mut client = AclClient::new(call.channel());
-    let pending = client.replication(meta.request(ReplicationRequest {
-        standing: true,
-        baseline: false,
-    }));
-    let answered = tokio::time::timeout(SERVERS_TIMEOUT, pending).await;
-    answered
-        .unwrap_or_else(|_| Err(Reason::Deadline.status("no answer in time")))
-        .map(tonic::Response::into_inner)
 }
 
 /// Has a gateway of this datacenter run its checks.

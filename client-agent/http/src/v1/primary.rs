@@ -3,9 +3,7 @@
 
 use causeway_api::documents::acl::{LostWrite, PrimaryMove, PrimaryStatus, PrimaryView};
 use causeway_proto::acl::acl_client::AclClient;
-use causeway_proto::acl::{
-    DescribeRequest, Difference, MoveRequest, ReplicationRequest, SharedItem, Standing,
-};
+use causeway_proto::acl::{DescribeRequest, Difference, MoveRequest, SharedItem, Standing};
 use http::{Method, StatusCode};
 use tonic::metadata::MetadataValue;
 
@@ -55,17 +53,6 @@ pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
         return promote(call).await;
     }
     let meta = call.meta()?;
-    if call.params.flag("own")? {
-        let request = ReplicationRequest {
-            standing: true,
-            baseline: false,
-        };
-        let (reply, _) = call_once!(call, meta, AclClient<_>, replication, request)?;
-        return call.json(&PrimaryStatus {
-            datacenters: reply.standing.into_iter().map(view).collect(),
-            dropped: Vec::new(),
-        });
-    }
     let (reply, _) = call_once!(
         call,
         meta,

@@ -51,7 +51,8 @@ const WARNING_RATE: Rate = Rate {
 };
 
 /// Looks up a service in this agent's registry by its ID.
-pub type RegisteredService = Arc<dyn Fn(&str) -> Option<Service> + Send + Sync>;
+/// It comes with the services of other owners, whose ports it must not expose.
+pub type RegisteredService = Arc<dyn Fn(&str) -> Option<(Service, Vec<Service>)> + Send + Sync>;
 
 /// Key of a flow quota: datacenter, service, and the caller's node (empty: all nodes together).
 type Client = (String, String, String);
@@ -394,7 +395,10 @@ impl Connector {
         for Candidate { instance, endpoint } in candidates {
             let tried = async {
                 let mut error = AttemptError::Refused(DestinationError::Unconfirmed);
-                for (at, basis) in self.resolve(&instance, &endpoint, &networks).await? {
+                for (at, basis) in self
+                    .resolve(&instance, &endpoint, &networks, &grants)
+                    .await?
+                {
                     match self.open(at, from, target, wants_header).await {
                         Ok(socket) => return Ok((socket, basis)),
                         Err(failure) => error = failure.into(),
@@ -455,6 +459,7 @@ impl Connector {
         instance: &ServiceHealth,
         endpoint: &Endpoint,
         networks: &[Network],
+        grants: &Grants,
     ) -> Result<Vec<(SocketAddr, Basis)>, AttemptError> {
         let _place = self.lookups.acquire().await.map_err(io::Error::other)?;
         let addresses = lookup_host((endpoint.host.as_str(), endpoint.port)).await?;
@@ -464,7 +469,11 @@ impl Connector {
             .service
             .as_ref()
             .and_then(|service| (self.registered)(&service.id));
+        let (registered, closed) = registered.unzip();
+        let mut closed = closed.unwrap_or_default();
+        closed.retain(|other| !grants.allow(&other.name.to_lowercase()));
         let around = Surroundings {
+            closed: &closed,
             node: &self.node,
             members: &members,
             registered: registered.as_ref(),

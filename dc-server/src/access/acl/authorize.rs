@@ -4,6 +4,8 @@
 //! test. Like Consul, this refuses with `Permission denied` or filters the response, which a header
 //! then says ([`causeway_proto::meta::FILTERED`]).
 
+mod txn;
+
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
@@ -31,7 +33,8 @@ use causeway_proto::query::{
 use causeway_proto::rejection::Reason;
 use causeway_proto::session::{self, SessionsReply};
 use causeway_proto::status::ExportsRequest;
-use causeway_proto::txn::{OpError, Result as Done, TxnReply, TxnRequest, op, result};
+use causeway_proto::txn::{Result as Done, TxnReply, result};
+use causeway_proto::verdict::ReportReply;
 use causeway_proto::view::view_event::Change;
 use causeway_proto::view::{InstanceKey, ViewEvent};
 use prost::Message;
@@ -93,6 +96,8 @@ pub enum Need {
     Readers,
     /// Access to the servers' operation.
     Operator(Access),
+    /// Read the servers' operation; findings on unreadable nodes and services are filtered.
+    Verdict,
     /// Write access control, since a snapshot contains everything.
     Snapshot,
     /// Access to access control.
@@ -127,6 +132,7 @@ pub enum ReplyFilter {
     Txn,
     View,
     Changes,
+    Verdict,
     /// Secrets are only shown to tokens that may write access control.
     Tokens,
     /// The same, for a single item.
@@ -345,6 +351,9 @@ pub const TABLE: &[(&str, Need)] = &[
     ("/causeway.status.v1.Status/Stats", Need::Open),
     ("/causeway.txn.v1.Txn/Apply", Need::Txn),
     ("/causeway.txn.v1.Txn/Read", Need::Txn),
+    ("/causeway.verdict.v1.Verdicts/Hash", Need::Open),
+    ("/causeway.verdict.v1.Verdicts/Inspect", Need::Open),
+    ("/causeway.verdict.v1.Verdicts/Report", Need::Verdict),
     (
         "/causeway.view.v1.Views/Subscribe",
         Need::Sees(ReplyFilter::View),
@@ -480,15 +489,7 @@ pub fn authorize(
             Ok(AccessDecision::Part(ReplyFilter::Keys))
         }
         Need::Txn => {
-            let decoded: TxnRequest = message(request)?;
-            let refused = decoded.ops.iter().enumerate().filter_map(|(at, op)| {
-                let status = authorize_op(authorizer, op, state).err()?;
-                Some(OpError {
-                    op_index: u32::try_from(at).unwrap_or(u32::MAX),
-                    what: status.message().to_owned(),
-                })
-            });
-            let errors: Vec<OpError> = refused.collect();
+            let errors = txn::refusals(authorizer, &message(request)?, state);
             if errors.is_empty() {
                 return Ok(AccessDecision::Part(ReplyFilter::Txn));
             }
@@ -535,6 +536,9 @@ pub fn authorize(
             let old = state.query(&query.id).0;
             if let Some(name) = query_name(&query) {
                 require(authorizer, Permission::Of(Kind::Query, name, Write))?;
+            } else if old.is_none() && !authorizer.query("", Write) {
+                // No rule names such a query, so it belongs to whoever may write its session.
+                must_session(authorizer, &query.session, state)?;
             }
             match old.as_ref().and_then(|old| query_name(old)) {
                 Some(name) => require_write(authorizer, Kind::Query, name),
@@ -604,6 +608,8 @@ pub fn authorize(
             }
         }
         Need::Operator(access) => require(authorizer, Permission::Operator(access)),
+        Need::Verdict => require(authorizer, Permission::Operator(Read))
+            .map(|_| AccessDecision::Part(ReplyFilter::Verdict)),
         Need::Snapshot => require(authorizer, Permission::Acl(Write)),
         Need::Acl(access) => require(authorizer, Permission::Acl(access)),
         Need::AclItems(filter) => {
@@ -753,27 +759,31 @@ fn deregister(
         return of_node;
     }
     let row = state.node(&decoded.node);
-    if !decoded.service_id.is_empty() {
-        let found = row
-            .as_ref()
-            .and_then(|row| row.services().find(|s| s.id == decoded.service_id).cloned());
-        let Some(service) = found else {
-            return Err(Reason::Refused.status(format!("Unknown service '{}'", decoded.service_id)));
-        };
-        return require_write(authorizer, Kind::Service, &service.name);
-    }
-    if !decoded.check_id.is_empty() {
-        let found = row
-            .as_ref()
-            .and_then(|row| row.checks().find(|c| c.id == decoded.check_id).cloned());
-        let Some(check) = found else {
-            return Err(Reason::Refused.status(format!("Unknown check '{}'", decoded.check_id)));
-        };
-        if !check.service_name.is_empty() {
-            return require_write(authorizer, Kind::Service, &check.service_name);
+    let (kind, id, owner) = match (&decoded.service_id, &decoded.check_id) {
+        (id, _) if !id.is_empty() => (
+            "service",
+            id,
+            row.and_then(|row| row.services().find(|it| it.id == *id))
+                .map(|it| &it.name),
+        ),
+        (_, id) if !id.is_empty() => (
+            "check",
+            id,
+            row.and_then(|row| row.checks().find(|it| it.id == *id))
+                .map(|it| &it.service_name),
+        ),
+        _ => return of_node,
+    };
+    let sees_all =
+        authorizer.can_read_all(Kind::Service) && authorizer.node(&decoded.node, Access::Read);
+    match owner {
+        Some(name) if !name.is_empty() && authorizer.service(name, Access::Read) => {
+            require_write(authorizer, Kind::Service, name)
         }
+        None if sees_all => Err(Reason::Refused.status(format!("Unknown {kind} '{id}'"))),
+        // A hidden object and a missing one get the same refusal.
+        _ => of_node,
     }
-    of_node
 }
 
 fn must_session(
@@ -816,95 +826,6 @@ fn to_config<'a>(kind: &str, name: &'a str, access: Access) -> Option<Permission
 
 fn may_config(authorizer: &Authorizer, kind: &str, name: &str, access: Access) -> bool {
     to_config(kind, name, access).is_none_or(|needed| authorizer.allows(needed))
-}
-
-fn authorize_op(
-    authorizer: &Authorizer,
-    op: &causeway_proto::txn::Op,
-    state: &State,
-) -> Result<AccessDecision, Status> {
-    use Access::{Read, Write};
-    let verb = match &op.op {
-        Some(op::Op::Kv(op)) => &op.verb,
-        Some(op::Op::Node(op)) => &op.verb,
-        Some(op::Op::Service(op)) => &op.verb,
-        Some(op::Op::Check(op)) => &op.verb,
-        Some(op::Op::Session(op)) => &op.verb,
-        None => return Ok(AccessDecision::Whole),
-    };
-    // Reads are filtered in the response.
-    if verb.starts_with("get") {
-        return Ok(AccessDecision::Whole);
-    }
-
-    match &op.op {
-        Some(op::Op::Kv(op)) => {
-            let key = op.entry.as_ref().map_or("", |entry| entry.key.as_str());
-            match op.verb.as_str() {
-                "check-session" | "check-index" | "check-not-exists" => {
-                    require(authorizer, Permission::Of(Kind::Key, key, Read))
-                }
-                "delete-tree" => require(authorizer, Permission::KeyTree(key)),
-                _ => require(authorizer, Permission::Of(Kind::Key, key, Write)),
-            }
-        }
-        Some(op::Op::Node(op)) => {
-            let Some(node) = &op.node else {
-                return Ok(AccessDecision::Whole);
-            };
-            require(authorizer, Permission::Of(Kind::Node, &node.name, Write))?;
-            must_write_replaced(authorizer, node, state)
-        }
-        Some(op::Op::Service(op)) => {
-            let service = op.service.clone().unwrap_or_default();
-            let id = if service.id.is_empty() {
-                &service.name
-            } else {
-                &service.id
-            };
-            let row = state.node(&op.node);
-            let old =
-                row.and_then(|row| row.services().find(|s| s.id == *id).map(|s| s.name.clone()));
-            if !service.name.is_empty() {
-                require(
-                    authorizer,
-                    Permission::Of(Kind::Service, &service.name, Write),
-                )?;
-            }
-            match &old {
-                Some(old) => require_write(authorizer, Kind::Service, old),
-                None if !service.name.is_empty() => Ok(AccessDecision::Whole),
-                // The service does not exist and the request gives no name: use the ID.
-                None => require(authorizer, Permission::Of(Kind::Service, id, Write)),
-            }
-        }
-        Some(op::Op::Check(op)) => {
-            let check = op.check.clone().unwrap_or_default();
-            let row = state.node(&check.node);
-            let service = |id: &str| {
-                row.as_ref()
-                    .and_then(|row| row.services().find(|s| s.id == id).map(|s| s.name.clone()))
-            };
-            let old = row
-                .as_ref()
-                .and_then(|row| row.checks().find(|c| c.id == check.id).cloned());
-            let may = |check: &Check, service: Option<String>| match service {
-                Some(name) => require_write(authorizer, Kind::Service, &name),
-                None if !check.service_id.is_empty() && !check.service_name.is_empty() => require(
-                    authorizer,
-                    Permission::Of(Kind::Service, &check.service_name, Write),
-                ),
-                // A check of the node, whatever service name it states.
-                None => require(authorizer, Permission::Of(Kind::Node, &check.node, Write)),
-            };
-            may(&check, service(&check.service_id))?;
-            old.map_or(Ok(AccessDecision::Whole), |old| {
-                may(&old, service(&old.service_id))
-            })
-        }
-        Some(op::Op::Session(op)) => must_session(authorizer, &op.id, state),
-        None => Ok(AccessDecision::Whole),
-    }
 }
 
 /// Removes the instances whose node or service the token may not read, and returns whether there
@@ -1046,6 +967,11 @@ pub fn filter_reply(
                 Some(What::Config(of)) => may_config(authorizer, &of.r#type, &of.name, Read),
                 Some(What::Drain(_)) => authorizer.operator(Read),
                 None => false,
+            })
+        })?,
+        ReplyFilter::Verdict => edit(answer, |reply: &mut ReportReply| {
+            reply.restrict("ACLs hide a failing service or node", |on, of| {
+                (on.is_empty() || node(on)) && (of.is_empty() || service(of))
             })
         })?,
         // A single event, before which nothing was sent.

@@ -27,6 +27,7 @@ use causeway_proto::rejection::{Reason, not_exported as denied};
 use causeway_proto::selector::hide_details;
 use causeway_proto::status::ReplicationReply;
 use causeway_proto::txn::{TxnRequest, op};
+use causeway_proto::verdict::ReportReply;
 use causeway_proto::view::view_event::Change;
 use causeway_proto::view::{SubscribeRequest, TopicKind, ViewEvent};
 use prost::Message;
@@ -44,6 +45,7 @@ pub const ABSENT: &str = "\u{1}not exported";
 const EXEC: &str = "_rexec";
 /// Subject of the refusals for [`Rule::Status`].
 const SERVERS: &str = "what servers say of themselves";
+const VERDICT: &str = "the health verdict (methods = [\"status\"])";
 const CONFIGS: &str = "config entries";
 const PROMOTIONS: &str = "moving the primary datacenter (methods = [\"acl\"], with write)";
 /// How a method is authorised.
@@ -85,6 +87,8 @@ enum Rule {
     /// Moves of the primary datacenter: like [`Rule::Acl`], but without tokens they must be granted
     /// by their method family even if no exports are configured.
     Promotion,
+    /// The health verdict: like [`Rule::Status`], but a token with the permission is enough.
+    Verdict,
     Open,
     Txn,
     View,
@@ -126,6 +130,8 @@ pub enum Filter {
     Copies,
     /// Removes journal entries about anything not exported.
     Journal,
+    /// Removes findings and checks of unexported services and nodes.
+    Verdict,
 }
 
 /// The rule of a method; a method without one is refused to all other datacenters.
@@ -136,6 +142,9 @@ fn rule(path: &str) -> Option<(Family, Rule)> {
     }
     if path == LIST_DATACENTERS {
         return Some((Family::Status, Rule::Status));
+    }
+    if path == "/causeway.verdict.v1.Verdicts/Report" {
+        return Some((Family::Health, Rule::Verdict));
     }
 
     let (service, name) = path.strip_prefix("/causeway.")?.split_once(".v1.")?;
@@ -288,6 +297,8 @@ pub fn authorize(
             Rule::Acl(_) => return Err(denied("the access control")),
             Rule::Status if rights.named(family, Op::Read) => {}
             Rule::Status => return Err(denied(SERVERS)),
+            Rule::Verdict if may_see_verdict(rights) => filter = Filter::Verdict,
+            Rule::Verdict => return Err(denied(VERDICT)),
             // Secondary datacenters replicate all of them.
             Rule::Configs if rights.named(family, Op::Read) || all => {}
             Rule::Configs if rights.any(family, Op::Read) => filter = Filter::Configs,
@@ -440,6 +451,7 @@ pub fn precheck(path: &str, rights: &Rights) -> Result<(), Status> {
         _ if rights.is_open() => return Ok(()),
         Rule::Acl(op) => (rights.named(family, op), "the access control"),
         Rule::Status => (rights.named(family, Op::Read), SERVERS),
+        Rule::Verdict => (may_see_verdict(rights), VERDICT),
         Rule::Catalog(op) => (
             rights.services(family, op),
             "changing the catalog or its queries",
@@ -510,6 +522,10 @@ fn may_rule(rule: Rule, rights: &Rights, family: Family, request: &Bytes) -> Res
     } else {
         Err(denied(what))
     }
+}
+
+fn may_see_verdict(rights: &Rights) -> bool {
+    rights.are_behind_tokens() || rights.named(Family::Status, Op::Read)
 }
 
 fn is_exec(request: &FireRequest) -> bool {
@@ -727,6 +743,20 @@ pub fn filter_reply(
                 Some(What::Drain(_)) => rights.named(Family::Operator, Op::Read),
                 None => false,
             });
+            reply.encode_to_vec().into()
+        }
+        Filter::Verdict => {
+            let mut reply = ReportReply::decode(answer).map_err(unreadable)?;
+            reply.restrict(
+                "a failing service or node is not exported",
+                |node, service| match service {
+                    "" => node.is_empty() || sees_node(state, rights, family, node),
+                    name => sees(name),
+                },
+            );
+            if !all {
+                hide_details(&mut reply.checks);
+            }
             reply.encode_to_vec().into()
         }
         Filter::Explain => {

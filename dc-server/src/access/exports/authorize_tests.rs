@@ -524,6 +524,11 @@ fn rows() -> Vec<(&'static str, bytes::Bytes, &'static str)> {
             "pdddddddd",
         ),
         (
+            "verdict.v1.Verdicts/Report",
+            body(&causeway_proto::verdict::ReportRequest::default()),
+            "pdddddddd",
+        ),
+        (
             "status.v1.Status/Peers",
             body(&status::PeersRequest {}),
             "pdddddddd",

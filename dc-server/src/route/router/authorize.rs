@@ -131,7 +131,9 @@ impl Router {
     /// Whether access control keeps callers without a token from a method. A default policy of
     /// `allow` grants them the permissions of an operator, though never those on tokens.
     fn needs_token(&self, method: &Method) -> bool {
-        let is_for_operators = method.path.starts_with("/causeway.operator.");
+        let is_for_operators = ["/causeway.operator.", "/causeway.verdict."]
+            .iter()
+            .any(|package| method.path.starts_with(package));
         self.acls.as_ref().is_some_and(|acls| {
             !is_for_operators
                 || acls.settings().default == causeway_proto::access::DefaultPolicy::Deny

@@ -148,9 +148,12 @@ fn create_tokens(api: &Api, quorum: &Quorum, secrets: &mut Vec<String>) -> Resul
 
     for member in &quorum.members {
         let secret = uuid::v4_from_bits(rand::random());
-        let identities = services
-            .each_ref()
-            .map(|name| json!({ "ServiceName": name, "Datacenters": [member] }));
+        let identities = [
+            quorum.service(),
+            quorum.peer_service(),
+            quorum.health_service(),
+        ]
+        .map(|name| json!({ "ServiceName": name, "Datacenters": [member] }));
         let token = json!({ "SecretID": secret, "Description": format!("{} in {member}", quorum.service()), "ServiceIdentities": identities });
         secrets.push(secret);
         api.put("/v1/acl/token", token.to_string())?;

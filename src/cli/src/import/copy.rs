@@ -79,14 +79,13 @@ impl<'a> Import<'a> {
         destination: &'a End<'a>,
         options: &'a Options,
     ) -> Result<ExitCode, ImportError> {
-        let (keeper, record) = if destination.is_causeway || !source.is_causeway {
-            (
-                destination,
-                Record::load(destination, "from", &source.datacenter)?,
-            )
+        let (keeper, direction, other) = if destination.is_causeway || !source.is_causeway {
+            (destination, "from", source)
         } else {
-            (source, Record::load(source, "to", &destination.datacenter)?)
+            (source, "to", destination)
         };
+        let mut record = Record::load(keeper, direction, &other.datacenter)?;
+        record.bind(other)?;
         let mut import = Self {
             source,
             destination,

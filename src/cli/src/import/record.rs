@@ -20,6 +20,10 @@ use crate::client::{escape, text};
 /// Entries in one key, of 92 bytes each.
 const ENTRIES_PER_KEY: usize = 1024;
 
+/// The entry that has the IDs of the other end's servers in place of digests. Earlier releases keep
+/// it like any other.
+const SERVERS: &str = "servers";
+
 /// Digests of an item at the time when it was written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Entry {
@@ -81,6 +85,35 @@ impl Record {
             record.stored.insert(key, lines);
         }
         Ok(record)
+    }
+
+    /// Ties the record to the cluster at the other end. Several clusters may have one name, so the
+    /// entries of one with which it shares no server are forgotten.
+    pub(super) fn bind(&mut self, other: &End<'_>) -> Result<(), ImportError> {
+        let servers = other.list("/v1/catalog/service/consul")?;
+        let ids = Vec::from_iter(servers.iter().map(|server| digest(&server["ID"])));
+        if ids.is_empty() {
+            return Ok(());
+        }
+        let is_known = |entry: &Entry| {
+            entry
+                .source
+                .split(',')
+                .any(|known| ids.iter().any(|id| id == known))
+        };
+        if !self.entries.get(SERVERS).is_none_or(is_known) {
+            eprintln!(
+                "The last import was with another cluster of this name, or all its servers were replaced. Its items now count as conflicts where they differ."
+            );
+            self.entries.clear();
+        }
+        let entry = Entry {
+            source: ids.join(","),
+            sent: "-".to_owned(),
+            destination: "-".to_owned(),
+        };
+        self.entries.insert(SERVERS.to_owned(), entry);
+        Ok(())
     }
 
     /// Writes the keys whose entries have changed.

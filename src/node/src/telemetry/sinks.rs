@@ -38,6 +38,11 @@ pub struct Sinks {
 }
 
 impl Sinks {
+    /// Whether any collector is configured.
+    pub(crate) fn exist(&self) -> bool {
+        self.statsd.is_some() || self.statsite.is_some() || self.dogstatsd.is_some()
+    }
+
     /// Reads and validates the configuration.
     pub fn of(s: &Settings) -> Result<Self, ConfigError> {
         let named = |text: &str| {

@@ -19,6 +19,7 @@ use super::outage::Outage;
 use super::{Address, CheckResult, DialResult, Finding, UnknownDatacenter, idle};
 use crate::config::Config;
 use crate::directory::Anomalies;
+use crate::link::State;
 use crate::transport::connection::Transport;
 use crate::transport::fault::{DialError, Fault};
 use crate::transport::happy_eyeballs::is_private;
@@ -335,6 +336,23 @@ impl Doctor {
         found
     }
 
+    /// Whether the gateway at this address has opened a link over TCP, which is up.
+    fn dials_us_over_tcp(&self, address: &Address) -> bool {
+        let statuses = self.statuses.borrow();
+        let theirs = statuses.iter().filter(|it| {
+            it.record.as_ref().map(|record| &record.datacenter) == address.datacenter.as_ref()
+        });
+        theirs.flat_map(|status| &status.links).any(|link| {
+            !link.dialled
+                && link.transport == TransportKind::Tcp.as_str()
+                && link.state == State::Up.as_str()
+                && address
+                    .gateway
+                    .as_ref()
+                    .is_none_or(|name| *name == link.gateway)
+        })
+    }
+
     /// Whether the datacenter was linked at this address.
     fn was_linked_at(&self, datacenter: &str, ip: IpAddr) -> bool {
         self.peer_addresses
@@ -449,6 +467,9 @@ impl Doctor {
             }
             Err(reason) => (Err(reason), None),
         };
+        address.has_tcp = tcp.is_ok()
+            || proxied.as_ref().is_some_and(Result::is_ok)
+            || self.dials_us_over_tcp(&address);
         found.push(super::udp(&address, &quic));
         if let Some(mtu) = mtu {
             found.push(super::mtu(&address.text, mtu));

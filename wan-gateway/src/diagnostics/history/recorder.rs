@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::History;
 
-/// File in the data directory: an encoded `DirectoryReply` that contains changes only.
+/// File in the data directory: an encoded `DirectoryReply` that contains only changes and members.
 const FILE_NAME: &str = "wan-history.pb";
 /// Shortest interval between saves.
 const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -56,7 +56,10 @@ pub(crate) fn load(dir: &Path) -> History {
         Err(error) => Err(error),
     };
     match read {
-        Ok(stored) => History::resume(stored.changes, stored.changes_since_ms),
+        Ok(stored) => History {
+            members: stored.lost_at_ms,
+            ..History::resume(stored.changes, stored.changes_since_ms)
+        },
         Err(error) => {
             tracing::warn!(path = %path.display(), %error, "cannot read the history of links; a new one begins");
             History::default()
@@ -80,9 +83,13 @@ pub(crate) async fn save(
             changed = history.wait_for(|history| history.revision() != saved) => changed.is_err(),
         };
 
-        let (revision, (changes, changes_since_ms)) = {
+        let (revision, (changes, changes_since_ms), lost_at_ms) = {
             let history = history.borrow();
-            (history.revision(), history.changes(usize::MAX))
+            (
+                history.revision(),
+                history.changes(usize::MAX),
+                history.members.clone(),
+            )
         };
         if revision == saved {
             continue;
@@ -93,6 +100,7 @@ pub(crate) async fn save(
             let stored = DirectoryReply {
                 changes,
                 changes_since_ms,
+                lost_at_ms,
                 ..DirectoryReply::default()
             };
             files::replace(&path, stored.encode_to_vec(), files::PRIVATE)

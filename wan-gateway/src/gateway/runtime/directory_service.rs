@@ -223,6 +223,7 @@ impl DirectoryService {
                 gateway: self.gateway.clone(),
                 changes,
                 changes_since_ms,
+                ..DirectoryReply::default()
             },
         )
     }
@@ -292,9 +293,15 @@ impl Directory for DirectoryService {
         for status in &mut statuses {
             status.links.clear();
         }
+        let removed = self.examiner.removals.removed().load_full();
+        let mut lost_at_ms = self.history.borrow().lost();
+        lost_at_ms.retain(|name, _| !removed.contains(name));
+        let notice = self.examiner.material.expiry_notice(SystemTime::now());
         Ok(answer(
             index,
             DirectoryReply {
+                lost_at_ms,
+                certificate_notice: notice.unwrap_or_default(),
                 gateways: statuses,
                 gateway: self.gateway.clone(),
                 ..DirectoryReply::default()

@@ -26,6 +26,7 @@ fn is_scraper(headers: &HeaderMap) -> bool {
 
 pub(crate) fn show(call: &Call<'_>) -> Result<Reply, Failure> {
     super::token(call)?;
+    call.ctx.metrics_read.notify_one();
     let metrics = call.ctx.metrics.as_deref();
     if call.params.get("format") == "prometheus" || is_scraper(call.headers) {
         return match metrics.filter(|_| call.ctx.prometheus) {

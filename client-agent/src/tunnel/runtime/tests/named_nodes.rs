@@ -24,7 +24,7 @@ async fn a_gateway_passes_a_flow_to_a_named_node_on_without_a_view_of_the_servic
             ),
             servers: Channel::new(StatusServer::new(servers.clone())),
             members: members(),
-            registered: Arc::new(move |_| service.clone()),
+            registered: Arc::new(move |_| Some((service.clone()?, Vec::new()))),
             files: FileBudget::new(1000),
         };
         TunnelServer::start(parts, stop.clone())

@@ -5,6 +5,7 @@ use causeway_proto::catalog::{Locality, Node, Service, ServiceNode};
 use causeway_proto::command::{Command, command};
 use causeway_proto::kv::{Entry as KvEntry, GetRequest as KvGet, ListReply};
 use causeway_proto::method;
+use causeway_proto::txn::{TxnRequest, op};
 use causeway_proto::view::{NamesChange, NodeChange, ServiceHealthChange};
 
 use super::*;
@@ -121,6 +122,8 @@ fn few_methods_need_nothing() {
             "Status/Peers",
             "Status/RaftConfiguration",
             "Status/Stats",
+            "Verdicts/Hash",
+            "Verdicts/Inspect",
         ]
     );
 }
@@ -433,7 +436,11 @@ fn registrations() {
         Ok(AccessDecision::Whole)
     );
     assert_eq!(
-        enter_with(Need::Deregister, web, &off("x", "")),
+        enter_with(
+            Need::Deregister,
+            r#"service_prefix "" { policy = "write" } node "n" { policy = "read" }"#,
+            &off("x", "")
+        ),
         Err("Unknown service 'x'".into())
     );
 
@@ -978,7 +985,7 @@ fn refusals_tell_no_names_that_the_token_may_not_read() {
     );
     assert_eq!(
         enter_with(Need::Deregister, "", &other_service),
-        Err(lacking("'service:write'"))
+        Err(lacking("'node:write' on \"n\""))
     );
 }
 

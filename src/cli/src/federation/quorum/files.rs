@@ -20,6 +20,9 @@ use crate::federation::{FederationError, disk, write};
 
 /// The subdirectory for programs. No datacenter can have this name.
 pub(super) const CLIENT_DIRECTORY: &str = "client.d";
+/// The address of a member's plain HTTP API, for the check of the agent beside it, which has no
+/// certificate of the quorum. The number of the member's RPC port is free there.
+const CHECK_ADDRESS: &str = "127.0.0.2";
 /// The rules of the members' own token.
 const MEMBER_RULES: &str = r#"node_prefix "" { policy = "write" }"#;
 /// The rules of the token for programs. They read the member's name in order to create a session.
@@ -123,6 +126,12 @@ impl Quorum {
         format!("quorum-{}-peer", self.name)
     }
 
+    /// The service whose check tells the health verdict about the leader and the certificates. On
+    /// one of the other services, that check would take the member out of DNS.
+    pub(super) fn health_service(&self) -> String {
+        format!("quorum-{}-health", self.name)
+    }
+
     fn members(&self) -> impl Iterator<Item = Member<'_>> {
         self.members
             .iter()
@@ -150,8 +159,8 @@ impl Quorum {
         json!({
             "datacenter": self.name, "node_name": member.name, "data_dir": beside("data"),
             "server": true, "bootstrap_expect": self.members.len(), "session_ttl_only": true,
-            "bind_addr": "127.0.0.1", "advertise_addr": member.address, "addresses": { "https": "0.0.0.0" },
-            "ports": { "dns": -1, "http": -1, "https": self.port, "server": member.rpc_port, "serf_lan": member.gossip_port },
+            "bind_addr": "127.0.0.1", "advertise_addr": member.address, "addresses": { "https": "0.0.0.0", "http": CHECK_ADDRESS },
+            "ports": { "dns": -1, "http": member.rpc_port, "https": self.port, "server": member.rpc_port, "serf_lan": member.gossip_port },
             "retry_join": others, "retry_interval": "5s",
             "performance": { "raft_multiplier": 5 },
             "gossip_lan": { "gossip_interval": "500ms", "probe_interval": "5s", "probe_timeout": "3s" },
@@ -183,6 +192,10 @@ impl Quorum {
             {
                 "name": self.peer_service(), "address": "127.0.0.1", "port": member.rpc_port, "token": token,
                 "meta": { PEERS_KEY: self.members.join(",") },
+            },
+            {
+                "name": self.health_service(), "token": token,
+                "check": { "http": format!("http://{CHECK_ADDRESS}:{}/v1/status/health", member.rpc_port), "interval": "5s" },
             },
         ] })
     }
@@ -331,7 +344,7 @@ mod tests {
             &files,
             "datacenter = \"dc2\" server = true data_dir = \"/d\" bind_addr = \"10.0.0.1\"",
         );
-        assert_eq!(host.definitions.services.len(), 2);
+        assert_eq!(host.definitions.services.len(), 3);
         assert!(!directory.join("dc2/consul-agent-ca-key.pem").exists());
     }
 }

@@ -25,7 +25,7 @@ use super::context::Context;
 use super::name_proof::fits_into_claim;
 use super::records::Records;
 use super::saving::SavedFile;
-use crate::diagnostics::doctor::{CLONE_ADVICE, RENAME_ADVICE};
+use crate::diagnostics::doctor::{CLONE_ADVICE, RENAME_ADVICE, WAIT_ADVICE};
 use crate::directory::Directory;
 use crate::federation::identity::{
     self, Claim, Contests, Disputes, Holder, LastLinked, Names, Presence, UnprovenClaims,
@@ -36,7 +36,7 @@ use crate::link::{ConnId, State};
 use crate::transport::CloseCode;
 
 /// How long a refused datacenter is shown after its last attempt. It retries every few seconds.
-const REFUSAL_DISPLAY_TIME: Duration = Duration::from_secs(300);
+const REFUSAL_DISPLAY_TIME: Duration = Duration::from_secs(60);
 /// How long a clone is shown after its last attempt. It retries about every ten seconds.
 const CLONE_DISPLAY_TIME: Duration = Duration::from_secs(30);
 /// Interval at which claims of names are reviewed. The conflicts that a review finds are shown for
@@ -58,6 +58,30 @@ struct Conflict {
     refused: bool,
     /// Proof of identity of the refused one.
     proof: Option<SignedRecord>,
+    /// The event that ends it early. A rebuilt datacenter is refused only for a moment.
+    ends_with: Option<Acceptance>,
+}
+
+/// The acceptance of a datacenter that was refused.
+enum Acceptance {
+    /// The name has another holder than this one, which it had at the refusal.
+    InPlaceOf(Option<String>),
+    /// A link with this datacenter, opened after its refusal at this time, has lasted.
+    By(String, Instant),
+}
+
+impl Acceptance {
+    fn has_happened(&self, now: Instant, holder: Option<&str>, connections: &Connections) -> bool {
+        match self {
+            Self::InPlaceOf(earlier) => holder != earlier.as_deref(),
+            Self::By(datacenter, refused_at) => connections.active.iter().any(|(id, active)| {
+                active.link.datacenter == *datacenter
+                    && connections.links.state(*id) == State::Up
+                    && active.opened_at > *refused_at
+                    && now > active.opened_at + REVIEW_INTERVAL
+            }),
+        }
+    }
 }
 
 /// Who holds each datacenter name, and which names are disputed.
@@ -281,10 +305,20 @@ impl NameGuard {
         };
         let datacenter = active.link.datacenter.clone();
         let gateway = describe_gateway(gateway, active.link.conn.remote(), active.link.conn.via());
+        let is_holder_linked = by.is_some()
+            || connections.active.iter().any(|(id, other)| {
+                self.holders.holder(&datacenter) == Some(other.gossip.claimed_identity.as_str())
+                    && connections.links.state(*id) == State::Up
+            });
         let by = by.map_or_else(String::new, |by| format!(" with {by}"));
-        let text = format!(
-            "two datacenters answer to the name {datacenter}: the gateway {gateway} is refused while the other one is linked{by}. {RENAME_ADVICE}"
-        );
+        let text = match is_holder_linked {
+            true => format!(
+                "two datacenters answer to the name {datacenter}: the gateway {gateway} is refused while the other one is linked{by}. {RENAME_ADVICE}"
+            ),
+            false => format!(
+                "{datacenter} has a new identity, as after the loss of its data: the gateway {gateway} is refused in case the earlier one returns. {WAIT_ADVICE}"
+            ),
+        };
 
         // The datacenter signs the same statement anew at each attempt. Only a changed statement is
         // announced.
@@ -302,6 +336,9 @@ impl NameGuard {
             until: now + REFUSAL_DISPLAY_TIME,
             text,
             refused: true,
+            ends_with: Some(Acceptance::InPlaceOf(
+                self.holders.holder(&datacenter).map(str::to_owned),
+            )),
             proof,
         };
         self.record_conflict(now, datacenter, conflict);
@@ -319,6 +356,7 @@ impl NameGuard {
             text,
             refused: false,
             proof: None,
+            ends_with: Some(Acceptance::By(datacenter.to_owned(), now)),
         };
         self.record_conflict(now, own, conflict);
     }
@@ -341,6 +379,7 @@ impl NameGuard {
                 text,
                 refused: false,
                 proof: None,
+                ends_with: None,
             };
             self.conflicts.insert(datacenter.to_owned(), conflict);
             self.conflicts_version += 1;
@@ -595,6 +634,7 @@ impl NameGuard {
                         text,
                         refused: false,
                         proof: None,
+                        ends_with: None,
                     },
                 );
             }
@@ -637,7 +677,11 @@ impl NameGuard {
         records: &mut Records,
     ) {
         let before = self.conflicts.len();
-        self.conflicts.retain(|_, conflict| now < conflict.until);
+        self.conflicts.retain(|name, conflict| {
+            let is_over =
+                |it: &Acceptance| it.has_happened(now, self.holders.holder(name), connections);
+            now < conflict.until && !conflict.ends_with.as_ref().is_some_and(is_over)
+        });
         self.conflicts_version += u64::from(self.conflicts.len() != before);
         if std::mem::take(&mut self.has_new_identities) || self.conflicts.len() != before {
             self.announce(now, connections, records);

@@ -1,0 +1,82 @@
+//! Presents the findings of the health verdict as checks of `doctor`.
+
+use causeway_proto::federation::{GatewayState, GatewayStatus};
+use causeway_proto::findings::LINK;
+use causeway_proto::verdict::{ReportRequest, Severity};
+use futures::future::join_all;
+
+use crate::call::Call;
+use crate::call::backend::Finding;
+use crate::v1::verdict;
+
+/// In a larger federation, asking all datacenters would open links.
+const MAX_ASKED_DATACENTERS: usize = 12;
+
+/// The findings of one datacenter. With `selected`, its links to all others are left out.
+pub(super) async fn of(call: &Call<'_>, name: &str, selected: Option<&str>) -> Vec<Finding> {
+    let answer = Box::pin(verdict::ask(call, name, ReportRequest::default())).await;
+    let mut findings = verdict::or_finding(name, answer).findings;
+    findings.retain(|it| {
+        it.name != LINK || selected.is_none_or(|name| name.eq_ignore_ascii_case(&it.subject))
+    });
+    let checks = findings.into_iter().map(|finding| {
+        let result = match (finding.severity(), finding.name.as_str()) {
+            (Severity::Pass, _) => "PASS",
+            (Severity::Note | Severity::Planned, _) => "NOTE",
+            // The exit code of the doctor does not depend on users' programs.
+            (Severity::Failure, "service" | "role") => "WARN",
+            (Severity::Failure, _) => "FAIL",
+            (Severity::Warning | Severity::Unknown, _) => "WARN",
+        };
+        let finding = verdict::finding(finding);
+        Finding {
+            at: name.to_owned(),
+            verdict: result,
+            found: finding.text(),
+            check: finding.name,
+            subject: finding.subject,
+            advice: finding.advice,
+        }
+    });
+    checks.collect()
+}
+
+/// The findings of the selected datacenter, or of all others in a small federation.
+pub(super) async fn of_others(
+    call: &Call<'_>,
+    known: &[GatewayStatus],
+    selected: Option<&str>,
+) -> Vec<Finding> {
+    let mut asked = Vec::new();
+    for status in known
+        .iter()
+        .filter(|it| !it.local && it.state() == GatewayState::Linked)
+    {
+        let Some(record) = &status.record else {
+            continue;
+        };
+        if selected.map_or(known.len() <= MAX_ASKED_DATACENTERS, |name| {
+            name.eq_ignore_ascii_case(&record.datacenter)
+        }) {
+            asked.push(of(call, &record.datacenter, selected));
+        }
+    }
+    let mut findings = join_all(asked).await.concat();
+    // A datacenter's own token is enough for the doctor, although it shows nothing of the others.
+    for finding in findings.iter_mut().filter(|it| it.check == "hidden") {
+        finding.verdict = "SKIP";
+    }
+    findings
+}
+
+/// Adds findings to the results of the probes. A probe that has failed for the same reason knows
+/// more about it, and stays alone.
+pub(super) fn merge(probes: &mut Vec<Finding>, mut findings: Vec<Finding>) {
+    findings.retain(|it| {
+        !probes.iter().any(|probe| {
+            probe.verdict == "FAIL"
+                && (&probe.at, &probe.check, &probe.subject) == (&it.at, &it.check, &it.subject)
+        })
+    });
+    probes.extend(findings);
+}

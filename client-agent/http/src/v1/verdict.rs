@@ -1,0 +1,321 @@
+//! `/v1/health/verdict`: collects the findings that the servers of each datacenter compute, and adds
+//! one for each datacenter that gives none.
+
+mod checks_only;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use causeway_agent::acl::AclError;
+use causeway_api::documents::verdict::{self as document, FailingCheck, UNLISTED, Verdict};
+use causeway_proto::catalog::catalog_client::CatalogClient;
+use causeway_proto::catalog::{Check, DatacentersRequest};
+use causeway_proto::findings::{LINK, MAINTENANCE, STANDBY};
+use causeway_proto::meta::Meta;
+use causeway_proto::rejection::Reason;
+use causeway_proto::verdict::verdicts_client::VerdictsClient;
+use causeway_proto::verdict::{Finding, ReportReply, ReportRequest, Severity};
+use causeway_util::time;
+use futures::StreamExt as _;
+use http::StatusCode;
+use tokio::time::{Instant, timeout, timeout_at};
+use tonic::Code;
+
+use crate::call::{Call, MAX_RESPONSE_BYTES, call_once, timed_out};
+use crate::message::failure::Failure;
+use crate::message::params::CALL_TIMEOUT;
+use crate::message::reply::Reply;
+
+/// The number of datacenters that are asked at the same time.
+const MAX_CONCURRENT_DATACENTERS: usize = 64;
+/// Time for all datacenters together.
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// The report of a datacenter, or the reason why it gave none.
+type Answer = Result<ReportReply, Failure>;
+
+pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
+    let request = ReportRequest {
+        checks: call.params.flag("checks")?,
+    };
+    let answers = match call.params.get("dc").to_lowercase() {
+        name if name.is_empty() => Box::pin(of_all(call, request)).await,
+        name => BTreeMap::from([(name.clone(), Box::pin(ask(call, &name, request)).await)]),
+    };
+    // A caller who may see nothing anywhere is refused, as at other endpoints.
+    if answers.values().all(Result::is_err)
+        && let Some(Err(failure)) = answers.get(&call.ctx.info.datacenter)
+        && failure.code == StatusCode::FORBIDDEN
+    {
+        return Err(failure.clone());
+    }
+    let mut verdicts = Vec::from_iter(
+        answers
+            .into_iter()
+            .map(|(name, answer)| verdict(name, answer)),
+    );
+    verdicts.sort_by_key(|it| it.datacenter == UNLISTED);
+    call.json(&verdicts)
+}
+
+/// Asks one datacenter with the caller's token.
+pub(super) async fn ask(call: &Call<'_>, name: &str, request: ReportRequest) -> Answer {
+    let is_remote = name != call.ctx.info.datacenter;
+    let meta = Meta {
+        datacenter: is_remote.then(|| name.to_owned()),
+        ..call.meta()?
+    };
+    let mut client =
+        VerdictsClient::new(call.channel()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+    let reply = timeout(CALL_TIMEOUT, client.report(meta.request(request))).await;
+    let status = match reply.map_err(|_| timed_out(CALL_TIMEOUT))? {
+        Ok(reply) => {
+            let mut report = reply.into_inner();
+            if !is_remote && !call.ctx.info.server {
+                let found = Box::pin(of_this_agent(call)).await;
+                report.findings.extend(found);
+            }
+            return Ok(report);
+        }
+        Err(status) => status,
+    };
+
+    let failure = Failure::from_status(&status, false);
+    let limit = match Reason::from_status(&status) {
+        _ if status.code() == Code::Unimplemented => {
+            let summary =
+                format!("{name}, or a node on the way there, runs release 0.3.0 or earlier");
+            Finding::new("release", Severity::Unknown, name, summary).costs(
+                "Only its leader and its health checks are known. Replicas in or of such a release are not protected from a source that comes back empty",
+                "Upgrade the servers and gateways",
+            )
+        }
+        // Only the gateway of a Consul datacenter refuses the method.
+        Reason::Refused => Finding::new(
+            "release",
+            Severity::Note,
+            name,
+            format!("{name} runs Consul"),
+        )
+        .costs(
+            "Only its leader and its health checks are known",
+            "Monitor it with Consul's tools, too",
+        ),
+        Reason::Denied => Finding::hidden(&failure.text),
+        _ => return Err(failure),
+    };
+    let report = Box::pin(checks_only::report(call, name, meta)).await?;
+    let mut report = report.ok_or_else(|| match failure.code {
+        StatusCode::FORBIDDEN => failure,
+        _ => Failure::new(
+            StatusCode::FORBIDDEN,
+            "Permission denied: ACLs or exports hide all services",
+        ),
+    })?;
+    report.findings.push(limit);
+    if !request.checks {
+        report.checks.clear();
+    }
+    Ok(report)
+}
+
+/// Checks the DNS token of a client agent, which the servers do not know.
+async fn of_this_agent(call: &Call<'_>) -> Option<Finding> {
+    let token = call.ctx.tokens.as_ref()?.tokens.dns()?;
+    let resolved = call.ctx.acls.as_ref()?.resolve(Some(&*token)).await;
+    let node = &call.ctx.info.node_name;
+    matches!(resolved, Err(AclError::NotFound)).then(|| {
+        Finding::new(
+            "lookups",
+            Severity::Failure,
+            node,
+            format!("no name resolves on {node}"),
+        )
+        .because("its DNS token does not exist")
+        .costs(
+            "DNS finds no service with this token",
+            "Set a valid token as \"acl.tokens.dns\", and run `causeway reload`",
+        )
+    })
+}
+
+async fn of_all(call: &Call<'_>, request: ReportRequest) -> BTreeMap<String, Answer> {
+    let own = &call.ctx.info.datacenter;
+    let deadline = Instant::from_std(call.now) + TOTAL_TIMEOUT;
+    let here = Box::pin(ask(call, own, request)).await;
+    let mut answers = BTreeMap::new();
+    let mut names = here
+        .as_ref()
+        .map(|it| it.datacenters.clone())
+        .unwrap_or_default();
+    if names.is_empty() {
+        // The catalog's list lacks the datacenters that were shut down or are long gone.
+        let listed = in_catalog(call).await;
+        names.extend(listed.iter().flatten().filter(|name| *name != own).cloned());
+        let doubt = match listed {
+            Err(failure) => Some(failure),
+            Ok(_) => (!names.is_empty()).then(|| {
+                Failure::new(
+                    StatusCode::FORBIDDEN,
+                    format!("only the verdict of {own} lists the datacenters that are gone"),
+                )
+            }),
+        };
+        answers.extend(doubt.map(|failure| (UNLISTED.to_owned(), Err(failure))));
+    }
+    for link in here
+        .iter()
+        .flat_map(|it| &it.findings)
+        .filter(|it| it.name == LINK)
+    {
+        let report = ReportReply {
+            findings: vec![link.clone()],
+            ..ReportReply::default()
+        };
+        answers.insert(link.subject.clone(), Ok(report));
+    }
+    let (unreachable, names): (Vec<_>, Vec<_>) = names
+        .into_iter()
+        .partition(|name| answers.contains_key(name));
+    let primary = here
+        .as_ref()
+        .map(|it| it.primary.clone())
+        .unwrap_or_default();
+    answers.insert(own.clone(), here);
+
+    let mut others = futures::stream::iter(names)
+        .map(|name| async move {
+            let answer = timeout_at(deadline, Box::pin(ask(call, &name, request))).await;
+            (
+                name,
+                answer.unwrap_or_else(|_| Err(timed_out(TOTAL_TIMEOUT))),
+            )
+        })
+        .buffer_unordered(MAX_CONCURRENT_DATACENTERS);
+    while let Some((name, answer)) = others.next().await {
+        answers.insert(name, answer);
+    }
+
+    for (name, answer) in &mut answers {
+        let Ok(report) = answer else { continue };
+        // An unreachable datacenter is one finding, however many others miss it.
+        report.findings.retain(|it| {
+            it.name != LINK || it.subject == *name || !unreachable.contains(&it.subject)
+        });
+        // The servers report a split themselves, but not primaries that never had a common past.
+        let is_apart =
+            !primary.is_empty() && !report.primary.is_empty() && report.primary != primary;
+        if is_apart && report.findings.iter().all(|it| it.name != "primary") {
+            let summary = format!(
+                "{name} has the primary {}, and {own} has {primary}",
+                report.primary
+            );
+            report.findings.push(Finding::new("primary", Severity::Note, name, summary).costs(
+                "They share neither tokens nor config entries",
+                "If they should, see `causeway federation primary`, and correct \"primary_datacenter\"",
+            ));
+        }
+    }
+    answers
+}
+
+async fn in_catalog(call: &Call<'_>) -> Result<Vec<String>, Failure> {
+    let meta = call.meta()?;
+    let (reply, _) = call_once!(
+        call,
+        meta,
+        CatalogClient<_>,
+        datacenters,
+        DatacentersRequest::default()
+    )?;
+    Ok(reply.datacenters)
+}
+
+/// Turns the lack of a report into a finding.
+pub(super) fn or_finding(name: &str, answer: Answer) -> ReportReply {
+    answer.unwrap_or_else(|failure| {
+        let is_hidden = failure.code == StatusCode::FORBIDDEN;
+        let finding = match name {
+            _ if is_hidden => Finding::hidden(failure.text),
+            UNLISTED => Finding::new(
+                "gateways",
+                Severity::Unknown,
+                "",
+                "the other datacenters are not known",
+            )
+            .because(failure.text)
+            .costs(
+                "Their failures go unnoticed here",
+                "Repair this datacenter, or ask in another one",
+            ),
+            _ => Finding::no_leader(name).because(failure.text),
+        };
+        ReportReply {
+            findings: vec![finding],
+            has_leader: is_hidden,
+            ..ReportReply::default()
+        }
+    })
+}
+
+fn verdict(name: String, answer: Answer) -> Verdict {
+    let mut report = or_finding(&name, answer);
+    report.findings.retain(|it| it.severity() != Severity::Pass);
+    report.findings.sort_by_key(|it| it.severity().rank());
+    report.checks.sort_by_key(|it| {
+        (
+            [MAINTENANCE, STANDBY].contains(&it.status.as_str()),
+            it.status == "warning",
+        )
+    });
+    let state = match report.findings.first().map(Finding::severity) {
+        _ if !report.has_leader => "unavailable",
+        Some(Severity::Failure | Severity::Warning) => "failing",
+        Some(Severity::Unknown) => "hidden",
+        _ => "healthy",
+    };
+    let gap = report
+        .findings
+        .iter()
+        .find(|it| !report.has_leader || it.severity() == Severity::Unknown);
+    Verdict {
+        datacenter: name,
+        state: state.to_owned(),
+        incomplete: gap.map(|it| finding(it.clone()).text()),
+        findings: report.findings.into_iter().map(finding).collect(),
+        checks: report.checks.into_iter().map(check).collect(),
+    }
+}
+
+fn date(unix_ms: u64) -> Option<String> {
+    (unix_ms > 0).then(|| time::format(unix_ms.saturating_mul(1_000_000)))
+}
+
+pub(super) fn finding(finding: Finding) -> document::Finding {
+    document::Finding {
+        severity: finding.severity().word().to_owned(),
+        name: finding.name,
+        subject: finding.subject,
+        summary: finding.summary,
+        detail: finding.detail,
+        impact: finding.impact,
+        advice: finding.advice,
+        since: date(finding.since_ms),
+    }
+}
+
+fn check(check: Check) -> FailingCheck {
+    FailingCheck {
+        status: check.status,
+        node: check.node,
+        service_name: check.service_name,
+        service_id: check.service_id,
+        check_id: check.id,
+        since: date(check.status_time_ms),
+        output: if check.output.is_empty() {
+            check.notes
+        } else {
+            check.output
+        },
+    }
+}

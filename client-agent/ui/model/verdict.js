@@ -1,0 +1,53 @@
+/** Presents the health verdict of the servers. Nothing is judged here. Pure. */
+
+import { capital, count } from './federation.js';
+
+/** The worst first. @type {{[severity: string]: Tone}} */
+export const TONES = { failure: 'bad', warning: 'warn', unknown: 'none', planned: 'off', note: 'none' };
+const rank = (/** @type {Finding} */ finding) => Object.keys(TONES).indexOf(finding.Severity);
+
+/** One entry for what several datacenters report alike, the worst first. @param {Verdict[]} verdicts */
+export function merged(verdicts) {
+  /** @type {Map<string, Finding & {places: string[]}>} */
+  const all = new Map();
+  for (const { Datacenter: dc, Findings: findings } of verdicts) {
+    for (const finding of findings) {
+      const known = all.get(finding.Summary);
+      all.set(finding.Summary, { ...(known ?? finding), places: [...new Set([...(known?.places ?? []), dc])] });
+    }
+  }
+  return [...all.values()].sort((a, b) => rank(a) - rank(b));
+}
+
+/** A name at the beginning keeps its case. @param {Finding} finding */
+export const title = ({ Summary: text, Subject: name }) => (name && text.startsWith(name) ? text : capital(text));
+
+/**
+ * All of it in one sentence.
+ * @param {Pick<Answer, 'status' | 'error' | 'data'>} answer @param {Datacenter[]} all
+ * @returns {{tone: Tone, text: string}}
+ */
+export function sentence({ status, error, data }, all) {
+  if (status !== 403 && (error || !data)) return { tone: 'bad', text: `The health is not known: ${error}.` };
+  const findings = merged(data ?? []).filter((finding) => finding.Severity !== 'note');
+  const [worst] = findings;
+  if (status === 403 || worst?.Name === 'hidden') return { tone: 'none', text: 'No failure is visible with your permissions.' };
+  if (worst) {
+    const others = findings.filter((finding) => finding.Severity === worst.Severity).length - 1;
+    const more = others ? `, and ${count(others, 'more finding')}` : '';
+    return { tone: TONES[worst.Severity], text: worst.Severity === 'planned' ? `Nothing is failing. ${title(worst)} as planned${more}.` : `${title(worst)}${more}.` };
+  }
+  if (data.length < all.length) return { tone: 'none', text: `Nothing is failing in ${all[0].name} or on its links.` };
+  const passing = all.reduce((sum, dc) => sum + (dc.catalog?.passing ?? 0), 0);
+  // Without a gateway, nobody counts the instances.
+  const facts = [all.length > 1 && `${all.length} datacenters are linked`, passing && `${count(passing, 'instance')} ${passing === 1 ? 'is' : 'are'} healthy`].filter(Boolean);
+  return { tone: 'good', text: `All is well${facts.length ? `: ${facts.join(', ')}` : ''}.` };
+}
+
+/** Gives a critical check the colour of its finding. Without one, it stays red. @param {Cause} cause @param {Verdict[]} verdicts @returns {Cause} */
+export function judged(cause, verdicts) {
+  const findings = verdicts.find((verdict) => verdict.Datacenter === cause.dc)?.Findings;
+  const finding = findings?.find(({ Name, Subject }) => (Name === 'node' ? !cause.service && Subject === cause.node : Subject === cause.service));
+  if (cause.tone !== 'bad' || !finding) return cause;
+  return finding.Severity === 'note' ? { ...cause, tone: 'off', what: 'stands by', output: '', isStandby: true } : { ...cause, tone: TONES[finding.Severity] };
+}

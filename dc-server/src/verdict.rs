@@ -1,0 +1,324 @@
+//! Computes the findings of this datacenter, which `health`, `doctor`, the web interface and the
+//! metric `causeway_findings` present.
+//!
+//! Any server can report, so a datacenter without a leader still does. That server asks its
+//! gateways about the links, and every server about itself. The leader adds what concerns the whole
+//! datacenter. A report calls no other datacenter, except those that a role names.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "reads the clock, and remembers in a file that DNS was published"
+)]
+
+mod hashes;
+mod links;
+mod lookups;
+mod replicas;
+mod services;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, SystemTime};
+
+use causeway_proto::channel::{Channel, MAX_MESSAGE_BYTES};
+use causeway_proto::rejection::Reason;
+use causeway_proto::verdict::verdicts_client::VerdictsClient;
+use causeway_proto::verdict::verdicts_server::Verdicts;
+use causeway_proto::verdict::{
+    Finding, HashReply, HashRequest, ReportReply, ReportRequest, Severity,
+};
+use causeway_util::clock::unix_ms;
+use causeway_util::duration;
+use futures::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
+use tokio::time::timeout;
+use tonic::{Code, Request, Response, Status};
+
+use self::hashes::Comparison;
+use self::lookups::Lookups;
+use crate::consensus::{Consensus, Leadership};
+use crate::leader::autopilot::monitor::Pilot;
+use crate::primary::Primary;
+use crate::replicate::keys::ReplicatedPrefixes;
+
+/// Time for one question to a gateway, to the primary or to another datacenter.
+const QUESTION_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for another server's part, which includes such questions.
+const PART_TIMEOUT: Duration = Duration::from_secs(7);
+/// Interval at which the work that does not wait for a question is considered.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Returns the findings on the process in which the server runs.
+pub type ProcessFindings = Box<dyn Fn() -> BoxFuture<'static, Vec<Finding>> + Send + Sync>;
+
+fn now_ms() -> u64 {
+    unix_ms(SystemTime::now())
+}
+
+/// Another server of the datacenter.
+struct Peer {
+    name: String,
+    channel: Channel,
+}
+
+fn peers(consensus: &Consensus) -> Vec<Peer> {
+    let membership = consensus.membership();
+    let others = membership.nodes().filter(|(id, _)| **id != consensus.id());
+    others
+        .map(|(id, peer)| Peer {
+            name: peer.node.clone(),
+            channel: consensus
+                .network()
+                .channel(*id, Some(peer))
+                .unwrap_or_else(|| {
+                    Channel::closed(Reason::Unreachable.status("its address is not known"))
+                }),
+        })
+        .collect()
+}
+
+/// Dates the findings that have no time of their own by their first appearance.
+#[derive(Default)]
+struct FirstSeen(Mutex<BTreeMap<(String, String, i32), u64>>);
+
+impl FirstSeen {
+    fn date(&self, findings: &mut [Finding]) {
+        let mut seen = self.0.lock();
+        let before = std::mem::take(&mut *seen);
+        for finding in findings.iter_mut().filter(|it| it.since_ms == 0) {
+            let key = (
+                finding.name.clone(),
+                finding.subject.clone(),
+                finding.severity,
+            );
+            finding.since_ms = before.get(&key).copied().unwrap_or_else(now_ms);
+            seen.insert(key, finding.since_ms);
+        }
+    }
+}
+
+/// The service `Verdicts`.
+pub struct Inspector {
+    node: String,
+    consensus: Arc<Consensus>,
+    pilot: Arc<Pilot>,
+    primary: Arc<Primary>,
+    prefixes: ReplicatedPrefixes,
+    lookups: Lookups,
+    comparison: Comparison,
+    process: OnceLock<ProcessFindings>,
+    seen_in_part: FirstSeen,
+    seen_in_report: FirstSeen,
+}
+
+impl Inspector {
+    pub(crate) fn new(
+        node: &str,
+        data_dir: &Path,
+        consensus: Arc<Consensus>,
+        pilot: Arc<Pilot>,
+        primary: Arc<Primary>,
+        prefixes: ReplicatedPrefixes,
+    ) -> Self {
+        Self {
+            node: node.to_owned(),
+            consensus,
+            pilot,
+            primary,
+            prefixes,
+            lookups: Lookups::new(node, data_dir),
+            comparison: Comparison::default(),
+            process: OnceLock::new(),
+            seen_in_part: FirstSeen::default(),
+            seen_in_report: FirstSeen::default(),
+        }
+    }
+
+    /// Includes the findings on this process from now on. Until it is dropped, it also compares the
+    /// servers' states and notes whether DNS is published.
+    pub async fn run(&self, process: ProcessFindings) {
+        self.process.get_or_init(|| process);
+        let parts = &self.primary.parts;
+        loop {
+            let is_asked = timeout(UPKEEP_INTERVAL, self.comparison.asked.notified())
+                .await
+                .is_ok();
+            if !is_asked {
+                self.lookups.finding(parts).await;
+            }
+            self.comparison
+                .run_if_due(&self.node, &self.consensus, &parts.store, is_asked)
+                .await;
+        }
+    }
+
+    /// The findings of this datacenter, with the worst first. Fails as unimplemented while the
+    /// leader runs an earlier release.
+    pub async fn whole(&self, request: ReportRequest) -> Result<ReportReply, Status> {
+        let parts = &self.primary.parts;
+        let ask = |peer: Peer| async move {
+            let mut client =
+                VerdictsClient::new(peer.channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
+            let answer = timeout(PART_TIMEOUT, client.inspect(request)).await;
+            (
+                peer.name,
+                answer.unwrap_or_else(|_| Err(Reason::Deadline.status("no answer in time"))),
+            )
+        };
+        let others = join_all(peers(&self.consensus).into_iter().map(ask));
+        let (mut report, others, (links, datacenters)) = tokio::join!(
+            Box::pin(self.part(request)),
+            others,
+            Box::pin(links::findings(parts))
+        );
+        report.datacenters = datacenters;
+
+        let mut outdated = None;
+        for (name, answer) in others {
+            match answer.map(Response::into_inner) {
+                Ok(part) => {
+                    report.findings.extend(part.findings);
+                    report.checks.extend(part.checks);
+                    report.has_leader |= part.has_leader;
+                }
+                Err(status) if status.code() == Code::Unimplemented => {
+                    let summary = format!("the server {name} runs release 0.3.0 or earlier");
+                    report.findings.push(
+                        Finding::new("release", Severity::Unknown, &name, summary).costs(
+                            "Its configuration, certificates and state are not checked",
+                            "Upgrade it",
+                        ),
+                    );
+                    outdated = Some(status);
+                }
+                Err(status) => report
+                    .findings
+                    .push(unhealthy_server(&name).because(status.message())),
+            }
+        }
+        if !report.has_leader {
+            if let Some(status) = outdated.filter(|_| self.consensus.live_leader().is_some()) {
+                return Err(status);
+            }
+            report
+                .findings
+                .insert(0, Finding::no_leader(&parts.datacenter));
+        }
+
+        report.findings.extend(links);
+        // Several servers and gateways may have found the same.
+        let mut summaries = std::collections::BTreeSet::new();
+        report
+            .findings
+            .retain(|it| summaries.insert(it.summary.clone()));
+        report.findings.sort_by_key(|it| it.severity().rank());
+        self.seen_in_report.date(&mut report.findings);
+        if parts.acls.is_some() {
+            report.primary = self.primary.record().datacenter;
+        }
+        Ok(report)
+    }
+
+    /// This server's part of the report.
+    async fn part(&self, request: ReportRequest) -> ReportReply {
+        let process = async {
+            match self.process.get() {
+                Some(findings) => findings().await,
+                None => vec![unhealthy_server(&self.node).because("it is still starting")],
+            }
+        };
+        let (part, process, lookups) = tokio::join!(
+            Box::pin(self.leaders_part()),
+            process,
+            Box::pin(self.lookups.finding(&self.primary.parts))
+        );
+        let mut part = part.unwrap_or_default();
+        part.findings
+            .splice(0..0, lookups.into_iter().chain(process));
+        if !request.checks {
+            part.checks.clear();
+        }
+        self.seen_in_part.date(&mut part.findings);
+        part
+    }
+
+    /// The findings on the whole datacenter; `None`: this server cannot prove that it leads.
+    async fn leaders_part(&self) -> Option<ReportReply> {
+        let Leadership::Here(term) = self.consensus.leadership() else {
+            return None;
+        };
+        timeout(QUESTION_TIMEOUT, self.consensus.make_current(true))
+            .await
+            .ok()?
+            .ok()?;
+        self.comparison.asked.notify_one();
+
+        let parts = &self.primary.parts;
+        let state = parts.store.state();
+        let mut findings = replicas::findings(&self.primary, &self.prefixes);
+        findings.extend(self.comparison.finding(term));
+        for server in self.pilot.health().servers.iter().filter(|it| !it.healthy) {
+            findings.push(unhealthy_server(&server.name).since(server.stable_since_ms));
+        }
+        for drain in state.drains(now_ms()) {
+            let subject = match drain.service.as_str() {
+                "" => drain.datacenter.clone(),
+                service => format!("{service} in {}", drain.datacenter),
+            };
+            let left = duration::format(Duration::from_secs(drain.remaining_ms / 1000));
+            findings.push(
+                Finding::new(
+                    "drain",
+                    Severity::Planned,
+                    &subject,
+                    format!("{subject} is drained"),
+                )
+                .because(drain.reason)
+                .costs(
+                    format!(
+                        "Lookups from {} avoid it for another {left}",
+                        parts.datacenter
+                    ),
+                    "When the work is done, end it with `causeway federation drain -undo`",
+                ),
+            );
+        }
+        let (of_services, checks) = services::findings(parts, &state).await;
+        findings.extend(of_services);
+        Some(ReportReply {
+            findings,
+            checks,
+            has_leader: true,
+            ..ReportReply::default()
+        })
+    }
+}
+
+fn unhealthy_server(name: &str) -> Finding {
+    Finding::new("server", Severity::Warning, name, format!("the server {name} is down or behind")).costs(
+        "Its datacenter tolerates one server failure less",
+        "Start it, or replace it if it is lost. `causeway operator autopilot state` shows the details",
+    )
+}
+
+#[tonic::async_trait]
+impl Verdicts for Inspector {
+    async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashReply>, Status> {
+        let state = self.primary.parts.store.state_at(request.get_ref().index);
+        Ok(Response::new(hashes::hash(state).await))
+    }
+
+    async fn inspect(
+        &self,
+        request: Request<ReportRequest>,
+    ) -> Result<Response<ReportReply>, Status> {
+        Ok(Response::new(self.part(request.into_inner()).await))
+    }
+
+    async fn report(
+        &self,
+        request: Request<ReportRequest>,
+    ) -> Result<Response<ReportReply>, Status> {
+        self.whole(request.into_inner()).await.map(Response::new)
+    }
+}

@@ -1,0 +1,93 @@
+//! Connects the server's health verdict to this process: adds the findings on its configuration and
+//! its certificates, and keeps the metric `causeway_findings`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use causeway_http::call::backend::Notice;
+use causeway_proto::verdict::{Finding, ReportRequest, Severity};
+use causeway_server::verdict::{Inspector, ProcessFindings};
+use tokio::sync::Notify;
+
+use super::reload::Reloader;
+
+/// Shortest time between two updates of the metric.
+const MIN_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval of updates if metrics are pushed, so that nobody asks for them.
+const PUSH_UPDATE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// `metrics_read` is notified when a client reads the metrics.
+pub(super) fn start(
+    inspector: Arc<Inspector>,
+    reloader: &Arc<Reloader>,
+    notice: Notice,
+    metrics_read: Arc<Notify>,
+    is_pushed: bool,
+) {
+    // The reloader holds a channel to the server, which holds the inspector.
+    let weak = Arc::downgrade(reloader);
+    let process: ProcessFindings = Box::new(move || {
+        let (reloader, notice) = (weak.upgrade(), notice.clone());
+        Box::pin(async move {
+            match reloader {
+                Some(reloader) => of_process(&reloader, &notice).await,
+                None => Vec::new(),
+            }
+        })
+    });
+    reloader.shared.spawn(async move {
+        tokio::join!(
+            Box::pin(inspector.run(process)),
+            Box::pin(keep_metric(&inspector, &metrics_read, is_pushed))
+        );
+    });
+}
+
+async fn of_process(reloader: &Reloader, notice: &Notice) -> Vec<Finding> {
+    let node = &reloader.shared.plan.node_name;
+    let configuration = reloader.validate().await.err().map(|error| {
+        Finding::new(
+            "configuration",
+            Severity::Failure,
+            node,
+            format!("the configuration of {node} is invalid"),
+        )
+        .because(error.to_string())
+        .costs(
+            "The server runs with its earlier settings, and would not start again",
+            "Correct the file, and run `causeway reload` there",
+        )
+    });
+    let certificate = notice
+        .load_full()
+        .map(|text| Finding::certificate(node, &String::from_utf8_lossy(text.as_bytes())));
+    configuration.into_iter().chain(certificate).collect()
+}
+
+/// Updates the metric after each read, so that no scrape waits for a server that is down.
+async fn keep_metric(inspector: &Inspector, metrics_read: &Notify, is_pushed: bool) {
+    // A gauge cannot be deleted, so one whose findings have ended is set to 0.
+    let mut counts: BTreeMap<(String, &'static str), u32> = BTreeMap::new();
+    loop {
+        tokio::select! {
+            () = metrics_read.notified() => {}
+            () = tokio::time::sleep(PUSH_UPDATE_INTERVAL), if is_pushed => {}
+        }
+        let findings = match inspector.whole(ReportRequest::default()).await {
+            Ok(report) => report.findings,
+            Err(_) => vec![Finding::new("release", Severity::Unknown, "", "")],
+        };
+        counts.values_mut().for_each(|count| *count = 0);
+        for finding in findings.iter().filter(|it| it.severity() != Severity::Pass) {
+            *counts
+                .entry((finding.name.clone(), finding.severity().word()))
+                .or_default() += 1;
+        }
+        for ((name, severity), count) in &counts {
+            metrics::gauge!("causeway_findings", "name" => name.clone(), "severity" => *severity)
+                .set(*count);
+        }
+        tokio::time::sleep(MIN_UPDATE_INTERVAL).await;
+    }
+}
