@@ -1,3 +1,5 @@
+{{- /* A rollback must not repeat a recovery. */ -}}
+{{- $events := print "pre-install,pre-upgrade" (ternary "" ",pre-rollback" (empty (or .Values.recover.snapshot .Values.recover.survivor))) -}}
 # This job runs before Helm changes anything. It validates the new configuration with the new image, and asks the running servers
 # whether they can spare one.
 apiVersion: v1
@@ -6,7 +8,7 @@ metadata:
   name: {{ .Release.Name }}-check
   labels: {{- include "causeway.labels" . | nindent 4 }}
   annotations:
-    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook: {{ $events }}
     helm.sh/hook-weight: "-1"
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 data: {{- include "causeway.config" . | nindent 2 }}
@@ -17,7 +19,7 @@ metadata:
   name: {{ .Release.Name }}-check
   labels: {{- include "causeway.labels" . | nindent 4 }}
   annotations:
-    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook: {{ $events }}
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
     helm.sh/hook-output-log-policy: hook-failed
 spec:

@@ -3,6 +3,7 @@
 
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
 use causeway_api::documents::operator::AutopilotState;
 use causeway_config::plan::sources::Sources;
@@ -11,7 +12,10 @@ use serde::Deserialize;
 use super::files::{self, SETTINGS};
 use super::{init, recover};
 use crate::args::{Command, Input, Rest, fail, flag, print_out};
-use crate::client::Api;
+use crate::client::{Api, ApiError};
+
+/// The time for which the check waits for a server that is briefly unhealthy.
+const PATIENCE: Duration = Duration::from_secs(10);
 
 /// The command.
 pub static COMMAND: Command = Command {
@@ -122,12 +126,15 @@ fn check(input: &Input) -> Result<(), String> {
         return Ok(());
     }
 
-    let tolerance = || {
-        let state = Api::new(input)
-            .and_then(|api| api.read::<AutopilotState>("/v1/operator/autopilot/state"));
-        state
-            .map(|state| state.failure_tolerance)
-            .map_err(|error| error.to_string())
+    let api = Api::new(input).map_err(|error| error.to_string())?;
+    let deadline = Instant::now() + PATIENCE;
+    let tolerance = || loop {
+        let state = api.read::<AutopilotState>("/v1/operator/autopilot/state");
+        let tolerance = state.map(|state| state.failure_tolerance);
+        if matches!(tolerance, Ok(1..)) || Instant::now() > deadline {
+            break tolerance;
+        }
+        std::thread::sleep(PATIENCE / 10);
     };
     may_replace(
         &Release::read(current)?,
@@ -162,19 +169,19 @@ fn may_replace(
     current: &Release,
     next: &Release,
     is_repair: bool,
-    tolerance: impl FnOnce() -> Result<u32, String>,
+    tolerance: impl FnOnce() -> Result<u32, ApiError>,
 ) -> Result<(), String> {
-    if !next.recovery.is_empty() && next.recovery != current.recovery {
-        return match tolerance() {
-Ok(_) => Err("the datacenter has a leader, and a recovery would start a second cluster. Delete the StatefulSet first, or use `causeway snapshot restore`".to_owned()),
-Err(_) => Ok(()),
-};
-    }
     if next.replicas != current.replicas {
         return Err(format!(
             "the datacenter was installed with {} replicas, and that number cannot change",
             current.replicas
         ));
+    }
+    if !next.recovery.is_empty() && next.recovery != current.recovery {
+        return match tolerance() {
+Ok(_) | Err(ApiError::Refused { .. }) => Err("servers are still running, and a recovery would start a second cluster. Delete the StatefulSet first, or use `causeway snapshot restore`".to_owned()),
+Err(_) => Ok(()),
+};
     }
     if is_repair || current.replicas == 1 {
         return Ok(());
@@ -184,6 +191,11 @@ Err(_) => Ok(()),
         Ok(0) => "the datacenter cannot spare a server, so a restart would stop it".to_owned(),
         Err(error) => format!("the datacenter's leader cannot be asked ({error})"),
     };
+    if !next.recovery.is_empty() {
+        return Err(format!(
+            "{problem}. The value `recover` has already been applied. To recover again, first upgrade without it, with --set repair=true"
+        ));
+    }
     Err(format!(
         "{problem}. Bring all servers back first. If this upgrade is meant to do that, add --set repair=true"
     ))
@@ -212,7 +224,7 @@ mod tests {
                 &release(3, ""),
                 &release(replicas, recovery),
                 is_repair,
-                || tolerance.ok_or_else(String::new),
+                || tolerance.ok_or_else(|| ApiError::Settings(String::new())),
             );
             assert_eq!(
                 result.is_ok(),
