@@ -43,8 +43,7 @@ pub(crate) struct Progress {
     pub(crate) holding_since: Option<Instant>,
     /// The time for which writes were held.
     pub(crate) held: Option<Duration>,
-    /// Whether the lock delays that Consul had at the takeover have ended.
-    pub(crate) are_delays_over: bool,
+
     /// The signs that Consul was used after the takeover.
     pub(crate) late_uses: Vec<String>,
     /// Consul's data at the takeover, if this leader made it.

@@ -119,9 +119,15 @@ impl Duty<'_> {
             Phase::Finished => {
                 let delays = async {
                     tokio::time::sleep(Duration::from_millis(MAX_LOCK_DELAY_MS)).await;
-                    self.mover.progress.lock().are_delays_over = true;
+                    let command = self.store.state().end_move_delays();
+                    self.consensus.propose(&command).await?;
+                    Ok::<_, Status>(())
                 };
-                tokio::join!(delays, self.watch_until_gone());
+                let watched = async {
+                    self.watch_until_gone().await;
+                    Ok(())
+                };
+                futures::future::try_join(delays, watched).await?;
                 self.propose(end).await
             }
             Phase::Aborting => {
@@ -144,12 +150,23 @@ impl Duty<'_> {
         let mut seen_at = Instant::now();
         while seen_at.elapsed() < GONE_AFTER {
             let began = Instant::now();
-            if self.find_late_uses().await.is_ok() {
-                seen_at = Instant::now();
+            match self.find_late_uses().await {
+                Ok(()) => seen_at = Instant::now(),
+                Err(status) if Reason::from_status(&status) == Reason::Unreachable => {}
+                // A restore has removed the way to Consul.
+                Err(_) if self.mover.consul(&self.store.state()).is_err() => break,
+                Err(status) => {
+                    seen_at = Instant::now();
+                    let cause = status.message();
+                    self.mover.progress.lock().late_uses = vec![format!(
+                        "Consul still runs, but cannot be watched ({cause}); stop its servers"
+                    )];
+                }
             }
             tokio::time::sleep((began.elapsed() * 10).clamp(MAX_PAUSE, MAX_CUT)).await;
         }
-        self.mover.progress.lock().baseline = None;
+        let mut progress = self.mover.progress.lock();
+        (progress.baseline, progress.late_uses) = (None, Vec::new());
     }
 
     async fn find_late_uses(&self) -> Result<(), Status> {
@@ -341,11 +358,7 @@ impl Duty<'_> {
             futures::future::try_join(keys_and_sessions(consul), consul.catalog()).await?;
         check_obstacles(&there, &sessions, force)?;
         self.pull(&there).await?;
-        {
-            let mut progress = self.mover.progress.lock();
-            progress.baseline = Some(Arc::new(Baseline::new(&entries, &sessions)));
-            progress.are_delays_over = false;
-        }
+        self.mover.progress.lock().baseline = Some(Arc::new(Baseline::new(&entries, &sessions)));
         sessions.iter_mut().for_each(unmirror_checks);
         Ok(TakeOver {
             sessions,

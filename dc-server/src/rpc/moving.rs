@@ -63,7 +63,7 @@ impl<L: Log> Handlers<L> {
         let mut status = MoveStatus {
             phase: record.phase,
             addresses: (record.source.iter())
-                .filter(|_| state.is_moving() || !progress.are_delays_over)
+                .filter(|_| !state.are_move_delays_over())
                 .flat_map(|source| source.addresses.clone())
                 .collect(),
             failure: record.failure.clone(),
@@ -284,8 +284,7 @@ impl<L: Log> Handlers<L> {
                 return false;
             };
             let entry = state.kv_get(key).0;
-            let are_over = !state.is_moving() && self.mover.progress.lock().are_delays_over;
-            if are_over
+            if state.are_move_delays_over()
                 || entry.is_some_and(|it| {
                     !it.session.is_empty() || it.modify_index > record.finished_at
                 })

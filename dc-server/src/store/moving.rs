@@ -44,7 +44,21 @@ impl NodeRow {
     }
 }
 
+/// Name of the fact that has the index of the takeover whose lock delays have ended.
+const DELAYS_OVER: &str = "move-delays-over";
+
 impl State {
+    /// Whether the lock delays that Consul had at the takeover have ended.
+    pub(crate) fn are_move_delays_over(&self) -> bool {
+        let finished = self.moving().filter(|it| it.phase() == Phase::Finished);
+        finished.is_some_and(|it| self.fact::<u64>(DELAYS_OVER) == Some(it.finished_at))
+    }
+
+    /// The command that records their end.
+    pub(crate) fn end_move_delays(&self) -> causeway_proto::command::Command {
+        self.write_fact(DELAYS_OVER, &self.moving().map_or(0, |it| it.finished_at))
+    }
+
     /// The record of the move; `None`: none was started, or it was aborted.
     pub fn moving(&self) -> Option<&Arc<Move>> {
         self.moving.as_ref()

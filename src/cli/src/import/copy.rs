@@ -123,6 +123,7 @@ impl<'a> Import<'a> {
                 self.destination,
                 &self.options.valid,
                 self.is_federated,
+                !self.record.is_empty(),
             )?
         } else {
             self.options.valid.clone()

@@ -155,6 +155,10 @@ impl Record {
         Ok(())
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
     pub(super) fn get(&self, kind: Kind, key: &str) -> Option<&Entry> {
         self.entries.get(&id(kind, key))
     }

@@ -12,6 +12,7 @@ pub(super) fn of_move(
     own: &End<'_>,
     named: &[String],
     is_federated: bool,
+    has_copies: bool,
 ) -> Result<Vec<String>, ApiError> {
     let path = format!("/v1/kv/{IMPORT_PREFIX}scope");
     let mut scope = named.to_vec();
@@ -20,11 +21,14 @@ pub(super) fn of_move(
         if stored.code != 404 {
             return stored.document();
         }
-        // In Consul, the permissions were valid in its whole WAN federation.
-        scope = if is_federated {
-            consul.api.read("/v1/catalog/datacenters")?
-        } else {
+        scope = if !is_federated {
             vec!["*".to_owned()]
+        } else if has_copies {
+            // An import or an earlier release made them, with this default.
+            vec![own.datacenter.clone()]
+        } else {
+            // In Consul, the permissions were valid in its whole WAN federation.
+            consul.api.read("/v1/catalog/datacenters")?
         };
         scope.sort();
     }
