@@ -171,11 +171,16 @@ impl Client {
         // A server that is slow to start a bundle must not get more calls. The agent's own timeout
         // ends that wait.
         let may_overtake = self.scope == Scope::Remote || !target.bundles.lock().is_empty();
+        let patience = if self.scope == Scope::Local {
+            TURN_TIMEOUT / 10
+        } else {
+            TURN_TIMEOUT
+        };
         let _turn = tokio::select! {
             biased;
             turn = target.first.acquire() => turn.ok(),
             _ = answered.changed() => None,
-            () = sleep(TURN_TIMEOUT), if may_overtake => None,
+            () = sleep(patience), if may_overtake => None,
         };
         if self.held_until.lock().is_some_and(|at| Instant::now() < at) {
             return Ok(crowded().into_http());
@@ -207,7 +212,11 @@ impl Client {
         }
         let body = match parts.headers.remove(BUNDLE) {
             None => Ok(body),
-            Some(place) if place == ALONE => return Ok(Response::from_parts(parts, body)),
+            // The others go on taking turns until there is a bundle for them.
+            Some(place) if place == ALONE && seats.is_empty() => {
+                return Ok(Response::from_parts(parts, body));
+            }
+            Some(place) if place == ALONE => Ok(body),
             Some(place) if place == NEW => {
                 reader::start(&target, parts.extensions.clone(), body, view)
                     .await

@@ -70,8 +70,9 @@ async fn subscribe<L: Log>(handlers: &Handlers<L>, request: Request) -> Result<R
     // An agent must see its own writes, which may have gone through another server.
     if meta.min_index > 0 {
         catch_up::wait_for_index(&handlers.store, subject.topic(), meta.min_index).await;
-        handlers.publishers.flush(&subject);
     }
+    // An agent that comes from another server must not go back to what a resting publisher has.
+    handlers.publishers.flush(&subject);
     let subscriber = handlers
         .publishers
         .follow(subject, handlers.limits.max_topics)?;

@@ -137,7 +137,9 @@ impl SubjectState {
                         }
                     }
                 }
-                if upsert.is_empty() && remove.is_empty() {
+                // Changes that cancel out still raise the index, for which blocking queries wait.
+                let has_new_index = self.index > before.index && !new.is_empty();
+                if upsert.is_empty() && remove.is_empty() && !has_new_index {
                     Vec::new()
                 } else {
                     health_chunks(upsert, remove)

@@ -80,10 +80,13 @@ fn blocking_health_queries_from_views_equal_those_of_the_servers() {
         let token = format!("/v1/acl/token/{}", reader.accessor);
         agent.http("DELETE", &token, &root, "").ok()
     });
-    assert_eq!(
-        agent.get(&format!("{path}&index=1"), &reader.secret).code,
-        403
-    );
+    let code = wait("a response of a leader", TEST_TIMEOUT, || {
+        match agent.get(&format!("{path}&index=1"), &reader.secret) {
+            answer if answer.code >= 500 => Err(answer.text()),
+            answer => Ok(answer.code),
+        }
+    });
+    assert_eq!(code, 403);
     for node in nodes {
         let body = json!({ "Node": format!("streamed-{node}") }).to_string();
         wait("a deregistration", TEST_TIMEOUT, || {
