@@ -389,6 +389,8 @@ struct Inner {
     chosen: Notify,
     /// Services that were looked for in other datacenters only for a report.
     opened: Mutex<BTreeSet<String>>,
+    /// The requests whose [`history`] is being read. Each token is cancelled when that is done.
+    resuming: Mutex<HashMap<Request, CancellationToken>>,
     rules_version: Arc<ViewVersion>,
     /// Version of the datacenters.
     inputs_version: Arc<AtomicU64>,
@@ -457,6 +459,7 @@ impl Failover {
             choices: RwLock::default(),
             chosen: Notify::new(),
             opened: Mutex::default(),
+            resuming: Mutex::default(),
             rules_version: Arc::new(ViewVersion::new(started)),
             inputs_version: Arc::default(),
             last_turn: Arc::default(),

@@ -13,6 +13,8 @@ use causeway_proto::channel::Channel;
 use causeway_proto::command::command::Command;
 use causeway_proto::config::Drain;
 use causeway_proto::drain::{MAX_DRAINS, MAX_DURATION, MAX_TEXT_BYTES};
+use causeway_proto::journal::Kind;
+use causeway_proto::journal::change::Change;
 use causeway_proto::meta::{Consistency, Meta};
 use causeway_proto::name;
 use causeway_proto::operator::SetDrainRequest;
@@ -124,6 +126,13 @@ impl<L: Log> Handlers<L> {
         else {
             return Ok(false);
         };
+        // An earlier leader may have written a later order.
+        let has_stamp = is_held || self.drains.ledger.lock().has_settled(&drain);
+        if !has_stamp
+            && held_at.is_some_and(|at| was_written_after(&self.store.state(), &drain, at))
+        {
+            return Ok(false);
+        }
         let active = self.drains.active(&self.store.state());
         let mut existed = active
             .iter()
@@ -210,6 +219,11 @@ impl<L: Log> Handlers<L> {
         }
         Ok(())
     }
+}
+
+fn was_written_after(state: &State, drain: &Drain, time_ms: u64) -> bool {
+    let (changes, ..) = state.changes(&[Kind::Drain.into()], 0, 0);
+    changes.iter().any(|change| change.time_ms > time_ms && matches!(&change.change, Some(Change::Drain(it)) if it.datacenter == drain.datacenter && it.service_name == drain.service))
 }
 
 fn command(drain: Drain) -> Command {

@@ -269,6 +269,16 @@ fn an_agent_that_missed_the_outage_waits_for_the_hysteresis(deployment: &Deploym
         deployment,
         json!({"Name": "slow", "Hysteresis": "1h", "Failover": {"*": {"Datacenters": ["dc2"]}}}),
     );
+    // Rules arrive in order. Asking for `slow` itself would let the agents see its outage.
+    write_resolver(
+        deployment,
+        json!({"Name": "later", "Redirect": {"Service": "lock"}}),
+    );
+    for machine in [host, owner] {
+        until("lock-dc1", || {
+            rows(&machine.get("/v1/health/service/later?passing", ""))
+        });
+    }
     let recorded = |at: &str| rows(&host.get(&format!("/v1/health/service/slow?dc={at}"), ""));
     for (at, machine) in [("dc1", owner), ("dc2", deployment.agent("dc2"))] {
         register(deployment, machine, "slow", "passing", json!({"ID": at}));
@@ -310,7 +320,16 @@ fn a_drain_needs_no_leader(deployment: &Deployment) {
             .any(|line| line.contains("blackout") && line.contains("in_memory=false"))
     };
     until(true, || Ok(servers.iter().any(has_written)));
-    order(&["-undo"], "dc1: uses dc1 again");
+    // An attempt whose reply is lost has ended the drain, too.
+    until(true, || {
+        let undo = ["federation", "drain", "-undo", "dc1"];
+        let text = printed(
+            &deployment
+                .server("dc2")
+                .cli_as(&deployment.token("dc1"), &undo),
+        );
+        Ok(text.contains("dc1: uses dc1 again") || text.contains("dc1: had no such drain"))
+    });
     until("dc1", || serving(host, "web.service"));
 }
 
@@ -363,5 +382,12 @@ fn no_caller_gets_a_worse_answer_than_the_agent_could_give() {
             .get("/v1/health/state/critical", "")
             .json()?[0]["CheckID"]
             .clone())
+    });
+    deployment.server("dc3").run(&["force-leave", "dc3-agent"]);
+    until(json!([]), || {
+        deployment
+            .server("dc3")
+            .get("/v1/health/node/dc3-agent", "")
+            .json()
     });
 }

@@ -94,6 +94,7 @@ impl Inner {
             choices: RwLock::default(),
             chosen: Notify::new(),
             opened: Mutex::default(),
+            resuming: Mutex::default(),
             rules_version: Arc::clone(&self.rules_version),
             inputs_version: Arc::clone(&self.inputs_version),
             last_turn: Arc::clone(&self.last_turn),

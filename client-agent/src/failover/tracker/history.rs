@@ -7,12 +7,16 @@ use std::time::{Duration, Instant, SystemTime};
 
 use causeway_util::clock::unix_ms;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
 use super::{FIRST_LOOKUP_TIMEOUT, Inner, RPC_TIMEOUT};
 use crate::resolver::machine::Machine;
 use crate::resolver::recovery::{healthy_since, last_recovery};
 use crate::resolver::{Plan, Target, TargetId};
 use crate::views::ServiceView;
+
+/// Upper bound on the concurrent reads of the journal.
+const MAX_REPLAYS: usize = 64;
 
 fn age(time_ms: u64) -> Duration {
     Duration::from_millis(unix_ms(SystemTime::now()).saturating_sub(time_ms))
@@ -93,20 +97,35 @@ impl Inner {
         if !self.may_have_just_recovered(&plan) {
             return;
         }
-        let inner = self.clone();
-        let task = self.tasks.spawn(async move {
+        if let Some(done) = self.start_replay(plan) {
+            let left = deadline.saturating_duration_since(Instant::now());
+            let _ = timeout((left / 2).min(FIRST_LOOKUP_TIMEOUT), done.cancelled()).await;
+        }
+    }
+
+    /// Starts the one task that serves all lookups of a request; `None`: too many are running.
+    fn start_replay(self: &Arc<Self>, plan: Arc<Plan>) -> Option<CancellationToken> {
+        let mut resuming = self.resuming.lock();
+        if resuming.contains_key(&plan.request) || resuming.len() >= MAX_REPLAYS {
+            return resuming.get(&plan.request).cloned();
+        }
+        let done = CancellationToken::new();
+        resuming.insert(plan.request.clone(), done.clone());
+
+        let (inner, guard) = (self.clone(), done.clone().drop_guard());
+        self.tasks.spawn(async move {
             let found = inner.stop.run_until_cancelled(inner.replay(&plan)).await;
-            let Some(machine) = found.flatten() else {
-                return;
-            };
-            let (choice, _) = inner.choice_for(plan.clone(), Instant::now());
-            if choice.plan.fails_over_like(&plan) {
-                *choice.machine.lock() = machine;
-                inner.inputs_version.fetch_add(1, Ordering::AcqRel);
+            if let Some(machine) = found.flatten() {
+                let (choice, _) = inner.choice_for(plan.clone(), Instant::now());
+                if choice.plan.fails_over_like(&plan) {
+                    *choice.machine.lock() = machine;
+                    inner.inputs_version.fetch_add(1, Ordering::AcqRel);
+                }
             }
+            inner.resuming.lock().remove(&plan.request);
+            drop(guard);
         });
-        let left = deadline.saturating_duration_since(Instant::now());
-        let _ = timeout((left / 2).min(FIRST_LOOKUP_TIMEOUT), task).await;
+        Some(done)
     }
 
     /// The machine for a new choice; `None`: no target waits for the hysteresis.

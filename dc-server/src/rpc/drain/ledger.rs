@@ -120,6 +120,11 @@ impl Ledger {
         }
     }
 
+    /// Whether this server knows the stamp of a written order for this drain.
+    pub(super) fn has_settled(&self, drain: &Drain) -> bool {
+        self.settled.contains_key(&key(drain))
+    }
+
     /// Holds an order. Returns whether there was room for it.
     pub(super) fn hold(&mut self, drain: &Drain, stamp: u64, headers: HeaderMap, now: Now) -> bool {
         let has_room = self.held.len() < MAX_DRAINS || self.held.contains_key(&key(drain));

@@ -7,10 +7,14 @@ use std::time::Duration;
 use causeway_api::filter_fields;
 use causeway_api::render::{MemberJson, member_tags};
 use causeway_proto::access::Access;
+use causeway_proto::catalog::DeregisterRequest;
+use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{
     DirectoryReply, DirectoryRequest, GatewayRecord, GatewayState, GatewayStatus, Server,
 };
+use causeway_proto::health::NodeChecksRequest;
+use causeway_proto::health::health_client::HealthClient;
 use causeway_proto::member::{Member, MemberStatus, tag};
 
 use crate::call::{Call, call_once};
@@ -225,6 +229,16 @@ pub(crate) async fn force_leave(call: &Call<'_>) -> Result<Reply, Failure> {
         .members()
         .iter()
         .any(|member| member.name == call.rest);
+    // A machine that died while all servers were down is in the catalog, but not in gossip.
+    if !known && has_failed(call).await.unwrap_or(false) {
+        let meta = call.meta()?;
+        let request = DeregisterRequest {
+            node: call.rest.clone(),
+            ..DeregisterRequest::default()
+        };
+        call_once!(call, meta, CatalogClient<_>, deregister, request)?;
+        return Ok(Reply::empty());
+    }
     if !known {
         return Err(Failure::internal(format!(
             "agent: No node found with name '{}'",
@@ -241,6 +255,22 @@ pub(crate) async fn force_leave(call: &Call<'_>) -> Result<Reply, Failure> {
         .force_leave(call.rest.clone(), call.params.has("prune"))
         .await?;
     Ok(Reply::empty())
+}
+
+/// Whether this datacenter's catalog has the node of the path as a failed agent.
+async fn has_failed(call: &Call<'_>) -> Result<bool, Failure> {
+    let meta = call.meta()?;
+    if meta.datacenter.is_some() {
+        return Ok(false);
+    }
+    let request = NodeChecksRequest {
+        node: call.rest.clone(),
+    };
+    let (reply, _) = call_once!(call, meta, HealthClient<_>, node_checks, request)?;
+    Ok(reply
+        .checks
+        .iter()
+        .any(|check| check.id == "serfHealth" && check.status == "critical"))
 }
 
 #[cfg(test)]
