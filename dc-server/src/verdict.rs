@@ -223,7 +223,10 @@ impl Inspector {
     async fn part(&self, request: ReportRequest) -> ReportReply {
         let process = async {
             match self.process.get() {
-                Some(findings) => findings().await,
+                Some(findings) => timeout(QUESTION_TIMEOUT, findings()).await.unwrap_or_else(|_| {
+let summary = format!("the configuration of {} could not be checked in time", self.node);
+vec![Finding::new("configuration", Severity::Unknown, &self.node, summary).costs("A mistake in it goes unnoticed", "Run `causeway validate` there, and check the names of its recursors")]
+}),
                 None => vec![unhealthy_server(&self.node).because("it is still starting")],
             }
         };

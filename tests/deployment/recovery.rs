@@ -299,8 +299,9 @@ fn an_upgrade_turns_the_protection_on_and_keeps_the_way_back() {
             .server(datacenter)
             .install(causeway_testkit::harness::causeway());
         world.restart(datacenter);
-        world.await_health();
+        world.await_replication();
     }
+    world.await_health();
 
     world.wipe("dc1");
     world.server("dc1").start();
@@ -311,7 +312,8 @@ fn an_upgrade_turns_the_protection_on_and_keeps_the_way_back() {
     for datacenter in ["dc1", "dc2", "dc3"] {
         world.server(datacenter).install(earlier_release());
         world.restart(datacenter);
-        world.await_health();
+        world.await_replication();
     }
+    world.await_health();
     world.assert_replicas_are_whole();
 }

@@ -336,7 +336,13 @@ fn every_finding_is_reported_by_all_tools_until_its_repair() {
                         "-accept-split",
                         "dc2",
                     ]);
-                    (output.status.code() == Some(2))
+                    // A promotion whose reply was lost has taken effect, too.
+                    let followed = two.get("/v1/federation/primary", root).json()?;
+                    followed["Datacenters"]
+                        .as_array()
+                        .unwrap()
+                        .iter()
+                        .any(|it| it["Primary"] == "dc2")
                         .then_some(())
                         .ok_or_else(|| printed(&output))
                 });

@@ -186,7 +186,8 @@ fn the_first_page_is_small_and_asks_nobody_else(browser: &Browser, agent: &Node)
     assert_eq!(strangers, json!([]));
     let bytes = browser
         .run(&format!(
-            "return {files}.reduce((sum, e) => sum + e.encodedBodySize, 0)"
+            // The page repeats some requests for as long as it is open.
+"return [...new Map({files}.map(e => [e.name, e.encodedBodySize])).values()].reduce((sum, size) => sum + size, 0)"
         ))
         .as_u64()
         .unwrap();

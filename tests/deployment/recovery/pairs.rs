@@ -97,7 +97,7 @@ fn duplicate(world: &World, name: &str) {
         )
     });
     // The replicas go on following the original.
-    world.await_health();
+    world.await_replication();
     clone.kill();
 }
 

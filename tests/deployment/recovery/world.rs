@@ -206,9 +206,14 @@ impl World {
         Ok(())
     }
 
-    /// Waits until there is one primary whose writes reach every replica, exactly the right tokens
-    /// work, and the verdict is good.
+    /// Waits as [`Self::await_replication`] does, and then for a good verdict.
     pub(super) fn await_health(&self) {
+        self.await_replication();
+        until("a good verdict", || self.run("dc3", "causeway health"));
+    }
+
+    /// Waits until there is one primary whose writes reach every replica, and exactly the right tokens work.
+    pub(super) fn await_replication(&self) {
         let number = self.probes.fetch_add(1, Ordering::Relaxed) + 1;
         self.write_rule("probe", number);
         let token = json!({ "Description": format!("probe {number}.") }).to_string();
@@ -250,6 +255,5 @@ impl World {
                     .all(|view| view["Primary"] == self.primary && view["Problem"].is_null());
             agrees.then_some(()).ok_or(status.to_string())
         });
-        until("a good verdict", || self.run("dc3", "causeway health"));
     }
 }

@@ -98,7 +98,7 @@ pub(super) async fn ask(call: &Call<'_>, name: &str, request: ReportRequest) -> 
             format!("{name} runs Consul"),
         )
         .costs(
-            "Only its leader and its health checks are known",
+            "Only its leader and the health checks that its gateway may read and exports are known",
             "Monitor it with Consul's tools, too",
         ),
         Reason::Denied => Finding::hidden(&failure.text),
@@ -248,7 +248,14 @@ pub(super) fn or_finding(name: &str, answer: Answer) -> ReportReply {
                 "Their failures go unnoticed here",
                 "Repair this datacenter, or ask in another one",
             ),
-            _ => Finding::no_leader(name).because(failure.text),
+            _ => {
+                let mut finding = Finding::no_leader(name).because(failure.text);
+                finding.advice = format!(
+                    "Check the name and the link with `causeway federation doctor {name}`. {}",
+                    finding.advice
+                );
+                finding
+            }
         };
         ReportReply {
             findings: vec![finding],
