@@ -1,18 +1,18 @@
 //! Access control for data of this agent: services, members and events. The servers check all other
 //! requests.
 
+mod cache;
 mod permissions;
-mod resolver;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use cache::Acls;
 use causeway_proto::access::{
     Access, Authorizer, DefaultPolicy, Kind, NOT_BOOTSTRAPPED, Ruleset, Tokens,
 };
 use causeway_proto::rejection::Reason;
 pub use permissions::{Authorizers, Permissions, TokenState};
-pub use resolver::Acls;
 
 /// Handling of cached tokens while no server answers (`acl.down_policy`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

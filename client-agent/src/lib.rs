@@ -1,20 +1,17 @@
 //! The agent on every machine. It registers services, checks their health, and keeps the catalog in
-//! sync. Its [`views`], [`failover`] and [`tunnel`] are what the crates for DNS and HTTP answer
-//! from.
+//! sync. Its [`views`] and its [`resolver`] are what DNS, the HTTP API and the tunnel answer from.
 
 pub mod acl;
 pub mod checks;
 pub mod coordinates;
 pub mod events;
 pub mod exec;
-pub mod failover;
 pub mod metrics;
 mod process;
 pub mod registry;
 pub mod resolver;
 pub mod servers;
 pub mod sync;
-pub mod tunnel;
 pub mod views;
 pub mod watches;
 

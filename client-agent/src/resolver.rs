@@ -1,4 +1,5 @@
-//! The resolver: decides which instances stand behind a name. It does no I/O and has no clock.
+//! The resolver: decides which instances stand behind a name. Only its [`runtime`] does I/O or
+//! reads the clock.
 //!
 //! DNS, the HTTP API and connections all take the same three steps:
 //!
@@ -15,13 +16,14 @@
 //! A connection takes the last step in the service's datacenter, with the target's
 //! [`Selector`](causeway_proto::selector::Selector). A prepared query has its own conditions and
 //! failover in place of an entry, and its server applies them as a selector as well.
-//! [`crate::failover`] runs the second step whenever a view or a rule changes.
+//! [`runtime`] runs the second step whenever a view or a rule changes.
 
 mod area;
 pub mod machine;
 mod matcher;
 pub(crate) mod recovery;
 mod rules;
+pub mod runtime;
 mod split;
 #[cfg(test)]
 mod split_tests;

@@ -6,9 +6,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use causeway_agent::tunnel::flow::{Flow, INITIAL_WINDOW};
-use causeway_agent::tunnel::frame::{Decoder, Frame};
 use causeway_gateway_testkit::world::World;
+use causeway_tunnel::flow::{Flow, INITIAL_WINDOW};
+use causeway_tunnel::frame::{Decoder, Frame};
 use rand::RngExt;
 use rand::rngs::StdRng;
 

@@ -11,9 +11,10 @@ const EXEMPTION: &str = "allow(clippy::disallowed_methods";
 const STATE_MACHINES: &[&str] = &[
     "client-agent/gossip/src/machine",
     "client-agent/src/resolver/machine",
-    "client-agent/src/tunnel/flow",
     "client-agent/src/views/table",
     "client-agent/src/views/view",
+    "client-agent/tunnel/src/caller/life",
+    "client-agent/tunnel/src/flow",
     "dc-server/src/route/decide",
     "dc-server/src/store",
     "wan-gateway/src/calls/relay/selection",

@@ -17,13 +17,14 @@ const CRATES: &[(&str, &[&str])] = &[
     ("client-agent/gossip", &["proto", "certs", "rpc"]),
     ("client-agent/api", &["proto"]),
     ("client-agent", &["proto", "certs", "rpc", "gossip", "api"]),
+    ("client-agent/tunnel", &["proto", "rpc", "api", "agent"]),
     (
         "client-agent/dns",
-        &["proto", "certs", "rpc", "api", "agent"],
+        &["proto", "certs", "rpc", "api", "agent", "tunnel"],
     ),
     (
         "client-agent/http",
-        &["proto", "certs", "rpc", "api", "agent"],
+        &["proto", "certs", "rpc", "api", "agent", "tunnel"],
     ),
     ("src/consul", &["proto", "certs", "rpc", "api", "agent"]),
     ("src/kubernetes", &["proto", "api"]),
@@ -290,6 +291,41 @@ const LAYERS: &[(&str, &str, &[&str])] = &[
     ("client-agent/http", "web_ui", &["cache", "message"]),
     ("client-agent/http", "cache", &["message"]),
     ("client-agent/http", "message", &[]),
+    (
+        "client-agent/tunnel",
+        "caller",
+        &[
+            "carrier",
+            "flow",
+            "frame",
+            "exports",
+            "instances",
+            "address",
+            "host",
+        ],
+    ),
+    (
+        "client-agent/tunnel",
+        "receiver",
+        &[
+            "gateway",
+            "carrier",
+            "audit",
+            "flow",
+            "frame",
+            "exports",
+            "instances",
+            "address",
+            "host",
+        ],
+    ),
+    (
+        "client-agent/tunnel",
+        "gateway",
+        &["carrier", "audit", "frame", "exports"],
+    ),
+    ("client-agent/tunnel", "carrier", &["flow", "frame", "host"]),
+    ("client-agent/tunnel", "flow", &["frame"]),
     ("src/config", "options", &["version"]),
 ];
 

@@ -34,10 +34,10 @@ fn list(items: impl Iterator<Item = u64>) -> u64 {
     items.fold(0, ordered)
 }
 
-fn map<V>(entries: &BTreeMap<String, V>, of: impl Fn(&V) -> u64) -> u64 {
-    entries
-        .iter()
-        .fold(0, |hash, (key, value)| hash ^ ordered(text(key), of(value)))
+fn map<V>(entries: &BTreeMap<String, V>, hash_value: impl Fn(&V) -> u64) -> u64 {
+    entries.iter().fold(0, |hash, (key, value)| {
+        hash ^ ordered(text(key), hash_value(value))
+    })
 }
 
 fn object(name: &str, fields: &[(&str, u64)]) -> u64 {
@@ -53,20 +53,23 @@ pub fn content_hash(service: &Service) -> String {
     let none = text("");
     let port = |port: i32| number(port.into());
 
-    let ports = service.ports.iter().map(|of| {
+    let ports = service.ports.iter().map(|named| {
         object(
             "ServicePort",
             &[
-                ("Name", text(&of.name)),
-                ("Port", port(of.port)),
-                ("Default", flag(of.default)),
+                ("Name", text(&named.name)),
+                ("Port", port(named.port)),
+                ("Default", flag(named.default)),
             ],
         )
     });
-    let tagged = map(&service.tagged_addresses, |of| {
+    let tagged = map(&service.tagged_addresses, |address| {
         object(
             "ServiceAddress",
-            &[("Address", text(&of.address)), ("Port", port(of.port))],
+            &[
+                ("Address", text(&address.address)),
+                ("Port", port(address.port)),
+            ],
         )
     });
     let (passing, warning) = service

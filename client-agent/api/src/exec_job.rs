@@ -90,7 +90,7 @@ struct ExecJobJson {
 
 /// A job for remote execution.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Job {
+pub struct ExecSpec {
     /// What the job runs.
     pub run: Run,
     /// Interval between heartbeats.
@@ -108,7 +108,7 @@ pub enum Run {
     Program(String, Vec<String>),
 }
 
-impl Job {
+impl ExecSpec {
     /// Parses the value of the key that describes a job.
     pub fn read(value: &[u8]) -> Result<Self, ExecJobError> {
         let written: ExecJobJson = serde_json::from_slice(value)?;
@@ -147,12 +147,12 @@ mod tests {
     /// Recorded from Consul 1.8.7.
     #[test]
     fn jobs() {
-        let read = |text: &str| Job::read(text.as_bytes());
+        let read = |text: &str| ExecSpec::read(text.as_bytes());
         let job =
             read(r#"{"Command":"uptime","Args":null,"Script":null,"Wait":2000000000}"#).unwrap();
         assert_eq!(
             job,
-            Job {
+            ExecSpec {
                 run: Run::Line("uptime".into()),
                 heartbeat: Duration::from_secs(2)
             }
@@ -160,7 +160,7 @@ mod tests {
         let job = read(r#"{"Command":"","Args":["ls","-l"],"Script":null,"Wait":1}"#).unwrap();
         assert_eq!(
             job,
-            Job {
+            ExecSpec {
                 run: Run::Program("ls".into(), vec!["-l".into()]),
                 heartbeat: MIN_HEARTBEAT_INTERVAL
             }

@@ -207,7 +207,7 @@ impl Serialize for PortsJson<'_> {
 fn locality<S: SerializeStruct>(
     out: &mut S,
     name: &'static str,
-    of: Option<&Locality>,
+    place: Option<&Locality>,
 ) -> Result<(), S::Error> {
     #[derive(serde::Serialize)]
     #[serde(rename_all = "PascalCase")]
@@ -217,7 +217,7 @@ fn locality<S: SerializeStruct>(
         #[serde(skip_serializing_if = "str::is_empty")]
         zone: &'a str,
     }
-    match of {
+    match place {
         Some(Locality { region, zone }) => out.serialize_field(name, &Json { region, zone }),
         None => Ok(()),
     }

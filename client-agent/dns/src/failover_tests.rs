@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use causeway_agent::failover::fake::{entry, plain, stage};
+use causeway_agent::resolver::runtime::fake::{entry, plain, stage};
 use causeway_agent::views::fake::instance;
 use hickory_proto::rr::{Name, RData, RecordType};
 use rand::SeedableRng;
@@ -18,7 +18,7 @@ async fn answers_name_the_datacenter_that_failover_selects() {
     let s = stage();
     s.fake.put("dc1", instance("n2", "fd00::1", "db", "db", 1));
     s.fake.put("dc2", instance("n2", "10.0.0.2", "db", "db", 1));
-    s.failover.define(&[entry("web", &[], true, "0s")]);
+    s.resolver.define(&[entry("web", &[], true, "0s")]);
     let zones = crate::zone_tests::zones(&[("corp.example", "web CNAME web.service.consul.")]);
     let setup = Setup::new(Config {
         datacenter: "dc1".into(),
@@ -41,7 +41,7 @@ async fn answers_name_the_datacenter_that_failover_selects() {
         resolve::resolve(
             &setup,
             &s.views,
-            Some(&s.failover),
+            Some(&s.resolver),
             &context,
             false,
             Instant::now() + TEST_TIMEOUT,
@@ -87,7 +87,7 @@ async fn answers_name_the_datacenter_that_failover_selects() {
     let ready = resolve::cached(
         &setup,
         &s.views,
-        Some(&s.failover),
+        Some(&s.resolver),
         &a,
         Instant::now(),
         Some(0),
@@ -106,7 +106,7 @@ async fn answers_name_the_datacenter_that_failover_selects() {
     // Only a datacenter with records of the requested type is drawn.
     let mut divided = entry("db", &["dc2"], false, "0s");
     divided.other = r#"{"Shares": {"dc1": 50, "dc2": 50}}"#.into();
-    s.failover.define(&[divided]);
+    s.resolver.define(&[divided]);
     let end = Instant::now() + TEST_TIMEOUT;
     while s
         .decide(plain("db"))
@@ -123,7 +123,7 @@ async fn answers_name_the_datacenter_that_failover_selects() {
         let ready = resolve::cached(
             &setup,
             &s.views,
-            Some(&s.failover),
+            Some(&s.resolver),
             &query,
             Instant::now(),
             None,

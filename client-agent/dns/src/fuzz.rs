@@ -105,7 +105,7 @@ impl Stage {
         let handler = Handler {
             setup: &self.setup,
             views: &self.views,
-            failover: None,
+            resolver: None,
             now: self.now,
             unix: UNIX,
             max_udp_bytes: MAX_UDP,

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use causeway_agent::resolver::Matcher;
-use causeway_agent::tunnel::Addressing;
 use causeway_agent::views::fake::{check, instance};
 use causeway_agent::views::{NodeView, ServiceView, ViewError};
 use causeway_proto::catalog::{ServiceAddress, ServiceHealth, Weights};
+use causeway_tunnel::Addressing;
 use hickory_proto::op::{Message, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use rand::SeedableRng;
@@ -75,7 +75,7 @@ fn service_with(
     let view = ServiceView {
         instances: instances.into_iter().map(Into::into).collect(),
     };
-    let of = ServiceLookup {
+    let lookup = ServiceLookup {
         name: "web",
         matcher: &Matcher::of_dns(tag, config.only_passing),
         addressing: &Addressing::Direct,
@@ -85,7 +85,7 @@ fn service_with(
     answer::service(
         &Setup::new(config).unwrap(),
         context,
-        of,
+        lookup,
         &view,
         None,
         &mut rng(),
@@ -446,7 +446,7 @@ fn other_datacenters_as_seen_from_outside() {
         let view = ServiceView {
             instances: vec![one.into()],
         };
-        let of = ServiceLookup {
+        let lookup = ServiceLookup {
             name: "web",
             matcher: &Matcher::default(),
             addressing: &Addressing::Direct,
@@ -457,7 +457,7 @@ fn other_datacenters_as_seen_from_outside() {
         lines(&answer::service(
             &Setup::new(config.clone()).unwrap(),
             &context,
-            of,
+            lookup,
             &view,
             None,
             &mut rng(),
@@ -532,22 +532,22 @@ fn the_zone() {
 fn failures() {
     let setup = Setup::new(config()).unwrap();
     let context = context("web.service.dc9.consul.", RecordType::A);
-    let of = |error: ViewError| {
+    let reply_to = |error: ViewError| {
         let reply = answer::failed(&setup, &context, &error);
         assert!(reply.authoritative);
         (reply.code, reply.authorities.len(), reply.ede)
     };
     assert_eq!(
-        of(ViewError::NoPath("dc9".into())),
+        reply_to(ViewError::NoPath("dc9".into())),
         (ResponseCode::NXDomain, 1, None)
     );
     assert_eq!(
-        of(ViewError::Denied),
+        reply_to(ViewError::Denied),
         (ResponseCode::NXDomain, 1, Some(ede::PROHIBITED))
     );
     let unreachable = (ResponseCode::ServFail, 0, Some(ede::NO_REACHABLE_AUTHORITY));
-    assert_eq!(of(ViewError::Unreachable("dc9".into())), unreachable);
-    assert_eq!(of(ViewError::Deadline), unreachable);
+    assert_eq!(reply_to(ViewError::Unreachable("dc9".into())), unreachable);
+    assert_eq!(reply_to(ViewError::Deadline), unreachable);
 }
 
 #[test]
@@ -557,7 +557,7 @@ fn every_instance_comes_first_equally_often() {
     };
     let setup = Setup::new(config()).unwrap();
     let context = context("web.service.consul.", RecordType::A);
-    let of = ServiceLookup {
+    let lookup = ServiceLookup {
         name: "web",
         matcher: &Matcher::default(),
         addressing: &Addressing::Direct,
@@ -567,7 +567,7 @@ fn every_instance_comes_first_equally_often() {
     let mut rng = rng();
     let mut firsts = std::collections::BTreeMap::new();
     for n in 0..100 {
-        let reply = answer::service(&setup, &context, of, &view, Some(n), &mut rng);
+        let reply = answer::service(&setup, &context, lookup, &view, Some(n), &mut rng);
         *firsts.entry(reply.answers[0].to_string()).or_insert(0) += 1;
     }
     assert!(

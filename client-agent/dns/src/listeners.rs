@@ -13,10 +13,10 @@ use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use arc_swap::ArcSwap;
-use causeway_agent::failover::Failover;
-use causeway_agent::tunnel::Tunnel;
+use causeway_agent::resolver::runtime::Resolver;
 use causeway_agent::views::Views;
 use causeway_certs::material::{LoadError, Material};
+use causeway_tunnel::Tunnel;
 use causeway_util::tasks::Tasks;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -81,8 +81,8 @@ pub enum StartError {
 pub struct Sources {
     /// Views of the catalog.
     pub views: Views,
-    /// Failover between datacenters; `None`: off.
-    pub failover: Option<Failover>,
+    /// Applies the rules to service names; `None`: no rules and no failover.
+    pub resolver: Option<Resolver>,
     /// The tunnel to services of other datacenters; `None`: off.
     pub tunnel: Option<Tunnel>,
     /// The certificate of encrypted listeners.
@@ -93,7 +93,7 @@ impl From<Views> for Sources {
     fn from(views: Views) -> Self {
         Self {
             views,
-            failover: None,
+            resolver: None,
             tunnel: None,
             material: None,
         }
@@ -101,6 +101,10 @@ impl From<Views> for Sources {
 }
 
 /// The running DNS interface.
+///
+/// Its sockets are bound when [`Dns::start`] returns, and are served until the token given to it is
+/// cancelled. [`Dns::reload`] replaces the configuration as a whole, or not at all. A node that
+/// reloads several components calls [`Dns::check`] first.
 #[derive(Debug)]
 pub struct Dns {
     shared: Arc<Shared>,
@@ -120,13 +124,13 @@ impl Dns {
     ) -> Result<Self, StartError> {
         let Sources {
             views,
-            failover,
+            resolver,
             tunnel,
             material,
         } = sources.into();
         let listen = config.listen.clone();
         let mut encrypted = config.encrypted.clone();
-        let setup = setup(config, tunnel, failover.as_ref())?;
+        let setup = setup(config, tunnel, resolver.as_ref())?;
         let clock = Clock {
             now: Instant::now,
             unix: SystemTime::now,
@@ -134,7 +138,7 @@ impl Dns {
         };
         let shared = Arc::new(Shared {
             views,
-            failover,
+            resolver,
             setup: ArcSwap::from_pointee(setup),
             waiting: Arc::new(Semaphore::new(MAX_WAITING)),
             clock,
@@ -247,7 +251,7 @@ impl Dns {
         self.shared.setup.store(Arc::new(setup(
             config,
             tunnel,
-            self.shared.failover.as_ref(),
+            self.shared.resolver.as_ref(),
         )?));
         Ok(())
     }
@@ -263,14 +267,14 @@ impl Dns {
 fn setup(
     config: Config,
     tunnel: Option<Tunnel>,
-    failover: Option<&Failover>,
+    resolver: Option<&Resolver>,
 ) -> Result<Setup, ConfigError> {
     let connections = Connections::new(&config.recursors, config.recursor_ca_file.as_ref())?;
     let mut setup = Setup::new(config)?;
     setup.connections = Arc::new(connections);
     setup.tunnel = tunnel;
-    if let Some(failover) = failover {
-        failover.set_dns_only_passing(setup.config.only_passing);
+    if let Some(resolver) = resolver {
+        resolver.set_dns_only_passing(setup.config.only_passing);
     }
     Ok(setup)
 }

@@ -10,11 +10,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use causeway_agent::tunnel::{LocalPorts, Tunnel, TunnelParts};
 use causeway_agent::views::fake::{Fake, instance};
 use causeway_agent::views::{Limits, Views};
 use causeway_proto::channel::Channel;
 use causeway_proto::rejection::Reason;
+use causeway_tunnel::{LocalPorts, Tunnel, TunnelParts};
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
 use hickory_proto::rr::{Name, RecordType};
@@ -401,11 +401,11 @@ async fn a_name_is_missing_only_where_that_is_known() {
     let mut ill = instance("r2", "10.2.0.2", "ill", "ill", 80);
     ill.checks = vec![causeway_agent::views::fake::check("critical")];
     s.fake.put("dc2", ill);
-    for (dc, of) in [("dc1", ""), ("dc2", ".dc2")] {
+    for (dc, suffix) in [("dc1", ""), ("dc2", ".dc2")] {
         let code = async |name: &str| {
             let answer = query_udp(
                 s.at,
-                &format!("{name}.service{of}.consul."),
+                &format!("{name}.service{suffix}.consul."),
                 RecordType::A,
                 Some(1232),
             )
@@ -463,20 +463,20 @@ async fn a_virtual_name_is_missing_only_where_that_is_known() {
         gateways: Arc::new(Vec::new),
         node: "n1".to_owned(),
         routed: Vec::new(),
-        offers: Vec::new(),
+        listeners: Vec::new(),
         names_file: None,
-        failover: causeway_agent::failover::Failover::idle(
+        resolver: causeway_agent::resolver::runtime::Resolver::idle(
             fake.channel(),
             views.clone(),
             stop.clone(),
         ),
-        files: causeway_agent::tunnel::FileBudget::new(100),
+        files: causeway_tunnel::FileBudget::new(100),
         local_ports: Arc::new(LocalPorts::new),
     };
     let reach = Some(Tunnel::start(parts, stop.clone()));
     let sources = Sources {
         views,
-        failover: None,
+        resolver: None,
         tunnel: reach,
         material: None,
     };

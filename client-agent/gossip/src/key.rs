@@ -57,15 +57,15 @@ impl Key {
     }
 
     /// Signs these bytes, which proves knowledge of the key.
-    pub(super) fn sign(&self, of: &[u8]) -> Vec<u8> {
-        hmac::sign(&self.hmac(), &[PROOF, of].concat())
+    pub(super) fn sign(&self, message: &[u8]) -> Vec<u8> {
+        hmac::sign(&self.hmac(), &[PROOF, message].concat())
             .as_ref()
             .to_vec()
     }
 
     /// Verifies such a signature.
-    pub(super) fn signed(&self, of: &[u8], proof: &[u8]) -> bool {
-        hmac::verify(&self.hmac(), &[PROOF, of].concat(), proof).is_ok()
+    pub(super) fn signed(&self, message: &[u8], proof: &[u8]) -> bool {
+        hmac::verify(&self.hmac(), &[PROOF, message].concat(), proof).is_ok()
     }
 
     fn hmac(&self) -> hmac::Key {

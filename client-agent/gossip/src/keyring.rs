@@ -181,13 +181,15 @@ impl Ring {
     }
 
     /// Proves over these bytes that this node has a gossip key; empty without keys.
-    pub fn proof(&self, of: &[u8]) -> Vec<u8> {
-        self.0.first().map_or_else(Vec::new, |key| key.sign(of))
+    pub fn proof(&self, message: &[u8]) -> Vec<u8> {
+        self.0
+            .first()
+            .map_or_else(Vec::new, |key| key.sign(message))
     }
 
     /// Verifies such a proof with any of the keys. Without keys, no proof is needed.
-    pub fn proves(&self, of: &[u8], proof: &[u8]) -> bool {
-        self.0.is_empty() || self.0.iter().any(|key| key.signed(of, proof))
+    pub fn proves(&self, message: &[u8], proof: &[u8]) -> bool {
+        self.0.is_empty() || self.0.iter().any(|key| key.signed(message, proof))
     }
 
     /// The keys. The first one encrypts.

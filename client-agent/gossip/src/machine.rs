@@ -203,6 +203,11 @@ pub enum ForceLeaveError {
 }
 
 /// The state machine of gossip.
+///
+/// Its owner passes each packet to [`Machine::handle_packet`], and calls
+/// [`Machine::handle_timeout`] at [`Machine::next_wakeup`]. After changing the machine, the owner
+/// carries out what [`Machine::poll_effect`] returns, and reads the wakeup again. A late timeout
+/// counts as a pause of this process.
 pub struct Machine {
     timing: Timing,
     rng: SmallRng,

@@ -51,8 +51,10 @@ pub fn seal(old: &Secret, new: &Secret, nonce: [u8; NONCE_LEN]) -> Option<Vec<u8
 
 /// Opens a sealed secret if the old one is among `known`. Returns the old and the new one.
 pub(super) fn open(sealed: &[u8], known: &[Secret]) -> Option<(Secret, Secret)> {
-    let (of, sealed) = sealed.split_first_chunk::<32>()?;
-    let old = known.iter().find(|secret| fingerprint(secret) == *of)?;
+    let (old_fingerprint, sealed) = sealed.split_first_chunk::<32>()?;
+    let old = known
+        .iter()
+        .find(|secret| fingerprint(secret) == *old_fingerprint)?;
     let new = String::from_utf8(envelope(old)?.open(sealed).ok()?).ok()?;
     Some((old.clone(), Secret(new)))
 }

@@ -9,8 +9,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use causeway_agent::acl::{AclError, TokenIdentity};
-use causeway_agent::tunnel::host::Host;
-use causeway_agent::tunnel::{Asker, Demand, Family, Tunnel};
 use causeway_api::filter_fields::Shape;
 use causeway_api::render::{Rendering, Seq};
 use causeway_proto::access::{self, Access, Authorizer, Permission, TokenKind};
@@ -19,6 +17,8 @@ use causeway_proto::meta::{Consistency, MAX_WAIT, Meta, ResponseMeta, Source};
 use causeway_proto::rejection::Reason;
 use causeway_proto::trace::Trace;
 use causeway_proto::{audit, member, registration};
+use causeway_tunnel::host::Host;
+use causeway_tunnel::{Asker, Demand, Family, Tunnel};
 use futures::future::BoxFuture;
 use http::{HeaderMap, Method, StatusCode};
 use serde::Serialize;

@@ -957,7 +957,7 @@ pub(crate) fn context(servers: &Servers) -> (Context, Arc<FakeRegistry>) {
         members: Arc::new(FakeMembers::new(false)),
         views: Some(Arc::new(FakeViews)),
         events: causeway_agent::events::fake::agent(&causeway_agent::events::fake::Echo::new()),
-        failover: None,
+        resolver: None,
         tunnel: None,
         federation: None,
         info: Arc::new(info),

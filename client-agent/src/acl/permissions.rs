@@ -68,13 +68,13 @@ impl Authorizers {
         let node = |name: &str| authorizer.node(name, Access::Read);
         let service = |name: &str| authorizer.service(name, Access::Read);
         let instance = |instance: &ServiceHealth| {
-            instance.node.iter().all(|of| node(&of.name))
-                && instance.service.iter().all(|of| service(&of.name))
+            instance.node.iter().all(|entry| node(&entry.name))
+                && instance.service.iter().all(|entry| service(&entry.name))
         };
         match content {
             Change::ServiceHealth(change) => change.upsert.iter().all(instance),
             Change::Names(change) => change.upsert.iter().all(|name| service(name)),
-            Change::Node(change) => change.node.iter().all(|of| node(&of.name)),
+            Change::Node(change) => change.node.iter().all(|entry| node(&entry.name)),
             Change::Heartbeat(_) => true,
         }
     }

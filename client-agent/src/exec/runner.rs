@@ -9,7 +9,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use causeway_api::exec_job::{Call, Job, Run};
+use causeway_api::exec_job::{Call, ExecSpec, Run};
 use causeway_proto::channel::Channel;
 use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::kv::{ApplyRequest, GetRequest, Verb};
@@ -108,7 +108,7 @@ impl Dependencies {
 
     /// Reads the job from any server first, since all agents read it at once, then from the leader
     /// if that server does not have it yet.
-    async fn job(&self, call: &Call) -> Result<Job, JobError> {
+    async fn job(&self, call: &Call) -> Result<ExecSpec, JobError> {
         let key = call.job_key();
         for consistency in [Consistency::Stale, Consistency::Default] {
             let meta = Meta {
@@ -132,7 +132,8 @@ impl Dependencies {
                 .into_inner()
                 .entry
             {
-                return Job::read(&entry.value).map_err(|reason| JobError::Garbled { key, reason });
+                return ExecSpec::read(&entry.value)
+                    .map_err(|reason| JobError::Garbled { key, reason });
             }
         }
         Err(JobError::Missing(key))
@@ -168,7 +169,7 @@ impl Dependencies {
 
     /// Runs a job until it ends. Its process group is killed if its output can no longer be
     /// written.
-    async fn run(&self, call: &Call, job: Job) -> Result<i32, JobError> {
+    async fn run(&self, call: &Call, job: ExecSpec) -> Result<i32, JobError> {
         let (mut command, what, _file) = prepare(job.run).await?;
         tracing::info!(session = call.session, what, "remote exec: job started");
         command

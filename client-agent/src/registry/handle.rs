@@ -170,6 +170,13 @@ pub fn save_all(dir: &Path, node: &str, registrations: Vec<Registration>) -> io:
 }
 
 /// The services and checks of this agent. Cheap to clone; clones share the state.
+///
+/// The node opens it, adds the definitions of its configuration, and calls
+/// [`Registry::retain_config`]. At shutdown it calls [`Registry::flush`]. The registry never calls
+/// a server: anti-entropy follows [`Registry::changed`] and writes to the catalog.
+///
+/// One thread writes the files in the order of the registrations. Readers see a change before it is
+/// on disk, so after a failed write it is in effect but may not survive a restart.
 #[derive(Clone)]
 pub struct Registry {
     inner: Arc<Inner>,
@@ -179,7 +186,7 @@ struct Inner {
     state: Mutex<State>,
     published: ArcSwap<Local>,
     changed: watch::Sender<u64>,
-    disk: Option<mpsc::Sender<Job>>,
+    disk: Option<mpsc::Sender<QueuedWrite>>,
     runs: mpsc::Sender<RunRequest>,
     /// Until the runner of checks takes it.
     run_requests: Mutex<Option<mpsc::Receiver<RunRequest>>>,
@@ -194,7 +201,7 @@ pub struct RunRequest {
     pub done: oneshot::Sender<(Status, String)>,
 }
 
-struct Job {
+struct QueuedWrite {
     writes: Vec<FileWrite>,
     /// Whether to sync the files to disk before `done`.
     sync: bool,
@@ -248,7 +255,7 @@ impl Registry {
             // written.
             std::thread::Builder::new()
                 .name("registry-disk".into())
-                .spawn(move || write_jobs(&dir, jobs))
+                .spawn(move || write_queued(&dir, jobs))
                 .map_err(OpenError::Thread)?;
             disk = Some(sender);
         }
@@ -473,7 +480,7 @@ impl Registry {
     /// Saves a hint for a restart asynchronously; skipped if the write queue is full.
     fn hint(&self, effect: &Effect, now: Instant) {
         if let Some(permit) = self.inner.disk.as_ref().and_then(|d| d.try_reserve().ok()) {
-            permit.send(Job {
+            permit.send(QueuedWrite {
                 writes: vec![write_of(effect, now)],
                 sync: false,
                 done: None,
@@ -501,7 +508,7 @@ impl Registry {
         if !effects.is_empty()
             && let Some(permit) = self.inner.disk.as_ref().and_then(|d| d.try_reserve().ok())
         {
-            permit.send(Job {
+            permit.send(QueuedWrite {
                 writes: effects.iter().map(|e| write_of(e, now)).collect(),
                 sync: true,
                 done: None,
@@ -514,7 +521,7 @@ impl Registry {
         let Some(disk) = &self.inner.disk else { return };
         let (done, written) = oneshot::channel();
         if disk
-            .send(Job {
+            .send(QueuedWrite {
                 writes: Vec::new(),
                 sync: false,
                 done: Some(done),
@@ -575,7 +582,7 @@ impl Registry {
                 return Ok(());
             }
             let writes = effects.iter().map(|e| write_of(e, now)).collect();
-            permit.send(Job {
+            permit.send(QueuedWrite {
                 writes,
                 sync: true,
                 done: Some(done),
@@ -624,7 +631,7 @@ fn write_of(effect: &Effect, now: Instant) -> FileWrite {
     }
 }
 
-fn write_jobs(dir: &Path, mut jobs: mpsc::Receiver<Job>) {
+fn write_queued(dir: &Path, mut jobs: mpsc::Receiver<QueuedWrite>) {
     while let Some(job) = jobs.blocking_recv() {
         let mut outcome = Ok(());
         for write in &job.writes {

@@ -138,14 +138,6 @@ impl Local {
             .values()
             .filter(move |c| c.check.service_id == service_id)
     }
-
-    /// The worst status of a service's checks; passing if it has none.
-    pub fn service_status(&self, service_id: &str) -> Status {
-        self.checks_of(service_id)
-            .map(|c| c.status)
-            .max()
-            .unwrap_or(Status::Passing)
-    }
 }
 
 /// An effect on disk.
@@ -268,14 +260,14 @@ impl State {
 
     /// Copies the service's name and tags to its checks, including those registered separately or
     /// earlier.
-    fn label_checks(&mut self, of: &LocalService) {
-        let name = &of.service.name;
-        let tags = &of.service.tags;
+    fn label_checks(&mut self, owner: &LocalService) {
+        let name = &owner.service.name;
+        let tags = &owner.service.tags;
         let other =
             |c: &&Arc<LocalCheck>| c.check.service_name != *name || c.check.service_tags != *tags;
         let stale: Vec<_> = self
             .local
-            .checks_of(&of.service.id)
+            .checks_of(&owner.service.id)
             .filter(other)
             .cloned()
             .collect();
@@ -512,11 +504,11 @@ impl State {
         let (id, name, what) = match service {
             None => (NODE_MAINTENANCE.to_owned(), "Node Maintenance Mode", "node"),
             Some(service) => {
-                let Some(of) = self.local.services.get(service) else {
+                let Some(owner) = self.local.services.get(service) else {
                     return Err(ChangeError::NoService(service.to_owned()));
                 };
                 if token.get().is_none() {
-                    token = of.token.clone();
+                    token = owner.token.clone();
                 }
                 (
                     format!("{SERVICE_MAINTENANCE_PREFIX}{service}"),

@@ -39,19 +39,19 @@ struct Past<'a> {
 impl<'a> Past<'a> {
     fn undo(&mut self, change: &'a Change) {
         match &change.change {
-            Some(What::Health(of)) => {
+            Some(What::Health(details)) => {
                 self.checks
-                    .entry((&of.node, &of.service_id))
+                    .entry((&details.node, &details.service_id))
                     .or_default()
-                    .insert(&of.check_id, &of.was);
+                    .insert(&details.check_id, &details.was);
             }
-            Some(What::Registration(of)) => {
+            Some(What::Registration(details)) => {
                 // The journal has no tags, so an instance that is gone counts for every target.
                 let instance = self
                     .instances
-                    .entry((&of.node, &of.service_id))
+                    .entry((&details.node, &details.service_id))
                     .or_insert((true, true));
-                instance.0 = of.action() != Action::Added;
+                instance.0 = details.action() != Action::Added;
             }
             _ => {}
         }

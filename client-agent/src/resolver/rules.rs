@@ -757,7 +757,8 @@ impl Plan {
         let mut fallbacks: Vec<Fallback> = Vec::new();
         for ((id, is_pinned), cost) in named {
             let is_always_followed = self.shares.contains_key(&*id.datacenter)
-                || rule.nearest && serving.is_some_and(|of| of.datacenter == id.datacenter);
+                || rule.nearest
+                    && serving.is_some_and(|current| current.datacenter == id.datacenter);
             if fallbacks.len() >= MAX_FALLBACKS && !is_always_followed {
                 if !errors.contains(&RuleError::TooManyTargets) {
                     errors.push(RuleError::TooManyTargets);

@@ -304,8 +304,8 @@ impl Catalog for Fake {
             .get("dc1")
             .into_iter()
             .flat_map(|i| i.values());
-        let of = all.filter(|i| i.service.as_ref().unwrap().name == name);
-        let instances = of
+        let matching = all.filter(|i| i.service.as_ref().unwrap().name == name);
+        let instances = matching
             .map(|i| ServiceNode {
                 node: i.node.clone(),
                 service: i.service.clone(),
@@ -344,13 +344,13 @@ impl Catalog for Fake {
         let node = request.into_inner().node;
         let world = self.world.lock().unwrap();
         let all = world.instances.get(&dc).into_iter().flatten();
-        let of: Vec<&ServiceHealth> = all
+        let matching: Vec<&ServiceHealth> = all
             .filter(|((name, _), _)| *name == node)
             .map(|(_, i)| i)
             .collect();
-        let services = of.iter().filter_map(|i| i.service.clone()).collect();
+        let services = matching.iter().filter_map(|i| i.service.clone()).collect();
         Ok(Response::new(NodeServicesReply {
-            node: of.first().and_then(|i| i.node.clone()),
+            node: matching.first().and_then(|i| i.node.clone()),
             services,
         }))
     }

@@ -130,6 +130,13 @@ impl Topic for NamesContent {
 }
 
 /// All views of this agent. Cheap to clone.
+///
+/// After [`Views::start`], its owner calls [`Views::set_token`] and then [`Views::save_in`]. All
+/// clones read with that one token, so whoever answers a client with another token must check that
+/// client's permissions.
+///
+/// A reader tries [`Views::cached_service`], which never waits, and then [`Views::live_service`],
+/// which opens the view. Readers never close a view. [`crate::views`] says when one is dropped.
 #[derive(Clone)]
 pub struct Views(Arc<Inner>, Option<Trace>);
 

@@ -112,7 +112,7 @@ impl ViewVersion {
     }
 
     /// Invalidates everything cached from the view.
-    pub(crate) fn invalidate(&self) {
+    pub fn invalidate(&self) {
         self.version.fetch_add(1, Ordering::AcqRel);
     }
 

@@ -169,22 +169,22 @@ fn bootstrap(input: &Input) -> ExitCode {
 }
 
 fn set_agent_token(input: &Input) -> ExitCode {
-    let [of, secret] = input.operands.as_slice() else {
+    let [kind, secret] = input.operands.as_slice() else {
         return fail("Incorrect number of arguments");
     };
-    let path = match of.as_str() {
+    let path = match kind.as_str() {
         "default" | "agent" | "replication" | "dns" | "config_file_service_registration" => {
-            of.as_str()
+            kind.as_str()
         }
         "master" | "recovery" => "agent_master",
         _ => return fail("Unknown token type"),
     };
-    client::run(input, &format!("Failed to set ACL token {of:?}"), |api| {
+    client::run(input, &format!("Failed to set ACL token {kind:?}"), |api| {
         api.put(
             &format!("/v1/agent/token/{path}"),
             json!({ "Token": secret }).to_string(),
         )?;
-        print_out(&format!("ACL token {of:?} set successfully\n"));
+        print_out(&format!("ACL token {kind:?} set successfully\n"));
         Ok(ExitCode::SUCCESS)
     })
 }

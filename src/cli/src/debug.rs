@@ -274,7 +274,7 @@ impl Recorder<'_> {
 
     /// Records data that does not change.
     fn record_static(&self, own: Value) {
-        let of = |what: &str, path: &str| {
+        let capture = |what: &str, path: &str| {
             self.options
                 .captures(what)
                 .then(|| (format!("{what}.json"), self.api.get(path)))
@@ -284,9 +284,9 @@ impl Recorder<'_> {
             .captures("agent")
             .then(|| ("agent.json".to_owned(), Ok(own)));
         let all = [
-            of("host", "/v1/agent/host"),
+            capture("host", "/v1/agent/host"),
             own,
-            of("cluster", "/v1/agent/members?wan=1"),
+            capture("cluster", "/v1/agent/members?wan=1"),
         ];
         for (name, value) in all.into_iter().flatten() {
             let written = value.map_err(|e| e.to_string());

@@ -69,7 +69,7 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The command to run, and the selected nodes.
 #[derive(Debug)]
-struct Job {
+struct Execution {
     prefix: String,
     command: String,
     args: Vec<String>,
@@ -81,7 +81,7 @@ struct Job {
     verbose: bool,
 }
 
-impl Job {
+impl Execution {
     fn read(input: &Input, stdin: &mut dyn Read) -> Result<Self, String> {
         let time = |name, default| {
             let nanos = input.duration(name, default)?;
@@ -171,7 +171,7 @@ fn filters(input: &Input) -> Result<String, String> {
 /// Meaning of a key beside the job.
 #[derive(Debug, PartialEq, Eq)]
 enum JobEvent<'a> {
-    Job,
+    Spec,
     Acknowledged(&'a str),
     Ended(&'a str),
     /// A chunk of output; empty: a heartbeat.
@@ -182,7 +182,7 @@ enum JobEvent<'a> {
 /// Parses a key, relative to the job's directory.
 fn parse_key(key: &str) -> JobEvent<'_> {
     if key == "job" {
-        return JobEvent::Job;
+        return JobEvent::Spec;
     }
     if let Some(node) = key.strip_suffix("/ack") {
         return JobEvent::Acknowledged(node);
@@ -208,7 +208,7 @@ fn lines(node: &str, arrow: bool, text: &str) -> String {
 }
 
 fn run(input: &Input) -> ExitCode {
-    let job = match Job::read(input, &mut std::io::stdin()) {
+    let job = match Execution::read(input, &mut std::io::stdin()) {
         Ok(job) => job,
         Err(text) => return fail(&text),
     };
@@ -259,7 +259,7 @@ fn run(input: &Input) -> ExitCode {
 /// Creates a session on the agent's node, or on a server in another datacenter.
 async fn session(
     api: &Api,
-    job: &Job,
+    job: &Execution,
     own: &AgentConfig,
     elsewhere: Option<&str>,
 ) -> Result<String, ApiError> {
@@ -290,7 +290,7 @@ async fn session(
     store::create_session(api, &session).await
 }
 
-async fn run_job(api: &Api, job: &Job, session: &str) -> Result<ExitCode, String> {
+async fn run_job(api: &Api, job: &Execution, session: &str) -> Result<ExitCode, String> {
     let dir = join(&[&job.prefix, session]);
     let spec = job.spec().to_string().into_bytes();
     match store::put(
@@ -347,7 +347,7 @@ struct Tally {
 }
 
 /// Prints results until no node has reported any for the configured time.
-async fn follow(api: &Api, job: &Job, dir: &str, tally: &mut Tally) -> Result<(), String> {
+async fn follow(api: &Api, job: &Execution, dir: &str, tally: &mut Tally) -> Result<(), String> {
     let began = Instant::now();
     let mut index = 0;
     let mut seen = BTreeSet::new();
@@ -411,7 +411,13 @@ fn unread(key: &str, reason: &dyn std::fmt::Display) -> String {
 }
 
 /// Prints the contents of a key; `false`: it is no result of a node.
-async fn print_result(api: &Api, job: &Job, key: &str, short: &str, tally: &mut Tally) -> bool {
+async fn print_result(
+    api: &Api,
+    job: &Execution,
+    key: &str,
+    short: &str,
+    tally: &mut Tally,
+) -> bool {
     let value = async || match store::get(api, key, BlockingOptions::default()).await {
         Ok((Some(pair), _)) => Some(pair.value),
         Ok((None, _)) => {
@@ -425,7 +431,7 @@ async fn print_result(api: &Api, job: &Job, key: &str, short: &str, tally: &mut 
     };
 
     match parse_key(short) {
-        JobEvent::Job => false,
+        JobEvent::Spec => false,
         JobEvent::Acknowledged(node) => {
             tally.taken += 1;
             if job.verbose {
@@ -473,13 +479,17 @@ async fn print_result(api: &Api, job: &Job, key: &str, short: &str, tally: &mut 
 mod tests {
     use super::*;
 
-    fn job(flags: &[(&'static str, &str)], operands: &[&str], stdin: &str) -> Result<Job, String> {
-        Job::read(&Input::of(flags, operands), &mut stdin.as_bytes())
+    fn job(
+        flags: &[(&'static str, &str)],
+        operands: &[&str],
+        stdin: &str,
+    ) -> Result<Execution, String> {
+        Execution::read(&Input::of(flags, operands), &mut stdin.as_bytes())
     }
 
     #[test]
     fn jobs_are_written_as_consul_does() {
-        let spec = |job: Result<Job, String>| job.unwrap().spec().to_string();
+        let spec = |job: Result<Execution, String>| job.unwrap().spec().to_string();
         assert_eq!(
             spec(job(&[], &["uptime", "-p"], "")),
             r#"{"Command":"uptime -p","Args":null,"Script":null,"Wait":2000000000}"#
@@ -537,7 +547,7 @@ mod tests {
     #[test]
     fn keys_tell() {
         for (key, expected) in [
-            ("job", JobEvent::Job),
+            ("job", JobEvent::Spec),
             ("n1/ack", JobEvent::Acknowledged("n1")),
             ("n1/exit", JobEvent::Ended("n1")),
             ("n1/out/00000", JobEvent::Output("n1")),

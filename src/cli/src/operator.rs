@@ -4,7 +4,7 @@
 use std::process::ExitCode;
 
 use causeway_api::documents::operator::{
-    AutopilotConfig, AutopilotState, FeatureLevels, Job, RaftConfiguration, Usage,
+    AutopilotConfig, AutopilotState, FeatureLevels, JobReport, RaftConfiguration, Usage,
 };
 use causeway_util::{boolean, duration};
 use serde_json::Value;
@@ -253,7 +253,7 @@ fn jobs(input: &Input) -> ExitCode {
             .map(str::to_owned)
             .to_vec(),
         ];
-        for job in document::<Vec<Job>>(&found)? {
+        for job in document::<Vec<JobReport>>(&found)? {
             let ago = |ms: u64| format!("{:.1}s ago", ms as f64 / 1000.0);
             let queue = match (job.queue, job.bound) {
                 (0, 0) => "-".to_owned(),

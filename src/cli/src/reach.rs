@@ -8,8 +8,8 @@ use std::io::Write;
 use std::net::IpAddr;
 use std::process::{ExitCode, Stdio};
 
-use causeway_agent::tunnel::address::{PROBE_ADDRESS, REDIRECT_PORT, is_virtual, network};
 use causeway_api::documents::exports::TunnelHost;
+use causeway_tunnel::address::{PROBE_ADDRESS, REDIRECT_PORT, is_virtual, network};
 use causeway_util::network::{self, Network};
 
 use super::args::printable::cell;

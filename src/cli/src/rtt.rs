@@ -37,8 +37,8 @@ fn pair(
     all: &[(String, String, Coordinate)],
     nodes: &[String; 2],
 ) -> Result<(Coordinate, Coordinate), String> {
-    let of = |node: &String| all.iter().filter(|e| e.0 == *node).collect::<Vec<_>>();
-    let [a, b] = nodes.each_ref().map(of);
+    let entries_of = |node: &String| all.iter().filter(|e| e.0 == *node).collect::<Vec<_>>();
+    let [a, b] = nodes.each_ref().map(entries_of);
     for (found, node) in [(&a, &nodes[0]), (&b, &nodes[1])] {
         if found.is_empty() {
             return Err(format!("Could not find a coordinate for node {node:?}"));

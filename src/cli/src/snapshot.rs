@@ -336,10 +336,10 @@ fn prefixes(
                 .take(depth)
                 .collect::<Vec<_>>()
                 .join("/");
-            let of = found.entry(prefix).or_default();
-            *of = (
-                of.0 + 1,
-                of.1 + (entry.key.len() + entry.value.len()) as u64,
+            let usage = found.entry(prefix).or_default();
+            *usage = (
+                usage.0 + 1,
+                usage.1 + (entry.key.len() + entry.value.len()) as u64,
             );
         }
     }
@@ -351,12 +351,12 @@ fn table(found: &BTreeMap<String, (u64, u64)>) -> String {
         vec![name.to_owned(), count.to_string(), size.to_string()]
     };
     let mut rows = vec![["Key Name", "Count", "Size"].map(str::to_owned).to_vec()];
-    rows.extend(found.iter().map(|(name, of)| row(name, *of)));
+    rows.extend(found.iter().map(|(name, usage)| row(name, *usage)));
     rows.push(row(
         "Total",
         found
             .values()
-            .fold((0, 0), |sum, of| (sum.0 + of.0, sum.1 + of.1)),
+            .fold((0, 0), |sum, usage| (sum.0 + usage.0, sum.1 + usage.1)),
     ));
     columns(&rows)
 }
@@ -400,17 +400,17 @@ mod tests {
         };
         state.extend(end.encode_length_delimited_to_vec());
         state.extend(b"\x07\xff\xff\xff");
-        let of = |depth, only| {
+        let breakdown = |depth, only| {
             prefixes(&state, depth, only)
                 .unwrap()
                 .into_iter()
                 .collect::<Vec<_>>()
         };
         assert_eq!(
-            of(1, ""),
+            breakdown(1, ""),
             [("app".to_owned(), (3, 49)), ("top".to_owned(), (1, 13))]
         );
-        assert_eq!(of(2, "app/a"), [("app/a".to_owned(), (2, 34))]);
+        assert_eq!(breakdown(2, "app/a"), [("app/a".to_owned(), (2, 34))]);
         assert!(prefixes(b"\xff\xff\xff", 2, "").is_err());
         assert!(table(&prefixes(&state, 1, "").unwrap()).contains("Total"));
         let printed = std::cell::RefCell::new(String::new());

@@ -50,7 +50,7 @@ fn written(value: &Value) -> String {
 }
 
 fn interfaces() -> [Interface; 3] {
-    let of = |name: &str, ip: [u8; 4], bits, default| Interface {
+    let interface = |name: &str, ip: [u8; 4], bits, default| Interface {
         name: name.into(),
         ip: ip.into(),
         bits,
@@ -58,11 +58,11 @@ fn interfaces() -> [Interface; 3] {
         default,
     };
     [
-        of("lo", [127, 0, 0, 1], 8, false),
-        of("eth0", [10, 1, 2, 3], 16, true),
+        interface("lo", [127, 0, 0, 1], 8, false),
+        interface("eth0", [10, 1, 2, 3], 16, true),
         Interface {
             ip: "fe80::1".parse().unwrap_or([0; 4].into()),
-            ..of("eth1", [0; 4], 64, false)
+            ..interface("eth1", [0; 4], 64, false)
         },
     ]
 }

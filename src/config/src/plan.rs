@@ -12,7 +12,7 @@ mod gossip;
 mod identity;
 pub mod listeners;
 mod network;
-pub mod offers;
+pub mod ports;
 pub mod sockaddr;
 pub mod sources;
 pub(crate) mod tls;
@@ -81,6 +81,9 @@ pub struct UnixPlan {
 }
 
 /// All settings of a process, computed without side effects.
+///
+/// Its options have been checked against each other, but no port has been bound, so a start can
+/// still fail. A reload computes a new plan from the same sources.
 #[derive(Clone)]
 pub struct Plan {
     /// The underlying settings, for components that read further options.
@@ -171,7 +174,7 @@ pub struct Plan {
     /// Datacenters that may answer for names of this one; `None`: all.
     pub imports: Option<Imports>,
     /// Services of other datacenters that this agent offers at ordinary addresses.
-    pub offers: Vec<offers::Offer>,
+    pub listeners: Vec<listeners::Listener>,
     /// Key prefixes replicated from other datacenters.
     pub kv_replication: Vec<Job>,
     /// Tokens to create together with the first one.
@@ -246,7 +249,7 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
         config_entries,
         exports: exports::exports(s, &datacenter)?,
         imports: exports::imports(s, &datacenter)?,
-        offers: offers::offers(s, &datacenter)?,
+        listeners: listeners::listeners(s, &datacenter)?,
         kv_replication: exports::kv_replication(s, &datacenter)?,
         initial_tokens: tokens::initial(s)?,
         definitions,

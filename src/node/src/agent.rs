@@ -7,15 +7,10 @@ use causeway_agent::acl::Acls;
 use causeway_agent::checks::{self, Checks, TlsInUse};
 use causeway_agent::coordinates;
 use causeway_agent::events::Events;
-use causeway_agent::failover::Failover;
 use causeway_agent::registry::{ChangeError, Policy, RegisterError, Registry, Secret, Source};
+use causeway_agent::resolver::runtime::Resolver;
 use causeway_agent::servers::Servers;
 use causeway_agent::sync::{self, AntiEntropy, NodeInfo, PauseGuard, VERSION_META};
-use causeway_agent::tunnel::callers::CallerRules;
-use causeway_agent::tunnel::{
-    AdmissionParts, FileBudget, Tunnel, TunnelParts, TunnelServer, TunnelServerParts, admitting,
-    vouching,
-};
 use causeway_agent::views::{self, Views};
 use causeway_config::options::{ConfigError, table as t};
 use causeway_config::plan::Plan;
@@ -29,6 +24,11 @@ use causeway_proto::catalog::Check;
 use causeway_proto::channel::Channel;
 use causeway_proto::member::Members;
 use causeway_rpc::bundle::{Scope, bundled};
+use causeway_tunnel::CallerRules;
+use causeway_tunnel::{
+    AdmissionParts, FileBudget, Tunnel, TunnelParts, TunnelServer, TunnelServerParts, admitting,
+    vouching,
+};
 use tokio::sync::{broadcast, watch};
 
 use super::error::StartError;
@@ -53,7 +53,7 @@ pub(super) struct Agent {
     /// `None`: access control is off.
     pub(super) acls: Option<Acls>,
     pub(super) views: Views,
-    pub(super) failover: Failover,
+    pub(super) resolver: Resolver,
     /// Connections from this datacenter to services of others.
     pub(super) tunnel: Tunnel,
     /// Connections from other datacenters to services of this one.
@@ -221,7 +221,7 @@ pub(super) async fn start(
         }));
     }
     sync.set_views(views.clone());
-    let failover = Failover::start(
+    let resolver = Resolver::start(
         acl.with_token(channel.clone(), Tokens::dns),
         views.clone(),
         (&plan.node_name, plan.locality.clone()),
@@ -283,7 +283,7 @@ pub(super) async fn start(
         &plan.datacenter,
     );
     let parts = TunnelParts {
-        failover: failover.clone(),
+        resolver: resolver.clone(),
         files,
         views: views.clone(),
         channel: channel.clone(),
@@ -295,18 +295,18 @@ pub(super) async fn start(
             .iter()
             .map(|name| name.to_lowercase())
             .collect(),
-        offers: plan.offers.iter().map(tunnel::offer).collect(),
+        listeners: plan.listeners.iter().map(tunnel::listener).collect(),
         names_file: plan.data_dir.as_ref().map(|dir| dir.join("remote-names")),
         local_ports: Arc::new(tunnel::local_ports(&registry, plan.advertise)),
     };
     let domain = plan.domain.trim_end_matches('.');
-    for offer in plan
-        .offers
+    for listener in plan
+        .listeners
         .iter()
-        .filter(|offer| offer.datacenter.eq_ignore_ascii_case(domain))
+        .filter(|listener| listener.datacenter.eq_ignore_ascii_case(domain))
     {
         tracing::warn!(
-            service = offer.service, address = %offer.address,
+            service = listener.service, address = %listener.address,
             "the service of a listener ends in the domain; name its datacenter instead, as in db.service.dc2"
         );
     }
@@ -318,7 +318,7 @@ pub(super) async fn start(
         false => {
             let sources = causeway_dns::Sources {
                 views: views.clone(),
-                failover: Some(failover.clone()),
+                resolver: Some(resolver.clone()),
                 tunnel: Some(tunnel.clone()),
                 material: shared.materials.dns.clone(),
             };
@@ -337,7 +337,7 @@ pub(super) async fn start(
         channel,
         acls,
         views,
-        failover,
+        resolver,
         tunnel,
         services,
         tunnel_admission,

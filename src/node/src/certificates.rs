@@ -35,10 +35,10 @@ pub(super) fn files(plan: &Plan, files: &Files) -> Files {
 }
 
 /// Loads these files, which need no certificate if the servers issue it.
-pub(super) fn load(plan: &Plan, of: &Files) -> Result<Arc<Material>, LoadError> {
-    match plan.certificate_request.is_some() && of.cert.is_none() {
-        true => Material::for_agent(files(plan, of), &plan.domain),
-        false => Material::load(of.clone(), &plan.domain),
+pub(super) fn load(plan: &Plan, configured: &Files) -> Result<Arc<Material>, LoadError> {
+    match plan.certificate_request.is_some() && configured.cert.is_none() {
+        true => Material::for_agent(files(plan, configured), &plan.domain),
+        false => Material::load(configured.clone(), &plan.domain),
     }
 }
 
@@ -136,15 +136,17 @@ impl Materials {
         plan: &Plan,
     ) -> Result<Vec<(Arc<Material>, StagedMaterial)>, LoadError> {
         let mut staged = Vec::new();
-        let mut read =
-            |material: &Arc<Material>, of: &Files, role: Option<Role>| -> Result<(), LoadError> {
-                let read = material.stage(files(plan, of))?;
-                if let Some(role) = role {
-                    read.require(role, &plan.datacenter)?;
-                }
-                staged.push((material.clone(), read));
-                Ok(())
-            };
+        let mut read = |material: &Arc<Material>,
+                        configured: &Files,
+                        role: Option<Role>|
+         -> Result<(), LoadError> {
+            let read = material.stage(files(plan, configured))?;
+            if let Some(role) = role {
+                read.require(role, &plan.datacenter)?;
+            }
+            staged.push((material.clone(), read));
+            Ok(())
+        };
 
         if let (Some(material), Some(files)) = (&self.rpc, &plan.tls) {
             read(material, files, plan.server.then_some(Role::Server))?;

@@ -303,7 +303,12 @@ impl DataDir {
         }
 
         match &self.consul {
-            Some(of) => consul::take_over(&of.path, &dir, &of.node_name, of.keyring),
+            Some(predecessor) => consul::take_over(
+                &predecessor.path,
+                &dir,
+                &predecessor.node_name,
+                predecessor.keyring,
+            ),
             None => Ok(()),
         }
     }

@@ -175,7 +175,7 @@ fn tags(plan: &Plan, node_id: &str) -> BTreeMap<String, String> {
         .map(|(name, value)| name.len() + value.len())
         .sum();
     let sockets: Vec<SocketAddr> = plan
-        .listeners()
+        .sockets()
         .iter()
         .map(|listener| listener.addr)
         .collect();

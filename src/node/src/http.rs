@@ -158,7 +158,7 @@ pub(super) async fn start(shared: &Shared, parts: Parts) -> Result<Api, StartErr
         members: Arc::new(adapters::MembersAdapter(parts.gossip)),
         views: Some(Arc::new(adapters::ViewsAdapter(agent.views.clone()))),
         events: agent.events.clone(),
-        failover: Some(agent.failover.clone()),
+        resolver: Some(agent.resolver.clone()),
         tunnel: Some(agent.tunnel.clone()),
         federation: parts.gateway.map(|gateway| {
             Arc::new(gateway::GatewayAdapter(gateway)) as Arc<dyn FederationBackend>

@@ -32,6 +32,10 @@ pub const END_WITH_STDIN: &str = "CAUSEWAY_END_WITH_STDIN";
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// The running components.
+///
+/// [`Node::run_until_shutdown`] stops them in order. The gateway and the server drain before the
+/// shared token ends the other tasks, and the registry is flushed after that. These steps have
+/// deadlines, so a component that hangs does not hold up the shutdown.
 pub(super) struct Node {
     pub(super) shared: Arc<Shared>,
     pub(super) gossip: Gossip,

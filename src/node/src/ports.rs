@@ -4,7 +4,7 @@
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 
 use causeway_config::plan::Plan;
-use causeway_config::plan::listeners::{Listener, Protocol};
+use causeway_config::plan::ports::{Protocol, Socket};
 
 /// A port is not available.
 #[derive(Debug, thiserror::Error)]
@@ -20,8 +20,8 @@ pub struct PortError {
 
 /// Binds and releases every address that the plan listens on.
 pub fn probe(plan: &Plan) -> Result<(), PortError> {
-    plan.listeners().into_iter().try_for_each(
-        |Listener {
+    plan.sockets().into_iter().try_for_each(
+        |Socket {
              key,
              addr,
              protocol,

@@ -293,7 +293,7 @@ mod tests {
         let plan = planned(negative);
         assert_eq!(
             [&t::LIMITS_KV_MAX_VALUE_SIZE, &t::LIMITS_TXN_MAX_REQ_LEN]
-                .map(|of| body_size(&plan, of)),
+                .map(|kind| body_size(&plan, kind)),
             [524_288, 7]
         );
         let warned = negative_sizes(&plan);

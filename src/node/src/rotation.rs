@@ -309,7 +309,7 @@ impl Rotation {
             }
         }
 
-        let of = self.issued_by(&old).await;
+        let outdated = self.issued_by(&old).await;
         let rewritten = match step {
             Step::Trust => {
                 let pem =
@@ -317,13 +317,13 @@ impl Rotation {
                 self.rewrite(move |text| succession::add(text, &old, &new, &pem))
                     .await
             }
-            Step::Retire if of.is_empty() => {
+            Step::Retire if outdated.is_empty() => {
                 self.rewrite(move |text| succession::remove(text, &old))
                     .await
             }
             _ => {
-                let pending = self.pending(&of);
-                self.renew(of, change.voucher.clone());
+                let pending = self.pending(&outdated);
+                self.renew(outdated, change.voucher.clone());
                 return Err(pending);
             }
         };
@@ -415,7 +415,7 @@ impl SettingsBackend for Rotation {
             let shared = &self.reloader.shared;
             let in_use = TokenKind::ALL
                 .into_iter()
-                .filter_map(|of| shared.acl.tokens.get(of));
+                .filter_map(|kind| shared.acl.tokens.get(kind));
             let in_use: Vec<_> = in_use.map(|secret| Secret(secret.to_string())).collect();
             let sources = self.reloader.sources.clone();
             let plan = shared.plan.clone();

@@ -90,8 +90,11 @@ pub(super) async fn start(
     }
 
     let gossip = neighbors.gossip.clone();
-    let proven: ProofCheck =
-        Arc::new(move |of, proof| gossip.get().is_some_and(|gossip| gossip.proves(of, proof)));
+    let proven: ProofCheck = Arc::new(move |message, proof| {
+        gossip
+            .get()
+            .is_some_and(|gossip| gossip.proves(message, proof))
+    });
     let channel = shared.limits.wrap(server.channel());
     let listen = (plan.rpc_port, "RPC (ports.server)");
     shared
@@ -220,7 +223,7 @@ mod tests {
 
     #[test]
     fn what_servers_are_told_of_calls_and_sessions() {
-        let of = |text: &str| {
+        let config_of = |text: &str| {
             let mut settings = Settings::default();
             settings.read_text("x.hcl", text, true).unwrap();
             let config = config(
@@ -235,12 +238,12 @@ mod tests {
             )
         };
         assert_eq!(
-            of("data_dir = \"/d\" server = true"),
+            config_of("data_dir = \"/d\" server = true"),
             (Duration::from_secs(7), Duration::from_secs(10), 10_000)
         );
         let own = "data_dir = \"/d\" server = true session_ttl_min = \"1s\" performance { rpc_hold_timeout = \"2s\" } limits { rpc_client_timeout = \"60s\" }";
         assert_eq!(
-            of(own),
+            config_of(own),
             (Duration::from_secs(2), Duration::from_secs(60), 1000)
         );
     }

@@ -8,16 +8,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use causeway_agent::registry::{Registry, Source};
 use causeway_agent::resolver::Matcher;
-use causeway_agent::tunnel::host::Host;
-use causeway_agent::tunnel::{
-    Gateways, GatewaysByName, LocalPorts, LocalServices, Offer, RegisteredService, naming_caller,
-};
-use causeway_config::plan::offers;
+use causeway_config::plan::listeners;
 use causeway_proto::access::Tokens;
 use causeway_proto::channel::Channel;
 use causeway_proto::member::{Members, tag};
 use causeway_proto::peer::Role;
 use causeway_rpc::dial::Dialer;
+use causeway_tunnel::host::Host;
+use causeway_tunnel::{
+    Gateways, GatewaysByName, Listener, LocalPorts, LocalServices, RegisteredService, naming_caller,
+};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -141,7 +141,7 @@ pub(super) fn local_ports(
 }
 
 /// Converts a block of `listeners`. Its name means what it means in DNS.
-pub(super) fn offer(block: &offers::Offer) -> Arc<Offer> {
+pub(super) fn listener(block: &listeners::Listener) -> Arc<Listener> {
     let tag = block.tag.as_deref();
     let subset = tag.and_then(|tag| tag.strip_suffix(".subset"));
     let matcher = Matcher::of_dns(tag.filter(|_| subset.is_none()), false);
@@ -151,7 +151,7 @@ pub(super) fn offer(block: &offers::Offer) -> Arc<Offer> {
         subset.unwrap_or_default(),
         matcher.selector().clone(),
     );
-    Arc::new(Offer::new(host, block.address, block.allow_from.clone()))
+    Arc::new(Listener::new(host, block.address, block.allow_from.clone()))
 }
 
 /// Looks up services in this agent's registry.

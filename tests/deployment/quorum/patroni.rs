@@ -6,10 +6,10 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use causeway_agent::tunnel::address;
-use causeway_agent::tunnel::host::{Host, Kind};
 use causeway_testkit::harness::{StopOnDrop, TEST_TIMEOUT, poll_delay, wait};
 use causeway_testkit::manual::code_block;
+use causeway_tunnel::address;
+use causeway_tunnel::host::{Host, Kind};
 use serde_json::json;
 use tempfile::TempDir;
 

@@ -83,7 +83,7 @@ pub struct Usage {
 /// A background job: an entry of `/v1/operator/jobs`, which Consul does not have.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Job {
+pub struct JobReport {
     /// The name.
     pub name: String,
     /// What the job does.

@@ -111,7 +111,7 @@ fn stage(change: impl FnOnce(&mut Config)) -> Stage {
     change(&mut config);
     let sources = Sources {
         views,
-        failover: None,
+        resolver: None,
         tunnel: None,
         material: Some(material.clone()),
     };

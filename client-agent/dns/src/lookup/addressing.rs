@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use causeway_agent::failover::{Failover, Selection};
+use causeway_agent::resolver::runtime::{Resolver, Selection};
 use causeway_agent::resolver::{Matcher, Place, Request, RuleError};
-use causeway_agent::tunnel::host::{Host, Kind};
-use causeway_agent::tunnel::{Addressing, Demand, Tunnel};
 use causeway_agent::views::{LiveValue, NodeView, ServiceView, ViewVersion};
 use causeway_proto::name::ANY;
 use causeway_proto::query::ExecuteReply;
 use causeway_proto::selector::{Selector, has_tag, named_port};
+use causeway_tunnel::host::{Host, Kind};
+use causeway_tunnel::{Addressing, Demand, Tunnel};
 use hickory_proto::rr::RecordType;
 
 use super::answer::{QueryContext, Setup};
@@ -30,9 +30,9 @@ pub struct ServiceName<'a> {
 
 impl ServiceName<'_> {
     /// `NAME.subset` names a subset if the service has one of that name, and otherwise a tag.
-    fn request(&self, setup: &Setup, failover: Option<&Failover>) -> Request {
+    fn request(&self, setup: &Setup, resolver: Option<&Resolver>) -> Request {
         let exists = |subset: &&str| {
-            failover.is_some_and(|failover| failover.rules().has_subset(self.service, subset))
+            resolver.is_some_and(|resolver| resolver.rules().has_subset(self.service, subset))
         };
         let subset = self
             .tag
@@ -43,7 +43,7 @@ impl ServiceName<'_> {
             subset: subset.map(Arc::from).unwrap_or_default(),
             place: match self.datacenter {
                 None => Place::Default,
-                Some(ANY) if failover.is_some() => Place::Any,
+                Some(ANY) if resolver.is_some() => Place::Any,
                 Some(name) => Place::Datacenter(name.into()),
             },
             matcher: Matcher::of_dns(
@@ -57,13 +57,13 @@ impl ServiceName<'_> {
     pub fn cached_selection(
         &self,
         setup: &Setup,
-        failover: Option<&Failover>,
+        resolver: Option<&Resolver>,
         now: Instant,
     ) -> Result<Option<Selection>, RuleError> {
-        match failover {
-            Some(failover) if failover.awaits_rules() => Ok(None),
-            Some(failover) => Ok(failover
-                .cached_selection(&self.request(setup, Some(failover)), now)?
+        match resolver {
+            Some(resolver) if resolver.awaits_rules() => Ok(None),
+            Some(resolver) => Ok(resolver
+                .cached_selection(&self.request(setup, Some(resolver)), now)?
                 .map(Selection::drawn)),
             None => Selection::without_rules(&setup.config.datacenter, &self.request(setup, None))
                 .map(Some),
@@ -74,17 +74,17 @@ impl ServiceName<'_> {
     pub async fn select(
         &self,
         setup: &Setup,
-        failover: Option<&Failover>,
+        resolver: Option<&Resolver>,
         deadline: Instant,
     ) -> Result<Selection, RuleError> {
-        let Some(failover) = failover else {
+        let Some(resolver) = resolver else {
             return Selection::without_rules(&setup.config.datacenter, &self.request(setup, None));
         };
         if self.tag.is_some_and(|tag| tag.ends_with(".subset")) {
-            failover.require_rules(deadline).await?;
+            resolver.require_rules(deadline).await?;
         }
-        failover
-            .decide(&self.request(setup, Some(failover)), deadline)
+        resolver
+            .decide(&self.request(setup, Some(resolver)), deadline)
             .await
             .map(Selection::drawn)
     }
@@ -96,7 +96,7 @@ pub struct Remote<'a> {
     host: Host,
     demand: Demand,
     /// Set for a client on another machine.
-    offered: Option<Addressing>,
+    at_listener: Option<Addressing>,
 }
 
 fn tunnel_to<'a>(setup: &'a Setup, context: &QueryContext, datacenter: &str) -> Option<&'a Tunnel> {
@@ -142,7 +142,7 @@ impl<'a> Remote<'a> {
     ) -> Option<Self> {
         let target = &selection.target;
         let Some(tunnel) = tunnel_to(setup, context, &target.id.datacenter) else {
-            return Self::offered(setup.tunnel.as_ref()?, context, selection, &live.value);
+            return Self::at_listener(setup.tunnel.as_ref()?, context, selection, &live.value);
         };
         let selected = target.select(&live.value).map(|one| &**one.instance);
         let demand = Demand::of(selected, live.age(now).is_none());
@@ -160,19 +160,19 @@ impl<'a> Remote<'a> {
             tunnel,
             host: Host::of_target(target, selector),
             demand,
-            offered: None,
+            at_listener: None,
         })
     }
 
     /// The answer for a client to which a listener offers the target, or the name that leads to it.
-    fn offered(
+    fn at_listener(
         tunnel: &'a Tunnel,
         context: &QueryContext,
         selection: &Selection,
         view: &ServiceView,
     ) -> Option<Self> {
         let client = context.from.filter(|_| !context.local)?;
-        if !tunnel.has_offer_for(client) {
+        if !tunnel.has_listener_for(client) {
             return None;
         }
         let (request, target) = (&selection.plan.request, &selection.target);
@@ -201,7 +201,7 @@ impl<'a> Remote<'a> {
             .chain([Host::of_target(target, selector)])
             .find_map(|host| {
                 Some(Self {
-                    offered: Some(tunnel.offered_addressing(&host, client, &assumed_ports)?),
+                    at_listener: Some(tunnel.listener_addressing(&host, client, &assumed_ports)?),
                     tunnel,
                     host,
                     demand: Demand::default(),
@@ -221,7 +221,7 @@ impl<'a> Remote<'a> {
             tunnel: tunnel_to(setup, context, datacenter)?,
             host: Host::new(datacenter, Kind::Node, &live.value.node.as_ref()?.name),
             demand: Demand::of([], live.age(now).is_none()),
-            offered: None,
+            at_listener: None,
         })
     }
 
@@ -233,7 +233,7 @@ impl<'a> Remote<'a> {
 
     /// The addressing, if it is known from memory.
     pub fn cached(&self) -> Option<Addressing> {
-        self.offered
+        self.at_listener
             .clone()
             .or_else(|| self.tunnel.cached_addressing(&self.host, &self.demand))
     }
@@ -242,9 +242,9 @@ impl<'a> Remote<'a> {
     pub async fn decide(remote: Option<Self>, deadline: Instant) -> Addressing {
         match remote {
             Some(Self {
-                offered: Some(offered),
+                at_listener: Some(at_listener),
                 ..
-            }) => offered,
+            }) => at_listener,
             Some(remote) => {
                 remote
                     .tunnel
@@ -262,7 +262,7 @@ impl<'a> Remote<'a> {
             tunnel,
             host,
             demand,
-            offered: None,
+            at_listener: None,
         }) = remote
         else {
             return Self::decide(remote, deadline).await;

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use causeway_agent::resolver::Matcher;
 use causeway_agent::sync::VERSION_META;
-use causeway_agent::tunnel::{Addressing, Tunnel};
 use causeway_agent::views::{NodeView, ServiceView, ViewError};
 use causeway_api::wan_address::{node_address, service_address};
 use causeway_proto::catalog::{Node, Service, ServiceHealth};
 use causeway_proto::name::is_dns;
 use causeway_proto::query::ExecuteReply;
 use causeway_proto::selector::{Selector, named_port};
+use causeway_tunnel::{Addressing, Tunnel};
 use causeway_util::duration;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
@@ -285,8 +285,8 @@ pub fn soa(
 ) -> Reply {
     let mut reply = ns(setup, context, servers, dc, rng);
     reply.authorities = std::mem::replace(&mut reply.answers, vec![setup.soa(context)]);
-    for (of, _) in &mut reply.glue {
-        *of = 0;
+    for (answer_index, _) in &mut reply.glue {
+        *answer_index = 0;
     }
     reply
 }
@@ -353,7 +353,7 @@ pub fn node(
     let is_requested = |t: RecordType| context.qtype == t || context.qtype == RecordType::ANY;
     let found = match addressing {
         Addressing::Virtual(address) => Addr::Ip((*address).into()),
-        Addressing::Offered(address) => Addr::Ip((*address.ip()).into()),
+        Addressing::Listener(address) => Addr::Ip((*address.ip()).into()),
         Addressing::Direct => parse_address(node_address(node, setup.translates(dc))),
         Addressing::Unavailable(_) | Addressing::Unknown(_) if context.qtype == RecordType::TXT => {
             Addr::Nowhere
@@ -426,40 +426,40 @@ type Numbered<'a> = (usize, &'a ServiceHealth, u16);
 pub fn service(
     setup: &Setup,
     context: &QueryContext,
-    of: ServiceLookup<'_>,
+    lookup: ServiceLookup<'_>,
     view: &ServiceView,
     first: Option<usize>,
     rng: &mut impl RngExt,
 ) -> Reply {
     let config = &setup.config;
-    let selected = of.matcher.select(of.dc, view).enumerate();
+    let selected = lookup.matcher.select(lookup.dc, view).enumerate();
     let mut instances: Vec<Numbered<'_>> = selected
         .map(|(n, one)| (n, &**one.instance, one.weight))
         .collect();
     if instances.is_empty() {
-        return if is_above_others(of, view) {
+        return if is_above_others(lookup, view) {
             no_data(setup, context)
         } else {
             missing(setup, context)
         };
     }
 
-    if of.reports_datacenter && context.qtype == RecordType::TXT {
+    if lookup.reports_datacenter && context.qtype == RecordType::TXT {
         let mut reply = Reply::empty(ResponseCode::NoError);
         // Fails for texts over 255 bytes. Names of datacenters are shorter.
-        let text = TXT::try_from(format!("datacenter={}", of.dc)).ok();
+        let text = TXT::try_from(format!("datacenter={}", lookup.dc)).ok();
         let record = |text| {
             Record::from_rdata(
                 context.owner.clone(),
-                config.ttl_of(of.name),
+                config.ttl_of(lookup.name),
                 RData::TXT(text),
             )
         };
         reply.answers.extend(text.map(record));
         return reply;
     }
-    let ttl = config.ttl_of(of.name);
-    if let Some(reply) = through_tunnel(setup, context, of, &instances, ttl) {
+    let ttl = config.ttl_of(lookup.name);
+    if let Some(reply) = through_tunnel(setup, context, lookup, &instances, ttl) {
         return reply;
     }
 
@@ -470,9 +470,9 @@ pub fn service(
         instances.swap(0, at);
     }
     if context.qtype == RecordType::SRV {
-        srv(setup, context, of, &instances, None)
+        srv(setup, context, lookup, &instances, None)
     } else {
-        addresses(setup, context, of, &instances, None)
+        addresses(setup, context, lookup, &instances, None)
     }
 }
 
@@ -481,24 +481,24 @@ pub fn service(
 fn through_tunnel(
     setup: &Setup,
     context: &QueryContext,
-    of: ServiceLookup<'_>,
+    lookup: ServiceLookup<'_>,
     instances: &[Numbered<'_>],
     ttl: u32,
 ) -> Option<Reply> {
-    match of.addressing {
+    match lookup.addressing {
         Addressing::Direct => None,
         Addressing::Virtual(address) => Some(at_address(
             setup,
             context,
-            of,
+            lookup,
             (*address, None),
             instances,
             ttl,
         )),
-        Addressing::Offered(at) => Some(at_address(
+        Addressing::Listener(at) => Some(at_address(
             setup,
             context,
-            of,
+            lookup,
             (*at.ip(), Some(at.port())),
             instances,
             ttl,
@@ -512,7 +512,7 @@ fn through_tunnel(
 fn at_address(
     setup: &Setup,
     context: &QueryContext,
-    of: ServiceLookup<'_>,
+    lookup: ServiceLookup<'_>,
     (address, only_port): (Ipv4Addr, Option<u16>),
     instances: &[Numbered<'_>],
     ttl: u32,
@@ -526,7 +526,7 @@ fn at_address(
                 .push(Record::from_rdata(context.owner.clone(), ttl, record));
         }
         RecordType::SRV => {
-            let Some(target) = setup.addr_name(address.into(), of.dc) else {
+            let Some(target) = setup.addr_name(address.into(), lookup.dc) else {
                 return no_data(setup, context);
             };
             // A port has the weight of all instances behind it.
@@ -535,7 +535,7 @@ fn at_address(
                 let port = instance
                     .service
                     .as_ref()
-                    .and_then(|service| u16::try_from(of.port(service)).ok());
+                    .and_then(|service| u16::try_from(lookup.port(service)).ok());
                 if let Some(port) = port.filter(|port| *port > 0) {
                     *weights.entry(only_port.unwrap_or(port)).or_default() += u32::from(*weight);
                 }
@@ -569,7 +569,7 @@ pub fn at_virtual_name(
 ) -> Reply {
     let address = match addressing {
         Addressing::Virtual(address) => *address,
-        Addressing::Offered(address) => *address.ip(),
+        Addressing::Listener(address) => *address.ip(),
         Addressing::Direct => return missing(setup, context),
         Addressing::Unavailable(reason) => return unavailable(reason),
         Addressing::Unknown(reason) => return unreachable(reason),
@@ -590,10 +590,10 @@ pub fn at_virtual_name(
 
 /// Whether other names exist below this one although the service or tag does not: `_tcp.service` is
 /// above the names of RFC 2782, and `ary.web.service` above those of the tag `prim.ary`.
-fn is_above_others(of: ServiceLookup<'_>, view: &ServiceView) -> bool {
-    let selector = of.matcher.selector();
+fn is_above_others(lookup: ServiceLookup<'_>, view: &ServiceView) -> bool {
+    let selector = lookup.matcher.selector();
     let Some(tag) = selector.tags.first().map(String::as_str) else {
-        return selector.port_name.is_empty() && of.name.starts_with('_');
+        return selector.port_name.is_empty() && lookup.name.starts_with('_');
     };
     let has_suffix = |full: &String| {
         full.to_lowercase()
@@ -637,7 +637,7 @@ pub fn prepared(
         .map(|(n, instance)| (n, instance, weight(instance).unwrap_or(1)))
         .collect();
     let name = found.service.to_lowercase();
-    let of = ServiceLookup {
+    let lookup = ServiceLookup {
         name: &name,
         matcher: &Matcher::default(),
         addressing,
@@ -649,13 +649,13 @@ pub fn prepared(
         .map(|ttl| u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX));
     let ttl = ttl.filter(|_| !found.dns_ttl.is_empty());
     let virtual_ttl = ttl.unwrap_or_else(|| setup.config.ttl_of(&name));
-    if let Some(reply) = through_tunnel(setup, context, of, &instances, virtual_ttl) {
+    if let Some(reply) = through_tunnel(setup, context, lookup, &instances, virtual_ttl) {
         return reply;
     }
     if context.qtype == RecordType::SRV {
-        srv(setup, context, of, &instances, ttl)
+        srv(setup, context, lookup, &instances, ttl)
     } else {
-        addresses(setup, context, of, &instances, ttl)
+        addresses(setup, context, lookup, &instances, ttl)
     }
 }
 
@@ -663,12 +663,12 @@ pub fn prepared(
 fn addresses(
     setup: &Setup,
     context: &QueryContext,
-    of: ServiceLookup<'_>,
+    lookup: ServiceLookup<'_>,
     instances: &[Numbered<'_>],
     ttl: Option<u32>,
 ) -> Reply {
     let config = &setup.config;
-    let ttl = ttl.unwrap_or_else(|| config.ttl_of(of.name));
+    let ttl = ttl.unwrap_or_else(|| config.ttl_of(lookup.name));
     let any = context.qtype == RecordType::ANY;
     let mut limit = context.max_answers(config, MAX_ADDRESSES);
     let limited = config.a_record_limit > 0 && config.a_record_limit <= limit;
@@ -677,7 +677,7 @@ fn addresses(
     }
 
     let mut reply = Reply::empty(ResponseCode::NoError);
-    let translate = setup.translates(of.dc);
+    let translate = setup.translates(lookup.dc);
     let mut seen = HashSet::new();
     let mut host = None;
     for (_, instance, _) in instances {
@@ -733,18 +733,18 @@ fn addresses(
 fn srv(
     setup: &Setup,
     context: &QueryContext,
-    of: ServiceLookup<'_>,
+    lookup: ServiceLookup<'_>,
     instances: &[Numbered<'_>],
     ttl: Option<u32>,
 ) -> Reply {
     let config = &setup.config;
     let (ttl, node_ttl) = ttl.map_or_else(
-        || (config.ttl_of(of.name), config.node_ttl()),
+        || (config.ttl_of(lookup.name), config.node_ttl()),
         |ttl| (ttl, ttl),
     );
     let limit = context.max_answers(config, MAX_SRV_RECORDS);
     let mut reply = Reply::empty(ResponseCode::NoError);
-    let translate = setup.translates(of.dc);
+    let translate = setup.translates(lookup.dc);
     let mut seen = HashSet::new();
     let mut glued = HashSet::new();
 
@@ -752,19 +752,19 @@ fn srv(
         let (Some(service), Some(node)) = (&instance.service, &instance.node) else {
             continue;
         };
-        if !seen.insert((&node.name, &service.address, of.port(service))) {
+        if !seen.insert((&node.name, &service.address, lookup.port(service))) {
             continue;
         }
 
         let (own, port) = service_address(service, translate);
-        let port = of.named_port(service).unwrap_or(port);
+        let port = lookup.named_port(service).unwrap_or(port);
         let (target, glue) = if own.is_empty() {
             match parse_address(node_address(node, translate)) {
                 // A node whose name is not a DNS name has a name made from its address.
                 Addr::Ip(ip) => (
                     setup
-                        .node_name(&node.name, of.dc)
-                        .or_else(|| setup.addr_name(ip, of.dc)),
+                        .node_name(&node.name, lookup.dc)
+                        .or_else(|| setup.addr_name(ip, lookup.dc)),
                     Some(ip),
                 ),
                 Addr::Host(host) => (Some(host), None),
@@ -772,7 +772,7 @@ fn srv(
             }
         } else {
             match parse_address(own) {
-                Addr::Ip(ip) => (setup.addr_name(ip, of.dc), Some(ip)),
+                Addr::Ip(ip) => (setup.addr_name(ip, lookup.dc), Some(ip)),
                 Addr::Host(host) => (Some(host), None),
                 Addr::Nowhere => (None, None),
             }
@@ -801,7 +801,7 @@ fn srv(
         }
         if config.enable_additional_node_meta_txt
             && !node.meta.is_empty()
-            && let Some(name) = setup.node_name(&node.name, of.dc)
+            && let Some(name) = setup.node_name(&node.name, lookup.dc)
             && glued.insert(
                 Name::from_ascii("txt")
                     .ok()

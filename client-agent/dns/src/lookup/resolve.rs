@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 use std::time::Instant;
 
-use causeway_agent::failover::{Failover, Guard, Selection};
 use causeway_agent::resolver::RuleError;
-use causeway_agent::tunnel::Addressing;
+use causeway_agent::resolver::runtime::{Guard, Resolver, Selection};
 use causeway_agent::views::{LiveValue, Lookup, ServiceView, ViewError, ViewVersion, Views};
 use causeway_proto::name::ANY;
+use causeway_tunnel::Addressing;
 use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, RecordType};
 use rand::RngExt;
@@ -191,7 +191,7 @@ fn service(
     let matcher = selection
         .plan
         .answer_matcher(&selection.target, &live.value);
-    let of = ServiceLookup {
+    let lookup = ServiceLookup {
         name: &selection.plan.request.service,
         matcher: &matcher,
         addressing,
@@ -200,9 +200,9 @@ fn service(
     };
     let orders = live.value.instances.len();
     from_live(setup, live, now, orders, |view| {
-        let mut reply = answer::service(setup, context, of, view, first, rng);
+        let mut reply = answer::service(setup, context, lookup, view, first, rng);
         reply.by_client |= selection.steering.is_some();
-        by_client(setup, of.dc, reply)
+        by_client(setup, lookup.dc, reply)
     })
 }
 
@@ -294,13 +294,13 @@ fn cached_node(
 /// Waits for the target of a name and for its view. The error is the reply.
 async fn live_target(
     setup: &Setup,
-    (views, failover): (&Views, Option<&Failover>),
+    (views, resolver): (&Views, Option<&Resolver>),
     context: &QueryContext,
     name: ServiceName<'_>,
     deadline: Instant,
     clock: fn() -> Instant,
 ) -> Result<(Selection, LiveValue<ServiceView>), Reply> {
-    let selection = name.select(setup, failover, deadline).await;
+    let selection = name.select(setup, resolver, deadline).await;
     let selection = selection.map_err(|error| match error {
         RuleError::NotKnown => answer::unreachable(&error),
         error => answer::unavailable(&error),
@@ -345,20 +345,20 @@ fn zone(
 pub fn cached(
     setup: &Setup,
     views: &Views,
-    failover: Option<&Failover>,
+    resolver: Option<&Resolver>,
     context: &QueryContext,
     now: Instant,
     first: Option<usize>,
     rng: &mut impl RngExt,
 ) -> Option<ImmediateReply> {
-    let ready = cached_step(setup, views, failover, context, now, first, rng)?;
+    let ready = cached_step(setup, views, resolver, context, now, first, rng)?;
     if ready.reply.follow.is_none() {
         return Some(ready);
     }
 
     let mut chain = Chain::new(setup, context, ready.reply);
     while let Some(next) = chain.next_query() {
-        chain.append(cached_step(setup, views, failover, &next, now, None, rng)?.reply);
+        chain.append(cached_step(setup, views, resolver, &next, now, None, rng)?.reply);
     }
     Some(chain.finish().into())
 }
@@ -367,7 +367,7 @@ pub fn cached(
 fn cached_step(
     setup: &Setup,
     views: &Views,
-    failover: Option<&Failover>,
+    resolver: Option<&Resolver>,
     context: &QueryContext,
     now: Instant,
     first: Option<usize>,
@@ -385,7 +385,7 @@ fn cached_step(
                 tag: tag.as_deref(),
                 datacenter: dc.as_deref(),
             };
-            match name.cached_selection(setup, failover, now) {
+            match name.cached_selection(setup, resolver, now) {
                 Ok(selection) => {
                     cached_service(setup, views, selection?, context, now, first, rng)?
                 }
@@ -478,18 +478,18 @@ fn in_static_zone(
 pub async fn resolve(
     setup: &Setup,
     views: &Views,
-    failover: Option<&Failover>,
+    resolver: Option<&Resolver>,
     context: &QueryContext,
     tcp: bool,
     deadline: Instant,
     clock: fn() -> Instant,
 ) -> Reply {
-    let reply = resolve_step(setup, views, failover, context, tcp, deadline, clock).await;
+    let reply = resolve_step(setup, views, resolver, context, tcp, deadline, clock).await;
     let mut chain = Chain::new(setup, context, reply);
     while let Some(next) = chain.next_query() {
         chain.append(
             Box::pin(resolve_step(
-                setup, views, failover, &next, tcp, deadline, clock,
+                setup, views, resolver, &next, tcp, deadline, clock,
             ))
             .await,
         );
@@ -501,7 +501,7 @@ pub async fn resolve(
 async fn resolve_step(
     setup: &Setup,
     views: &Views,
-    failover: Option<&Failover>,
+    resolver: Option<&Resolver>,
     context: &QueryContext,
     tcp: bool,
     deadline: Instant,
@@ -521,7 +521,7 @@ async fn resolve_step(
                 datacenter: dc.as_deref(),
             };
             let (selection, live) =
-                match live_target(setup, (views, failover), context, name, deadline, clock).await {
+                match live_target(setup, (views, resolver), context, name, deadline, clock).await {
                     Ok(found) => found,
                     Err(reply) => return reply,
                 };
@@ -576,7 +576,7 @@ async fn resolve_step(
                 datacenter: Some(dc),
             };
             let (selection, live) =
-                match live_target(setup, (views, failover), context, name, deadline, clock).await {
+                match live_target(setup, (views, resolver), context, name, deadline, clock).await {
                     Ok(found) => found,
                     Err(reply) => return reply,
                 };

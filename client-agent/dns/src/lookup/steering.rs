@@ -2,11 +2,11 @@
 
 use std::time::Instant;
 
-use causeway_agent::failover::Selection;
+use causeway_agent::resolver::runtime::Selection;
 use causeway_agent::resolver::{Matcher, Way};
-use causeway_agent::tunnel::{Addressing, Asker, Family, Prospect};
 use causeway_agent::views::{Lookup, ServiceView, ViewError, Views};
 use causeway_proto::query::{ExecuteReply, ExecuteRequest};
+use causeway_tunnel::{Addressing, Asker, Family, Prospect};
 use hickory_proto::rr::RecordType;
 
 use super::addressing::{Remote, of_query};

@@ -127,17 +127,17 @@ fn opt(bytes: &[u8]) -> Option<(u16, bool)> {
 }
 
 /// Writes the cache key of a query, which ignores ID, flags and case. Returns its length.
-pub fn key(of: &FastQuery<'_>, into: &mut [u8; MAX_KEY_BYTES]) -> usize {
+pub fn key(query: &FastQuery<'_>, into: &mut [u8; MAX_KEY_BYTES]) -> usize {
     let mut len = 0;
-    let (size, flags) = match of.edns {
+    let (size, flags) = match query.edns {
         None => (0, 0),
         Some((size, dnssec_ok)) => (size, 1 | u8::from(dnssec_ok) << 1),
     };
-    let ([a, b], [c, d]) = (of.qtype.to_be_bytes(), size.to_be_bytes());
+    let ([a, b], [c, d]) = (query.qtype.to_be_bytes(), size.to_be_bytes());
     let tail = [a, b, c, d, flags];
     for (slot, byte) in into
         .iter_mut()
-        .zip(of.name.iter().map(u8::to_ascii_lowercase).chain(tail))
+        .zip(query.name.iter().map(u8::to_ascii_lowercase).chain(tail))
     {
         *slot = byte;
         len += 1;
@@ -151,18 +151,18 @@ pub fn is_lower(name: &[u8]) -> bool {
 }
 
 /// Adapts a cached response to a query: ID, flags and the case of the name.
-pub fn rewrite_for(answer: &mut [u8], of: &FastQuery<'_>) {
+pub fn rewrite_for(answer: &mut [u8], query: &FastQuery<'_>) {
     if let Some(id) = answer.get_mut(0..2) {
-        id.copy_from_slice(&of.id.to_be_bytes());
+        id.copy_from_slice(&query.id.to_be_bytes());
     }
     if let Some(flags) = answer.get_mut(2) {
-        *flags = *flags & !0x01 | u8::from(of.recursion_desired);
+        *flags = *flags & !0x01 | u8::from(query.recursion_desired);
     }
     if let Some(flags) = answer.get_mut(3) {
-        *flags = *flags & !0x10 | u8::from(of.checking_disabled) << 4;
+        *flags = *flags & !0x10 | u8::from(query.checking_disabled) << 4;
     }
-    if let Some(name) = answer.get_mut(12..12 + of.name.len()) {
-        name.copy_from_slice(of.name);
+    if let Some(name) = answer.get_mut(12..12 + query.name.len()) {
+        name.copy_from_slice(query.name);
     }
 }
 

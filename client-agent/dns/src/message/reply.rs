@@ -342,8 +342,8 @@ impl Reply {
             }
         }
 
-        let glue = self.glue.iter().filter(|(of, record)| {
-            (*of < part.answers || self.answers.is_empty())
+        let glue = self.glue.iter().filter(|(answer_index, record)| {
+            (*answer_index < part.answers || self.answers.is_empty())
                 && (part.text || record.record_type() != RecordType::TXT)
         });
         let authorities = self

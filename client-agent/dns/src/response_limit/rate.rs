@@ -47,12 +47,12 @@ impl Rates {
 
     /// Uses one response of a network's allowance; `false`: it is used up. `now`: time since any
     /// fixed origin; `rate`: responses per second, 0 for unlimited.
-    pub fn take(&self, of: IpAddr, now: Duration, rate: u32) -> bool {
+    pub fn take(&self, client: IpAddr, now: Duration, rate: u32) -> bool {
         let Some(step) = 1_000_000_000_u64.checked_div(u64::from(rate)) else {
             return true;
         };
         let mut hasher = SipHasher13::new_with_keys(self.key.0, self.key.1);
-        hasher.write_u64(network(of));
+        hasher.write_u64(network(client));
         let hash = hasher.finish();
         let now = u64::try_from(now.as_nanos()).unwrap_or(u64::MAX);
         let mut left = false;

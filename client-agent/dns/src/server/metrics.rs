@@ -96,7 +96,10 @@ impl DnsMetrics {
     /// Counts a truncated response over UDP, and logs each limit once a minute. `unix`: Unix time
     /// in seconds.
     pub fn limited(&self, reason: LimitReason, client: IpAddr, unix: u64) {
-        let Some(at) = LimitReason::ALL.iter().position(|(of, _)| *of == reason) else {
+        let Some(at) = LimitReason::ALL
+            .iter()
+            .position(|(listed, _)| *listed == reason)
+        else {
             return;
         };
         self.limited[at].increment(1);

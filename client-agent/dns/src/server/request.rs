@@ -7,7 +7,7 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use causeway_agent::failover::Failover;
+use causeway_agent::resolver::runtime::Resolver;
 use causeway_agent::views::Views;
 use hickory_net::xfer::Protocol;
 use hickory_proto::op::{Edns, OpCode, Query, ResponseCode};
@@ -53,7 +53,7 @@ impl ParsedQuery {
 pub(crate) struct Handler<'a> {
     pub(crate) setup: &'a Setup,
     pub(crate) views: &'a Views,
-    pub(crate) failover: Option<&'a Failover>,
+    pub(crate) resolver: Option<&'a Resolver>,
     pub(crate) now: Instant,
     /// Unix time in seconds.
     pub(crate) unix: u64,
@@ -88,7 +88,7 @@ impl Handler<'_> {
             None => resolve::cached(
                 self.setup,
                 self.views,
-                self.failover,
+                self.resolver,
                 &parsed.context,
                 self.now,
                 self.first_instance,
@@ -165,12 +165,12 @@ pub(crate) fn uses_virtual_addresses(setup: &Setup, client: SocketAddr) -> bool 
 }
 
 /// Whether a listener offers a service to a client on another machine.
-pub(crate) fn has_offer(setup: &Setup, client: SocketAddr) -> bool {
+pub(crate) fn has_listener(setup: &Setup, client: SocketAddr) -> bool {
     let tunnel = setup
         .tunnel
         .as_ref()
         .filter(|_| !uses_virtual_addresses(setup, client));
-    tunnel.is_some_and(|tunnel| tunnel.has_offer_for(client.ip()))
+    tunnel.is_some_and(|tunnel| tunnel.has_listener_for(client.ip()))
 }
 
 /// Whether a resolver forwards the query for a client elsewhere. A subnet of length 0 names nobody.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
-use causeway_agent::failover::Failover;
+use causeway_agent::resolver::runtime::Resolver;
 use causeway_agent::views::Views;
 use causeway_proto::trace::Trace;
 use hickory_net::xfer::Protocol;
@@ -49,8 +49,8 @@ impl Clock {
 pub struct Shared {
     /// Views of the catalog.
     pub views: Views,
-    /// Failover between datacenters; `None`: off.
-    pub failover: Option<Failover>,
+    /// Applies the rules to service names; `None`: no rules and no failover.
+    pub resolver: Option<Resolver>,
     /// The configuration.
     pub setup: ArcSwap<Setup>,
     /// Limits the number of waiting queries.
@@ -110,7 +110,7 @@ impl Shared {
         let work = resolve::resolve(
             setup,
             &views,
-            self.failover.as_ref(),
+            self.resolver.as_ref(),
             context,
             tcp,
             deadline,
@@ -163,7 +163,7 @@ impl Shared {
         let handler = Handler {
             setup: &setup,
             views: &self.views,
-            failover: self.failover.as_ref(),
+            resolver: self.resolver.as_ref(),
             now: (self.clock.now)(),
             unix: self.clock.seconds(),
             max_udp_bytes: MAX_UDP,

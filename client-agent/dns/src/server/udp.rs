@@ -36,7 +36,7 @@ pub(crate) async fn work(
     let rng = SmallRng::seed_from_u64(rand::random());
     let mut worker = Worker::failing_over(
         shared.views.clone(),
-        shared.failover.clone(),
+        shared.resolver.clone(),
         shared.setup.load_full(),
         rng,
     );

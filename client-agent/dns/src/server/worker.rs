@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use causeway_agent::failover::Failover;
+use causeway_agent::resolver::runtime::Resolver;
 use causeway_agent::views::Views;
 use hickory_net::xfer::Protocol;
 use hickory_proto::op::ResponseCode;
@@ -45,7 +45,7 @@ struct CacheMiss<'a> {
 /// A DNS worker.
 pub struct Worker {
     views: Views,
-    failover: Option<Failover>,
+    resolver: Option<Resolver>,
     setup: Arc<Setup>,
     cache: AnswerCache,
     rng: SmallRng,
@@ -60,16 +60,16 @@ impl Worker {
         Self::failing_over(views, None, setup, rng)
     }
 
-    /// Creates a worker that also answers from other datacenters, as failover decides.
+    /// Creates a worker that also answers from other datacenters, as the resolver decides.
     pub fn failing_over(
         views: Views,
-        failover: Option<Failover>,
+        resolver: Option<Resolver>,
         setup: Arc<Setup>,
         rng: SmallRng,
     ) -> Self {
         Self {
             views,
-            failover,
+            resolver,
             setup,
             cache: AnswerCache::default(),
             rng,
@@ -138,7 +138,7 @@ impl Worker {
                 return self.handle_uncached(bytes, client, now, unix, max_bytes, None);
             }
             // Its answers depend on its network, which the key of the cache does not have.
-            Packet::FastQuery(_) if request::has_offer(&self.setup, client) => {
+            Packet::FastQuery(_) if request::has_listener(&self.setup, client) => {
                 return self.handle_uncached(bytes, client, now, unix, max_bytes, None);
             }
             Packet::FastQuery(fast) => fast,
@@ -189,7 +189,7 @@ impl Worker {
         let handler = Handler {
             setup: &self.setup,
             views: &self.views,
-            failover: self.failover.as_ref(),
+            resolver: self.resolver.as_ref(),
             now,
             unix,
             max_udp_bytes,

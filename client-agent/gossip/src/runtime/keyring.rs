@@ -274,13 +274,13 @@ impl Gossip {
     }
 
     /// A proof over these bytes that this node has the gossip key; empty without encryption.
-    pub fn proof(&self, of: &[u8]) -> Vec<u8> {
-        self.link().envelope.ring().proof(of)
+    pub fn proof(&self, message: &[u8]) -> Vec<u8> {
+        self.link().envelope.ring().proof(message)
     }
 
     /// Verifies such a proof. Always true without encryption.
-    pub fn proves(&self, of: &[u8], proof: &[u8]) -> bool {
-        self.link().envelope.ring().proves(of, proof)
+    pub fn proves(&self, message: &[u8], proof: &[u8]) -> bool {
+        self.link().envelope.ring().proves(message, proof)
     }
 
     /// The service `Keyrings`, for the server in this process.

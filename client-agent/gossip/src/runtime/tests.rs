@@ -441,13 +441,13 @@ async fn garbage_on_the_sockets_does_no_harm() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_datacenter_is_refused() {
-    let of = |name: &str, dc: &str| {
+    let config_in = |name: &str, dc: &str| {
         let mut config = config(name);
         config.tags.insert("dc".to_owned(), dc.to_owned());
         config
     };
-    let a = Node::start(of("a", "dc1")).await;
-    let b = Node::start(of("b", "dc2")).await;
+    let a = Node::start(config_in("a", "dc1")).await;
+    let b = Node::start(config_in("b", "dc2")).await;
     let text = b.join(&a).await.unwrap_err().to_string();
     assert!(
         text.contains("Member 'b' part of wrong datacenter 'dc2'"),

@@ -734,13 +734,13 @@ fn a_crowd_holds() {
             row.what
         );
     }
-    let of = |lifeguard| {
+    let result_with = |lifeguard| {
         wrong
             .iter()
             .find(|(row, _)| row.key == "pauses" && row.lifeguard == lifeguard)
             .map(|w| w.1)
     };
-    if let (Some(with), Some(without)) = (of(true), of(false)) {
+    if let (Some(with), Some(without)) = (result_with(true), result_with(false)) {
         println!("false failures with Lifeguard {with}, without {without}");
         assert!(
             without >= 20 * with.max(1),

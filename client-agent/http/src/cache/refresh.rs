@@ -1,10 +1,10 @@
+//! Refreshes cached responses in the background while clients ask for them, as Consul's cache does:
+//! a blocking read waits for the next change. While it fails, the cached response is still served,
+//! with its age.
 #![allow(
     clippy::disallowed_methods,
     reason = "the clock, chance and tasks of answers that are renewed"
 )]
-//! Refreshes cached responses in the background while clients ask for them, as Consul's cache does:
-//! a blocking read waits for the next change. While it fails, the cached response is still served,
-//! with its age.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -9,10 +9,9 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use causeway_agent::acl::Acls;
 use causeway_agent::events::Events;
-use causeway_agent::failover::Failover;
 use causeway_agent::metrics::Metrics;
 use causeway_agent::registry::Local;
-use causeway_agent::tunnel::Tunnel;
+use causeway_agent::resolver::runtime::Resolver;
 use causeway_api::definition::{CheckDefinition, Secret, ServiceDefinition, Status};
 use causeway_api::render::Setting;
 use causeway_proto::access::Tokens;
@@ -23,6 +22,7 @@ use causeway_proto::federation::DirectoryReply;
 use causeway_proto::in_process::InProcess;
 use causeway_proto::member::Members;
 use causeway_proto::rejection::Reason;
+use causeway_tunnel::Tunnel;
 use futures::future::BoxFuture;
 use http::HeaderValue;
 
@@ -365,7 +365,7 @@ pub struct Context {
     /// User events.
     pub events: Events,
     /// Chooses the datacenter that answers for a service; `None`: always the local one.
-    pub failover: Option<Failover>,
+    pub resolver: Option<Resolver>,
     /// Connections to services of other datacenters.
     pub tunnel: Option<Tunnel>,
     /// The gateway in this process; `None`: there is none.

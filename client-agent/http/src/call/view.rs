@@ -116,12 +116,12 @@ pub(crate) fn newer_than(
     (datacenter, service): (&str, &str),
     (index, age): (u64, Duration),
 ) -> Option<CachedService> {
-    let failover = call.ctx.failover.as_ref()?;
-    let Lookup::Warm(live) = failover.views().cached_service(datacenter, service) else {
+    let resolver = call.ctx.resolver.as_ref()?;
+    let Lookup::Warm(live) = resolver.views().cached_service(datacenter, service) else {
         return None;
     };
     let view_age = live
-        .age(failover.deadline(Duration::ZERO))
+        .age(resolver.deadline(Duration::ZERO))
         .unwrap_or_default();
     if view_age > age && live.index < index {
         return None;
@@ -129,11 +129,11 @@ pub(crate) fn newer_than(
 
     let mut instances = live.value.instances.clone();
     if let Some(permissions) = permissions {
-        if !failover.sees_all_of(Some(service)) {
+        if !resolver.sees_all_of(Some(service)) {
             return None;
         }
         let token = permissions
-            .authorizer(failover.datacenter(), datacenter)
+            .authorizer(resolver.datacenter(), datacenter)
             .ok()?;
         instances.retain(|one| {
             one.node
@@ -165,13 +165,13 @@ pub(crate) fn for_leader_if_older(
     if options.meta.consistency != Consistency::Stale || answer.last_contact.is_zero() {
         return None;
     }
-    let failover = call.ctx.failover.as_ref()?;
+    let resolver = call.ctx.resolver.as_ref()?;
     let datacenter = options
         .meta
         .datacenter
         .as_deref()
-        .unwrap_or(failover.datacenter());
-    let Lookup::Warm(live) = failover
+        .unwrap_or(resolver.datacenter());
+    let Lookup::Warm(live) = resolver
         .views()
         .cached_service(&datacenter.to_lowercase(), &service.to_lowercase())
     else {

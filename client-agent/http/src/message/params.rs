@@ -398,7 +398,7 @@ mod tests {
             discovery_max_stale: Duration::from_secs(5),
             ..Reads::default()
         };
-        let of = |query: &str, discovery| {
+        let parsed = |query: &str, discovery| {
             let o = options(
                 &Params::parse(query),
                 &HeaderMap::new(),
@@ -413,17 +413,20 @@ mod tests {
                 o.max_stale.map(|d| d.as_secs()),
             )
         };
-        assert_eq!(of("index=1", false), (Some(20), Consistency::Default, None));
-        assert_eq!(of("index=1&wait=0s", false).0, Some(20));
-        assert_eq!(of("index=1&wait=5m", false).0, Some(60));
-        assert_eq!(of("", true), (None, Consistency::Stale, Some(5)));
         assert_eq!(
-            of("consistent", true),
+            parsed("index=1", false),
+            (Some(20), Consistency::Default, None)
+        );
+        assert_eq!(parsed("index=1&wait=0s", false).0, Some(20));
+        assert_eq!(parsed("index=1&wait=5m", false).0, Some(60));
+        assert_eq!(parsed("", true), (None, Consistency::Stale, Some(5)));
+        assert_eq!(
+            parsed("consistent", true),
             (None, Consistency::Consistent, None)
         );
-        assert_eq!(of("leader", true).1, Consistency::Default);
+        assert_eq!(parsed("leader", true).1, Consistency::Default);
         assert_eq!(
-            of("max_stale=9s", true),
+            parsed("max_stale=9s", true),
             (None, Consistency::Stale, Some(9))
         );
     }

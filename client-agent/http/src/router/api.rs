@@ -1,9 +1,9 @@
+//! Entry point of the HTTP API for listeners and watches: trace, metrics and unread response bytes
+//! of each request.
 #![allow(
     clippy::disallowed_methods,
     reason = "the clock and chance of requests"
 )]
-//! Entry point of the HTTP API for listeners and watches: trace, metrics and unread response bytes
-//! of each request.
 
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
@@ -28,6 +28,11 @@ use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 
 /// The HTTP API.
+///
+/// It has no sockets. The server takes a handle for each connection with [`Api::of`], which records
+/// the client's address, and passes each request to [`Api::answer`]. Every failure becomes a
+/// response. All handles share the coalesced reads, the last answers and the budget for unread
+/// responses.
 #[derive(Clone)]
 pub struct Api {
     shared: Arc<Shared>,

@@ -145,8 +145,8 @@ mod tests {
     use std::time::Instant;
 
     use bytes::Bytes;
-    use causeway_agent::tunnel::{LocalPorts, Tunnel, TunnelParts};
     use causeway_agent::views::{Limits, Views};
+    use causeway_tunnel::{LocalPorts, Tunnel, TunnelParts};
     use http::{HeaderMap, Method};
     use tokio_util::sync::CancellationToken;
 
@@ -200,10 +200,10 @@ mod tests {
             gateways: Arc::new(Vec::new),
             node: "s1".into(),
             routed: Vec::new(),
-            offers: Vec::new(),
+            listeners: Vec::new(),
             names_file: None,
-            failover: causeway_agent::failover::fake::stage().failover,
-            files: causeway_agent::tunnel::FileBudget::new(100),
+            resolver: causeway_agent::resolver::runtime::fake::stage().resolver,
+            files: causeway_tunnel::FileBudget::new(100),
             local_ports: Arc::new(LocalPorts::new),
         };
         context.tunnel = Some(Tunnel::start(parts, stop.clone()));

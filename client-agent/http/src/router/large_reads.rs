@@ -1,11 +1,11 @@
-#![allow(
-    clippy::disallowed_methods,
-    reason = "the clock and tasks of large reads"
-)]
 //! Large reads: decoded and rendered on threads of their own, so that small requests, DNS and a
 //! server in this process never wait behind them. Equal ones are coalesced ([`super::coalesce`]).
 //!
 //! Predicts which reads are large, and runs them.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the clock and tasks of large reads"
+)]
 
 use std::time::{Duration, Instant};
 

@@ -32,13 +32,13 @@ pub fn page() -> String {
     let mut page = HEAD.to_owned();
     let mut family = "";
     for row in TABLE {
-        let of = row.path.split('/').nth(2).unwrap_or_default();
-        if of != family || page.len() == HEAD.len() {
-            family = of;
-            let title = if of.is_empty() {
+        let segment = row.path.split('/').nth(2).unwrap_or_default();
+        if segment != family || page.len() == HEAD.len() {
+            family = segment;
+            let title = if segment.is_empty() {
                 "/".to_owned()
             } else {
-                format!("/v1/{of}")
+                format!("/v1/{segment}")
             };
             page.push_str(&format!(
                 "\n## `{title}`\n\n| methods | path | parameters | modes | waits | ns | codes | description |\n|---|---|---|---|---|---|---|---|\n"

@@ -33,8 +33,8 @@ pub(super) fn expected(parts: &Parts, body: &impl RequestBody) -> bool {
 }
 
 /// Size limit in bytes, and the option that Consul names in its refusal, if any.
-fn limit(limits: &BodyLimits, of: BodyLimit) -> (usize, Option<&'static str>) {
-    match of {
+fn limit(limits: &BodyLimits, kind: BodyLimit) -> (usize, Option<&'static str>) {
+    match kind {
         BodyLimit::Kv => (limits.kv_max_value_size, Some("kv_max_value_size")),
         BodyLimit::Txn => (limits.txn_max_req_len, Some("txn_max_req_len")),
         BodyLimit::Archive => (MAX_ARCHIVE_BYTES, None),
@@ -58,9 +58,9 @@ pub(super) async fn read<B: RequestBody>(
     parts: &Parts,
     body: B,
     limits: &BodyLimits,
-    of: BodyLimit,
+    kind: BodyLimit,
 ) -> Result<Bytes, Failure> {
-    let (max, hint) = limit(limits, of);
+    let (max, hint) = limit(limits, kind);
     let too_long = |n: &u64| usize::try_from(*n).map_or(true, |n| n > max);
     if let Some(size) = content_length(parts).filter(too_long) {
         discard(parts, body).await;

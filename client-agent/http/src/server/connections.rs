@@ -1,8 +1,8 @@
+//! Accepts connections and serves them within their limits.
 #![allow(
     clippy::disallowed_methods,
     reason = "the sockets, clock and tasks of HTTP connections"
 )]
-//! Accepts connections and serves them within their limits.
 
 mod http2;
 

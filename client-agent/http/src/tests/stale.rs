@@ -1,6 +1,6 @@
 //! A stale read is never older than the agent's view.
 
-use causeway_agent::failover::fake::stage;
+use causeway_agent::resolver::runtime::fake::stage;
 use causeway_agent::views::fake::instance;
 use causeway_proto::meta::{Meta, ResponseMeta};
 
@@ -13,7 +13,7 @@ async fn the_leader_is_asked_only_if_a_follower_lags_behind_the_view() {
     let mut one = instance("n1", "10.0.0.1", "exts", "exts", 80);
     one.service.as_mut().unwrap().modify_index = 2;
     stage.fake.put("dc1", one);
-    let deadline = stage.failover.deadline(TEST_TIMEOUT);
+    let deadline = stage.resolver.deadline(TEST_TIMEOUT);
     stage
         .views
         .live_service("dc1", "exts", deadline)
@@ -24,7 +24,7 @@ async fn the_leader_is_asked_only_if_a_follower_lags_behind_the_view() {
         let servers = Servers::new();
         let (mut context, registry) = context(&servers);
         let channel = context.channel.clone();
-        context.failover = Some(stage.failover.clone());
+        context.resolver = Some(stage.resolver.clone());
         context.channel = Channel::from_fn(move |request| {
             let is_stale = Meta::read(request.headers()).consistency == Consistency::Stale;
             let answer = ResponseMeta {

@@ -165,14 +165,14 @@ fn id_of(item: &Item) -> &str {
 fn decode_body(call: &Call<'_>, kind: Kind) -> Result<Item, Failure> {
     let refused = refused_as(word(kind));
     let value = decode::parse(&call.body).map_err(&refused)?;
-    let of = match kind {
+    let content = match kind {
         Kind::Token => Of::Token(json::token(&value).map_err(&refused)?),
         Kind::Role => Of::Role(json::role(&value).map_err(&refused)?),
         Kind::AuthMethod => Of::AuthMethod(login::method(&value).map_err(&refused)?),
         Kind::BindingRule => Of::BindingRule(login::rule(&value).map_err(&refused)?),
         _ => Of::Policy(json::policy(&value).map_err(&refused)?),
     };
-    if let Of::Token(_) = of
+    if let Of::Token(_) = content
         && let Some(ttl) = Fields::of(&value, false)
             .and_then(|f| f.text("ExpirationTTL"))
             .ok()
@@ -183,7 +183,9 @@ fn decode_body(call: &Call<'_>, kind: Kind) -> Result<Item, Failure> {
             "Token Expiration TTL '-{ttl}' should be > 0"
         )));
     }
-    Ok(Item { item: Some(of) })
+    Ok(Item {
+        item: Some(content),
+    })
 }
 
 /// An item as JSON, with its secret.
@@ -411,8 +413,8 @@ async fn linked(
 async fn expanded(call: &Call<'_>, token: &Token) -> Result<Reply, Failure> {
     let roles = linked(call, Kind::Role, token.roles.iter()).await?;
     let roles = || {
-        roles.iter().filter_map(|of| {
-            if let Of::Role(role) = of {
+        roles.iter().filter_map(|content| {
+            if let Of::Role(role) = content {
                 Some(role)
             } else {
                 None
@@ -424,8 +426,8 @@ async fn expanded(call: &Call<'_>, token: &Token) -> Result<Reply, Failure> {
         .iter()
         .chain(roles().flat_map(|role| &role.policies));
     let policies = linked(call, Kind::Policy, links).await?;
-    let policies = policies.iter().filter_map(|of| {
-        if let Of::Policy(policy) = of {
+    let policies = policies.iter().filter_map(|content| {
+        if let Of::Policy(policy) = content {
             Some(policy)
         } else {
             None
@@ -483,11 +485,11 @@ async fn all(call: &Call<'_>, kind: Kind) -> Result<Reply, Failure> {
             let templated = token
                 .templated_policies
                 .iter()
-                .filter(|of| of.template == "builtin/service");
+                .filter(|policy| policy.template == "builtin/service");
             let of_identities = token.service_identities.iter().map(|i| &i.service_name);
             service.is_empty()
                 || of_identities
-                    .chain(templated.map(|of| &of.name))
+                    .chain(templated.map(|policy| &policy.name))
                     .any(|name| name == service)
         }
         _ => true,
@@ -670,13 +672,13 @@ pub(crate) async fn agent_token(call: &Call<'_>) -> Result<Reply, Failure> {
     let secret = Fields::of(&value, false)
         .and_then(|fields| fields.only(&["Token"]).and_then(|()| fields.text("Token")))
         .map_err(|e| Failure::bad(format!("Request decode failed: {e}")))?;
-    let Some(of) = TokenKind::parse(&call.rest) else {
+    let Some(token_kind) = TokenKind::parse(&call.rest) else {
         return Err(Failure::not_found(format!(
             "Token {:?} is unknown",
             call.rest
         )));
     };
-    port.tokens.set_from_http(of, &secret);
+    port.tokens.set_from_http(token_kind, &secret);
     (port.changed)().await.map_err(Failure::internal)?;
     Ok(Reply::empty())
 }

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use causeway_agent::acl::Permissions;
 use causeway_agent::resolver::Matcher;
-use causeway_agent::tunnel::host::Host;
 use causeway_api::decode::{DecodeError, Fields};
 use causeway_api::render::{NodeJson, Object, Rendering, Seq, ServiceJson, ServiceNodeJson};
 use causeway_api::{decode, filter_fields};
@@ -17,6 +16,7 @@ use causeway_proto::catalog::{
 };
 use causeway_proto::registration;
 use causeway_proto::selector::{Selector, normalized};
+use causeway_tunnel::host::Host;
 use futures::future::BoxFuture;
 use serde::Serialize;
 use serde_json::json;
@@ -331,7 +331,7 @@ async fn rendering_of_service<'a>(
     let datacenter = rendering.datacenter.to_lowercase();
     let address = async {
         let tunnel = call.tunnel_to(&datacenter).filter(|_| has_instances)?;
-        let failover = call.ctx.failover.as_ref()?;
+        let resolver = call.ctx.resolver.as_ref()?;
         let matcher = Matcher::new(Selector {
             tags: normalized(call.params.all("tag")),
             node_meta: call.params.node_meta(),
@@ -339,7 +339,7 @@ async fn rendering_of_service<'a>(
             ..Selector::default()
         })
         .ok()?;
-        let subset = failover.rules().whole_subset(&service.to_lowercase());
+        let subset = resolver.rules().whole_subset(&service.to_lowercase());
         let host = Host::selection(&datacenter, service, subset, matcher.selector().clone());
         tunnel
             .decide_by_view(&host, &matcher, call.tunnel_deadline())

@@ -89,55 +89,56 @@ impl Serialize for ChangeJson<'_> {
                 .try_for_each(|(name, value)| out.serialize_field(name, value))
         };
         match &change.change {
-            Some(What::Health(of)) => fields(
+            Some(What::Health(details)) => fields(
                 "health",
                 &[
-                    ("Node", &of.node),
-                    ("CheckID", &of.check_id),
-                    ("CheckName", &of.check_name),
-                    ("ServiceID", &of.service_id),
-                    ("ServiceName", &of.service_name),
-                    ("Was", &of.was),
-                    ("Status", &of.status),
-                    ("Output", &of.output),
+                    ("Node", &details.node),
+                    ("CheckID", &details.check_id),
+                    ("CheckName", &details.check_name),
+                    ("ServiceID", &details.service_id),
+                    ("ServiceName", &details.service_name),
+                    ("Was", &details.was),
+                    ("Status", &details.status),
+                    ("Output", &details.output),
                 ],
             )?,
-            Some(What::Registration(of)) => fields(
+            Some(What::Registration(details)) => fields(
                 "registration",
                 &[
-                    ("Action", action(of.action)),
-                    ("Node", &of.node),
-                    ("ServiceID", &of.service_id),
-                    ("ServiceName", &of.service_name),
+                    ("Action", action(details.action)),
+                    ("Node", &details.node),
+                    ("ServiceID", &details.service_id),
+                    ("ServiceName", &details.service_name),
                 ],
             )?,
-            Some(What::Key(of)) => {
-                fields("key", &[("Action", action(of.action)), ("Key", &of.key)])?
-            }
-            Some(What::Leader(of)) => fields("leader", &[("Node", &of.node)])?,
-            Some(What::Acl(of)) => fields(
+            Some(What::Key(details)) => fields(
+                "key",
+                &[("Action", action(details.action)), ("Key", &details.key)],
+            )?,
+            Some(What::Leader(details)) => fields("leader", &[("Node", &details.node)])?,
+            Some(What::Acl(details)) => fields(
                 "acl",
                 &[
-                    ("Action", action(of.action)),
-                    ("Type", &of.r#type),
-                    ("ID", &of.id),
-                    ("Name", &of.name),
+                    ("Action", action(details.action)),
+                    ("Type", &details.r#type),
+                    ("ID", &details.id),
+                    ("Name", &details.name),
                 ],
             )?,
-            Some(What::Config(of)) => fields(
+            Some(What::Config(details)) => fields(
                 "config",
                 &[
-                    ("Action", action(of.action)),
-                    ("Type", &of.r#type),
-                    ("Name", &of.name),
+                    ("Action", action(details.action)),
+                    ("Type", &details.r#type),
+                    ("Name", &details.name),
                 ],
             )?,
-            Some(What::Drain(of)) => fields(
+            Some(What::Drain(details)) => fields(
                 "drain",
                 &[
-                    ("Action", action(of.action)),
-                    ("Datacenter", &of.datacenter),
-                    ("ServiceName", &of.service_name),
+                    ("Action", action(details.action)),
+                    ("Datacenter", &details.datacenter),
+                    ("ServiceName", &details.service_name),
                 ],
             )?,
             None => {}

@@ -265,7 +265,7 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
         .ctx
         .tunnel
         .as_ref()
-        .map(causeway_agent::tunnel::Tunnel::list)
+        .map(causeway_tunnel::Tunnel::list)
         .unwrap_or_default();
     let own = &call.ctx.info.datacenter;
     let mut connections = connections::findings(own, &listed, selected.as_deref());
@@ -350,7 +350,7 @@ async fn examine(call: &Call<'_>, datacenter: String) -> Result<Vec<Finding>, Fa
     if !reply.unknown.is_empty() {
         return Err(Failure::not_found(reply.unknown));
     }
-    let of = |f: causeway_proto::federation::Finding| Finding {
+    let to_document = |f: causeway_proto::federation::Finding| Finding {
         at: f.at,
         verdict: match f.result.as_str() {
             "PASS" => "PASS",
@@ -362,7 +362,7 @@ async fn examine(call: &Call<'_>, datacenter: String) -> Result<Vec<Finding>, Fa
         found: f.found,
         advice: f.advice,
     };
-    Ok(reply.findings.into_iter().map(of).collect())
+    Ok(reply.findings.into_iter().map(to_document).collect())
 }
 
 fn peer(status: &GatewayStatus) -> Option<Peering> {

@@ -8,10 +8,8 @@ mod streamed;
 use std::borrow::Borrow;
 use std::sync::Arc;
 
-use causeway_agent::failover::{Failover, Selection};
+use causeway_agent::resolver::runtime::{Resolver, Selection};
 use causeway_agent::resolver::{Matcher, Place, Request, RuleError, TargetId, UNRESOLVED};
-use causeway_agent::tunnel::Demand;
-use causeway_agent::tunnel::host::Host;
 use causeway_api::filter_fields;
 use causeway_api::render::{CheckJson, ServiceHealthJson};
 use causeway_proto::catalog::ServiceHealth;
@@ -23,6 +21,8 @@ use causeway_proto::health::{
 use causeway_proto::meta::ResponseMeta;
 use causeway_proto::name::ANY;
 use causeway_proto::selector::{Selector, normalized};
+use causeway_tunnel::Demand;
+use causeway_tunnel::host::Host;
 
 use self::streamed::Instances;
 use crate::call::{Call, headed, read, view};
@@ -99,7 +99,7 @@ pub(super) fn request(call: &Call<'_>, options: &Options) -> Result<Request, Fai
         ..Selector::default()
     };
     let place = match options.meta.datacenter.as_deref() {
-        Some(ANY) if call.ctx.failover.is_some() => Place::Any,
+        Some(ANY) if call.ctx.resolver.is_some() => Place::Any,
         Some(name) => Place::Datacenter(name.to_lowercase().into()),
         None if call.params.get("dc").is_empty() => Place::Default,
         None => Place::Datacenter(call.ctx.info.datacenter.as_str().into()),
@@ -115,8 +115,8 @@ pub(super) fn request(call: &Call<'_>, options: &Options) -> Result<Request, Fai
 pub(crate) async fn service(call: &Call<'_>) -> Result<Reply, Failure> {
     let options = call.options()?;
     let request = request(call, &options)?;
-    match &call.ctx.failover {
-        Some(failover) => resolved::query(call, failover, &request, options).await,
+    match &call.ctx.resolver {
+        Some(resolver) => resolved::query(call, resolver, &request, options).await,
         None => {
             let selection = Selection::without_rules(&call.ctx.info.datacenter, &request)?;
             Ok(query_target(call, &selection, options, Role::Only).await?.0)
@@ -185,9 +185,9 @@ async fn instances<E: Borrow<ServiceHealth> + Sync>(
         let only_passing = *target.named_subset != *UNRESOLVED
             && call
                 .ctx
-                .failover
+                .resolver
                 .as_ref()
-                .is_some_and(Failover::dns_only_passing);
+                .is_some_and(Resolver::dns_only_passing);
         let matcher = target.matcher.clone().with_only_passing(only_passing);
         let healthy = listed
             .iter()
@@ -275,11 +275,11 @@ async fn query_target(
             (reply, answer) = newer;
         }
     }
-    if let Some(failover) = &call.ctx.failover
+    if let Some(resolver) = &call.ctx.resolver
         && !answer.known_leader
         && !options.remote()
     {
-        failover.views().correct(&mut reply.instances);
+        resolver.views().correct(&mut reply.instances);
     }
     let can_serve =
         role != Role::Replaceable || reply.instances.iter().any(|entry| target.admits(entry));

@@ -9,7 +9,7 @@ pub(crate) mod ui;
 
 use std::time::Duration;
 
-use causeway_agent::failover::{Failover, RemoteServices};
+use causeway_agent::resolver::runtime::{RemoteServices, Resolver};
 use causeway_api::documents::exports::{Export, Exports, Replica};
 use causeway_api::render::Seq;
 use causeway_proto::access::Access;
@@ -19,7 +19,7 @@ use causeway_proto::status::{ExportsRequest, Reader, ReplicationRequest};
 use http::HeaderName;
 use serde::Serialize;
 
-use super::health::resolved::{Concerns, client_failover};
+use super::health::resolved::{Concerns, client_resolver};
 use super::health::steering::way;
 use crate::call::{Call, call_once};
 use crate::message::failure::Failure;
@@ -89,18 +89,18 @@ struct RemoteServiceJson<'a> {
 
 /// Services of this datacenter that another one currently answers for.
 pub(crate) async fn elsewhere(call: &Call<'_>) -> Result<Reply, Failure> {
-    let Some(failover) = &call.ctx.failover else {
+    let Some(resolver) = &call.ctx.resolver else {
         return call.json(&Seq(std::iter::empty::<()>()));
     };
-    let own = client_failover(call, failover, Concerns::AllServices).await;
-    let failover: &Failover = own.as_deref().map_or(failover, |own| own);
+    let own = client_resolver(call, resolver, Concerns::AllServices).await;
+    let resolver: &Resolver = own.as_deref().map_or(resolver, |own| own);
     let plain = Selector::default();
     let RemoteServices {
         mut found,
         unchecked: unasked,
-    } = failover
-        .remote_services(failover.deadline(LOOKUP_TIMEOUT), |to| {
-            way(call, failover, call.ctx.tunnel.as_ref(), &plain, to)
+    } = resolver
+        .remote_services(resolver.deadline(LOOKUP_TIMEOUT), |to| {
+            way(call, resolver, call.ctx.tunnel.as_ref(), &plain, to)
         })
         .await;
     let is_seen = |service: &str| call.may(|authorizer| authorizer.service(service, Access::Read));

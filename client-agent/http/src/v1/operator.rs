@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use causeway_api::documents::operator::{
-    DatacenterUsage, Job, RaftConfiguration, RaftServer, Usage,
+    DatacenterUsage, JobReport, RaftConfiguration, RaftServer, Usage,
 };
 use causeway_proto::catalog::DatacentersRequest;
 use causeway_proto::catalog::catalog_client::CatalogClient;
@@ -182,11 +182,11 @@ const MESH: &[&str] = &[
 /// `/v1/operator/jobs`: background jobs of this process.
 pub(crate) fn jobs(call: &Call<'_>) -> Result<Reply, Failure> {
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let list: Vec<Job> = jobs::list(call.now)
+    let list: Vec<JobReport> = jobs::list(call.now)
         .into_iter()
         .map(|job| {
             let (at, last_error) = job.last_error.unzip();
-            Job {
+            JobReport {
                 name: job.name.to_owned(),
                 about: job.description.to_owned(),
                 state: job.state.to_owned(),

@@ -1,6 +1,5 @@
 //! `/v1/query/*`: prepared queries.
 
-use causeway_agent::tunnel::Addressing;
 use causeway_api::decode;
 use causeway_api::decode::{DecodeError, Fields};
 use causeway_api::render::{CheckJson, NodeJson, Rendering, Seq, ServiceJson};
@@ -11,6 +10,7 @@ use causeway_proto::query::{
     ApplyRequest, ExecuteRequest, Failover, GetRequest, ListRequest, PreparedQuery, ServiceQuery,
     StringMap, Target, Template, Verb,
 };
+use causeway_tunnel::Addressing;
 use http::{HeaderName, Method, StatusCode};
 use serde::{Serialize, Serializer};
 use serde_json::Value;
@@ -452,9 +452,9 @@ async fn execute(call: &Call<'_>, name: &str) -> Result<Reply, Failure> {
     let (reply, answer, virtual_address) = loop {
         let attempt = request.clone();
         let (mut reply, answer) = read!(call, &mut options, QueriesClient<_>, execute, attempt)?;
-        if let Some(failover) = &call.ctx.failover
+        if let Some(resolver) = &call.ctx.resolver
             && !answer.known_leader
-            && failover.views().exclude_failed(&mut request, &mut reply)
+            && resolver.views().exclude_failed(&mut request, &mut reply)
         {
             continue;
         }

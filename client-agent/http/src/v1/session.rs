@@ -187,8 +187,8 @@ mod tests {
 
     #[test]
     fn sessions_as_clients_write_them() {
-        let of = |text: &str| decode_body(text.as_bytes(), "s1").unwrap();
-        let s = of(
+        let decoded = |text: &str| decode_body(text.as_bytes(), "s1").unwrap();
+        let s = decoded(
             r#"{"name":"s","ttl":"20s","lockdelay":"0.001s","behavior":"delete","serviceChecks":[{"ID":"a"},"b"]}"#,
         );
         assert_eq!(
@@ -196,12 +196,12 @@ mod tests {
             (20_000, 1, "delete")
         );
         assert_eq!(s.service_checks, ["a", "b"]);
-        assert_eq!(of(r#"{"LockDelay":7}"#).lock_delay_ms, 7_000);
-        assert_eq!(of(r#"{"LockDelay":7000000000}"#).lock_delay_ms, 7_000);
-        assert_eq!(of(r#"{"LockDelay":"0s"}"#).lock_delay_ms, 0);
-        assert_eq!(of(r#"{"lock_delay":0.5}"#).lock_delay_ms, 15_000);
-        assert!(of(r#"{"Checks":[]}"#).node_checks.is_empty());
-        assert_eq!(of(r#"{"Checks":["zz"]}"#).node_checks, ["zz"]);
+        assert_eq!(decoded(r#"{"LockDelay":7}"#).lock_delay_ms, 7_000);
+        assert_eq!(decoded(r#"{"LockDelay":7000000000}"#).lock_delay_ms, 7_000);
+        assert_eq!(decoded(r#"{"LockDelay":"0s"}"#).lock_delay_ms, 0);
+        assert_eq!(decoded(r#"{"lock_delay":0.5}"#).lock_delay_ms, 15_000);
+        assert!(decoded(r#"{"Checks":[]}"#).node_checks.is_empty());
+        assert_eq!(decoded(r#"{"Checks":["zz"]}"#).node_checks, ["zz"]);
     }
 
     #[test]

@@ -1,8 +1,8 @@
+//! Serves files from `ui_config.dir`.
 #![allow(
     clippy::disallowed_methods,
     reason = "it reads the files of a directory"
 )]
-//! Serves files from `ui_config.dir`.
 
 use std::io::ErrorKind;
 use std::path::Path;

@@ -310,7 +310,10 @@ fn maintenance_comes_and_goes() {
         ("why", "maintenance")
     );
     assert_eq!(check.status, Status::Critical);
-    assert_eq!(s.local.service_status("web"), Status::Critical);
+    assert_eq!(
+        s.local.checks_of("web").map(|check| check.status).max(),
+        Some(Status::Critical)
+    );
     let node = &s.local.checks[NODE_MAINTENANCE];
     assert!(
         node.check

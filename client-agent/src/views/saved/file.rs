@@ -1,8 +1,8 @@
+//! Reads the file of saved views at the agent's start, and writes it while the agent runs.
 #![allow(
     clippy::disallowed_methods,
     reason = "the clock and the file of saved views"
 )]
-//! Reads the file of saved views at the agent's start, and writes it while the agent runs.
 
 use std::fs::File;
 use std::io::{self, Read as _};

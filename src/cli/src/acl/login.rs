@@ -121,10 +121,10 @@ fn list<T: AclObject>(input: &Input) -> ExitCode {
         input,
         &format!("Failed to retrieve the {} list", T::SINGULAR),
         |api| {
-            let of = nonempty_flag(input, "method")
+            let query = nonempty_flag(input, "method")
                 .map(|m| format!("?authmethod={}", escape(m, false)))
                 .unwrap_or_default();
-            let all = api.get(&format!("/v1/acl/{}{of}", T::PLURAL))?;
+            let all = api.get(&format!("/v1/acl/{}{query}", T::PLURAL))?;
             Ok(print_response(input, &all, |objects: &Vec<T>| {
                 format_list(objects, input.bool("meta"))
             }))

@@ -470,7 +470,7 @@ mod tests {
 
     #[test]
     fn sites_are_read() {
-        let of = |text: &str| {
+        let parsed = |text: &str| {
             Datacenter::parse(text)
                 .map(|datacenter| (datacenter.name.clone(), datacenter.gateways().join(" ")))
         };
@@ -487,7 +487,7 @@ mod tests {
                 "gw.example.net:443 b.example.net:1",
             ),
         ] {
-            assert_eq!(of(text), Ok((name.to_owned(), gateways.to_owned())));
+            assert_eq!(parsed(text), Ok((name.to_owned(), gateways.to_owned())));
         }
         for bad in [
             "",
@@ -499,7 +499,7 @@ mod tests {
             "dc1=a b",
             "dc1=10.1.0.1,",
         ] {
-            assert!(of(bad).is_err(), "{bad}");
+            assert!(parsed(bad).is_err(), "{bad}");
         }
     }
 

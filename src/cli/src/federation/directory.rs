@@ -168,7 +168,8 @@ impl Datacenter {
         }) = &self.access
         {
             let tokens = own.tokens.as_ref();
-            let secret = |of: fn(&Tokens) -> &String| tokens.map(of).cloned().unwrap_or_default();
+            let secret =
+                |field: fn(&Tokens) -> &String| tokens.map(field).cloned().unwrap_or_default();
             config["primary_datacenter"] = json!(primary);
             // A new datacenter has no agents of a release that sends no token.
             config["gateway"]["connect_without_token"] = json!(false);
@@ -252,8 +253,11 @@ impl Datacenter {
             place = "$causeway_dir".to_owned();
         }
 
-        let file = |of: &str| format!("\"{place}/{of}\"");
-        let (ca, [cert, key]) = (file(&self.ca()), self.pair("cli").map(|of| file(&of)));
+        let file = |file_name: &str| format!("\"{place}/{file_name}\"");
+        let (ca, [cert, key]) = (
+            file(&self.ca()),
+            self.pair("cli").map(|file_name| file(&file_name)),
+        );
         let token = if self.access.is_some() {
             format!("export CONSUL_HTTP_TOKEN_FILE={}\n", file("token"))
         } else {
@@ -416,8 +420,8 @@ impl Tokens {
     /// All tokens, that of the operators first.
     pub(super) fn specs(&self, datacenter: &str) -> [TokenSpec<'_>; 3] {
         let own = || vec![datacenter.to_owned()];
-        let token = |of: &str, secret, rules, datacenters| TokenSpec {
-            name: format!("{datacenter}-{of}"),
+        let token = |purpose: &str, secret, rules, datacenters| TokenSpec {
+            name: format!("{datacenter}-{purpose}"),
             secret,
             rules,
             datacenters,

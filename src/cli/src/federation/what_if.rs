@@ -147,7 +147,7 @@ fn collect(
     for (at, tallies) in catalogs {
         let exports = exports
             .iter()
-            .find(|(of, _)| of.datacenter == at.datacenter);
+            .find(|(other, _)| other.datacenter == at.datacenter);
         for tally in tallies {
             let place = (at.datacenter.clone(), tally.name.to_lowercase());
             if exports.is_some_and(|(_, exports)| withholds(exports, at.local, lost, &place.1)) {

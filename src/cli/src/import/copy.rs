@@ -389,10 +389,10 @@ impl<'a> Import<'a> {
             }
             // An equal role is no exception: its links are names, which mean other policies at the
             // destination.
-            (Decision::Same | Decision::Write, Some((of, name))) => {
+            (Decision::Same | Decision::Write, Some((other_kind, name))) => {
                 format!(
                     "it refers to {name} of the {}, which was not copied",
-                    of.name()
+                    other_kind.name()
                 )
             }
             (Decision::Conflict(_), _) if is_anonymous => {

@@ -6,7 +6,7 @@ use std::fs;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
 use std::path::Path;
 
-use causeway_agent::tunnel::address::is_virtual;
+use causeway_tunnel::address::is_virtual;
 
 /// The state of a listening socket in the kernel's table.
 const LISTEN: &str = "0A";

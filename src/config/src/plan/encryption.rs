@@ -41,11 +41,11 @@ pub(super) struct Encryption {
     pub(super) warnings: Vec<String>,
 }
 
-/// Reads the settings. `of`: datacenter and domain; `warned`: receives warnings about HTTPS.
+/// Reads the settings. `identity`: datacenter and domain; `warned`: receives warnings about HTTPS.
 pub(super) fn encryption(
     check: &Checker<'_>,
     server: bool,
-    of: (&str, &str),
+    identity: (&str, &str),
     data_dir: Option<&PathBuf>,
     warned: &mut Settings,
 ) -> Result<Encryption, ConfigError> {
@@ -59,7 +59,7 @@ pub(super) fn encryption(
     let (common, rpc_files, https_files) = tls::files(s)?;
     let https = check.sockets(&t::ADDRESSES_HTTPS, check.port(&t::PORTS_HTTPS)?)?;
     let (certificate_request, request_warning) =
-        agents::certificate_request(s, server, of, &rpc_files, data_dir)?;
+        agents::certificate_request(s, server, identity, &rpc_files, data_dir)?;
     let (agent_certificate_ttl, signing_warning) = agents::agent_certificate_ttl(
         s,
         server,

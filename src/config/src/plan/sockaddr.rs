@@ -110,9 +110,9 @@ fn expand_until_end<'a>(
             return Ok(Some(rest));
         }
 
-        let Some(of) = inner
+        let Some(pipeline) = inner
             .strip_prefix("range")
-            .filter(|of| of.starts_with(char::is_whitespace))
+            .filter(|pipeline| pipeline.starts_with(char::is_whitespace))
         else {
             out.push_str(&evaluate_to_text(inner, all, dot)?);
             continue;
@@ -123,7 +123,7 @@ fn expand_until_end<'a>(
                 "has more than {MAX_DEPTH} {{{{ range }}}} in each other"
             ));
         }
-        let Some(Item::Interfaces(each)) = evaluate(of, all, dot)? else {
+        let Some(Item::Interfaces(each)) = evaluate(pipeline, all, dot)? else {
             return invalid("ranges over a text: it can be over interfaces");
         };
 

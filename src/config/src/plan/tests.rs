@@ -195,18 +195,18 @@ fn addresses_of_both_kinds_and_templates() {
 
 #[test]
 fn https() {
-    let of = |more: &str| {
+    let plan_with = |more: &str| {
         plan_of(&format!(
             r#"{{"data_dir":"/d","ports":{{"https":1}},{more}}}"#
         ))
     };
-    let p = of(r#""cert_file":"b","key_file":"c""#).unwrap_or_else(|e| panic!("{e}"));
+    let p = plan_with(r#""cert_file":"b","key_file":"c""#).unwrap_or_else(|e| panic!("{e}"));
     assert!(
         p.tls.is_none()
             && p.https_tls
                 .is_some_and(|h| h.files.ca.is_empty() && h.rules == HttpsRules::default())
     );
-    let p = of(
+    let p = plan_with(
         r#""ca_file":"a","cert_file":"b","key_file":"c","tls_min_version":"tls13","tls_prefer_server_cipher_suites":true,"tls":{"https":{"cert_file":"d","key_file":"e","verify_incoming":true}}"#,
     )
     .unwrap_or_else(|e| panic!("{e}"));
@@ -221,7 +221,7 @@ fn https() {
             && p.verify_incoming_https
             && !p.verify_incoming_rpc
     );
-    let p = of(
+    let p = plan_with(
         r#""cert_file":"b","key_file":"c","tls_cipher_suites":"TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA""#,
     )
     .unwrap_or_else(|e| panic!("{e}"));
@@ -254,7 +254,7 @@ fn https_without_a_certificate_is_not_served() {
 /// As Consul's documentation states, `tls.defaults` applies unless overridden.
 #[test]
 fn https_may_verify_less_than_rpc() {
-    let of = |more: &str| {
+    let plan_with = |more: &str| {
         let text =
             format!(r#"{{"data_dir":"/d","ca_file":"a","cert_file":"b","key_file":"c",{more}}}"#);
         plan_of(&text)
@@ -262,15 +262,17 @@ fn https_may_verify_less_than_rpc() {
             .unwrap_or_else(|e| panic!("{e}"))
     };
     assert_eq!(
-        of(r#""tls":{"defaults":{"verify_incoming":true},"https":{"verify_incoming":false}}"#),
+        plan_with(
+            r#""tls":{"defaults":{"verify_incoming":true},"https":{"verify_incoming":false}}"#
+        ),
         (true, false)
     );
     assert_eq!(
-        of(r#""tls":{"defaults":{"verify_incoming":true}}"#),
+        plan_with(r#""tls":{"defaults":{"verify_incoming":true}}"#),
         (true, true)
     );
     assert_eq!(
-        of(r#""verify_incoming":true,"verify_incoming_https":false"#),
+        plan_with(r#""verify_incoming":true,"verify_incoming_https":false"#),
         (true, true),
         "as in Consul 1.8"
     );
@@ -294,10 +296,10 @@ fn a_server_may_have_an_authority_alone() {
 
 #[test]
 fn certificates_of_agents() {
-    let of = |text: &str| plan_of(&format!(r#"{{"data_dir":"/d",{text}}}"#));
+    let plan_with = |text: &str| plan_of(&format!(r#"{{"data_dir":"/d",{text}}}"#));
     let names =
         r#""auto_encrypt":{"tls":true,"dns_san":["web.example.net"],"ip_san":["10.0.0.1"]}"#;
-    let p = of(&format!(r#""ca_file":"a","ports":{{"https":1}},{names}"#))
+    let p = plan_with(&format!(r#""ca_file":"a","ports":{{"https":1}},{names}"#))
         .unwrap_or_else(|e| panic!("{e}"));
     let asks = p.certificate_request.unwrap();
     assert_eq!(
@@ -305,25 +307,25 @@ fn certificates_of_agents() {
         (1, 1, "/d/auto-encrypt.pem".into())
     );
     assert!(p.agent_certificate_ttl.is_none() && p.tls.unwrap().cert.is_none());
-    let own = of(&format!(
+    let own = plan_with(&format!(
         r#""ca_file":"a","cert_file":"b","key_file":"c",{names}"#
     ))
     .unwrap_or_else(|e| panic!("{e}"));
     assert!(own.certificate_request.is_none(), "it has one");
-    let p = of(names).unwrap_or_else(|e| panic!("{e}"));
+    let p = plan_with(names).unwrap_or_else(|e| panic!("{e}"));
     assert!(
         p.certificate_request.is_none()
             && p.settings.warnings().iter().any(|w| w.contains("ca_file"))
     );
     let server = r#""server":true,"ca_file":"a","cert_file":"b","key_file":"c""#;
-    let p = of(&format!(r#"{server},"auto_encrypt":{{"allow_tls":true}}"#))
+    let p = plan_with(&format!(r#"{server},"auto_encrypt":{{"allow_tls":true}}"#))
         .unwrap_or_else(|e| panic!("{e}"));
     assert_eq!(
         p.agent_certificate_ttl,
         Some(std::time::Duration::from_secs(72 * 3600))
     );
-    let p =
-        of(r#""server":true,"auto_encrypt":{"allow_tls":true}"#).unwrap_or_else(|e| panic!("{e}"));
+    let p = plan_with(r#""server":true,"auto_encrypt":{"allow_tls":true}"#)
+        .unwrap_or_else(|e| panic!("{e}"));
     assert!(
         p.agent_certificate_ttl.is_none()
             && p.settings
@@ -349,7 +351,7 @@ fn certificates_of_agents() {
             "domain consul",
         ),
     ] {
-        let e = of(&text).err().unwrap().to_string();
+        let e = plan_with(&text).err().unwrap().to_string();
         assert!(e.contains(expected) && !e.contains('\n'), "{text}: {e}");
     }
 }

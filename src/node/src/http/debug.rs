@@ -661,7 +661,7 @@ mod tests {
                 "telemetry": {"circonus_submission_url": "https://trap.example/1/s3cret", "prefix_filter": ["+a", "-b"]}, "gossip_lan": {"probe_interval": "2s"},
                 "service": {"name": "web", "port": 80, "token": "s3cret", "check": {"ttl": "10s"}}}"#,
         );
-        let of = |name: &str| {
+        let text_of = |name: &str| {
             shown
                 .iter()
                 .find(|(known, _)| known == name)
@@ -682,7 +682,11 @@ mod tests {
             ("Telemetry", "\"BlockedPrefixes\", List([Text(\"b\")])"),
             ("TaggedAddresses", "\"lan_ipv4\", Text(\"127.0.0.1\")"),
         ] {
-            assert!(of(name).contains(fragment), "{name}: {}", of(name));
+            assert!(
+                text_of(name).contains(fragment),
+                "{name}: {}",
+                text_of(name)
+            );
         }
         let all = format!("{shown:?}");
         assert!(!all.contains("s3cret") && !all.contains("pUqJ"), "{all}");

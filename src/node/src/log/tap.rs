@@ -251,7 +251,11 @@ impl Line {
     /// The component that logged the event, such as `causeway.gateway`.
     fn module_name(&self) -> String {
         let package = self.target.split("::").next().unwrap_or_default();
-        package.replace("causeway_", "causeway.")
+        match package {
+            // To operators, the tunnel is a part of the agent.
+            "causeway_tunnel" => "causeway.agent".to_owned(),
+            _ => package.replace("causeway_", "causeway."),
+        }
     }
 
     /// Formats as Consul does: `2026-11-21T19:32:39.129345Z [INFO]  causeway.node: ready: http=...`
@@ -312,6 +316,18 @@ mod tests {
 
     fn text(line: Bytes) -> String {
         String::from_utf8(line.to_vec()).unwrap()
+    }
+
+    #[test]
+    fn the_tunnel_logs_as_the_agent() {
+        let tap = Tap::default();
+        let subscriber = tracing_subscriber::Registry::default().with(tap.layer());
+        tracing::subscriber::with_default(subscriber, || {
+            let mut info = tap.follow(Level::INFO, false).unwrap();
+            tracing::info!(target: "causeway_tunnel::caller", "listening");
+            let line = text(info.try_recv().unwrap());
+            assert!(line.ends_with(" causeway.agent: listening\n"), "{line}");
+        });
     }
 
     #[test]

@@ -297,14 +297,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("dsd.socket");
         let socket = UnixDatagram::bind(&path).unwrap();
-        let of = |address: &str| {
+        let sink_at = |address: &str| {
             let mut settings = Settings::default();
             settings
                 .set_flag(&t::TELEMETRY_DOGSTATSD_ADDR, address)
                 .unwrap();
             Sinks::of(&settings).map_err(|e| e.to_string())
         };
-        of(&format!("unix://{}", path.display()))
+        sink_at(&format!("unix://{}", path.display()))
             .unwrap()
             .send(&measured())
             .await;
@@ -315,7 +315,7 @@ mod tests {
             .unwrap();
         assert!(packet[..length].starts_with(b"consul.raft.last_index:7.000000|g\n"));
         assert!(
-            of("nowhere")
+            sink_at("nowhere")
                 .unwrap_err()
                 .ends_with("is \"nowhere\"; write host:port or unix:///path")
         );

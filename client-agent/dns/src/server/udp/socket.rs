@@ -305,9 +305,15 @@ mod linux {
         Ok(())
     }
 
-    fn address(of: &SockaddrStorage) -> Option<SocketAddr> {
-        let v4 = of.as_sockaddr_in().map(|v4| SocketAddr::V4((*v4).into()));
-        v4.or_else(|| of.as_sockaddr_in6().map(|v6| SocketAddr::V6((*v6).into())))
+    fn address(storage: &SockaddrStorage) -> Option<SocketAddr> {
+        let v4 = storage
+            .as_sockaddr_in()
+            .map(|v4| SocketAddr::V4((*v4).into()));
+        v4.or_else(|| {
+            storage
+                .as_sockaddr_in6()
+                .map(|v6| SocketAddr::V6((*v6).into()))
+        })
     }
 }
 

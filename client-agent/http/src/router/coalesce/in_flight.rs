@@ -1,9 +1,9 @@
+//! Coalesces equal reads in flight: a leader asks the servers, and the other waiters get its
+//! response.
 #![allow(
     clippy::disallowed_methods,
     reason = "the clock and chance of readers that wait"
 )]
-//! Coalesces equal reads in flight: a leader asks the servers, and the other waiters get its
-//! response.
 
 use std::collections::HashMap;
 use std::sync::Arc;

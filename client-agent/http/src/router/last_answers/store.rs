@@ -1,5 +1,5 @@
-#![allow(clippy::disallowed_methods, reason = "the clock of last answers")]
 //! Stores responses, and serves them in place of refusals.
+#![allow(clippy::disallowed_methods, reason = "the clock of last answers")]
 
 use std::time::{Duration, Instant};
 

@@ -27,10 +27,10 @@ pub(super) fn variables_document(name: &str) -> Option<documents::TemplateVariab
 }
 
 fn templated(all: &[TemplatedPolicy]) -> Vec<documents::TemplatedPolicy> {
-    let shown = all.iter().map(|of| documents::TemplatedPolicy {
-        template_name: of.template.clone(),
-        template_variables: variables_document(&of.name),
-        datacenters: of.datacenters.clone(),
+    let shown = all.iter().map(|policy| documents::TemplatedPolicy {
+        template_name: policy.template.clone(),
+        template_variables: variables_document(&policy.name),
+        datacenters: policy.datacenters.clone(),
     });
     shown.collect()
 }

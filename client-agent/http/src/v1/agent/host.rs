@@ -160,9 +160,9 @@ fn memory(text: &str) -> Option<Memory> {
 }
 
 fn cpus(text: &str) -> Vec<Cpu<'_>> {
-    let of = |block: &str| block.lines().any(|line| line.starts_with("processor"));
+    let is_processor = |block: &str| block.lines().any(|line| line.starts_with("processor"));
     text.split("\n\n")
-        .filter(|block| of(block))
+        .filter(|block| is_processor(block))
         .enumerate()
         .map(|(cpu, block)| {
             let field = |name: &str| {

@@ -2,22 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use causeway_agent::tunnel::ListenerStatus;
+use causeway_tunnel::NameStatus;
 
 use crate::call::backend::Finding;
 
 /// One finding for each datacenter that programs of this machine connect to, or only for the one in
 /// `selected`.
-pub(super) fn findings(
-    own: &str,
-    listed: &[ListenerStatus],
-    selected: Option<&str>,
-) -> Vec<Finding> {
-    let mut datacenters: BTreeMap<&str, Vec<&ListenerStatus>> = BTreeMap::new();
-    for of in listed.iter().filter(|of| {
-        selected.is_none_or(|selected| selected.eq_ignore_ascii_case(&of.host.datacenter))
+pub(super) fn findings(own: &str, listed: &[NameStatus], selected: Option<&str>) -> Vec<Finding> {
+    let mut datacenters: BTreeMap<&str, Vec<&NameStatus>> = BTreeMap::new();
+    for status in listed.iter().filter(|status| {
+        selected.is_none_or(|selected| selected.eq_ignore_ascii_case(&status.host.datacenter))
     }) {
-        datacenters.entry(&of.host.datacenter).or_default().push(of);
+        datacenters
+            .entry(&status.host.datacenter)
+            .or_default()
+            .push(status);
     }
 
     let finding = |verdict, subject: &str, found, advice: &str| Finding {
@@ -30,21 +29,21 @@ pub(super) fn findings(
     };
 
     let mut findings = Vec::new();
-    for (datacenter, of) in datacenters {
-        let failed = of
+    for (datacenter, statuses) in datacenters {
+        let failed = statuses
             .iter()
-            .flat_map(|of| &of.failed)
+            .flat_map(|status| &status.failed)
             .map(|(_, reason)| reason.as_str())
             .collect::<Vec<_>>();
         findings.push(if failed.is_empty() {
-            let open: u64 = of.iter().map(|of| of.counts.open).sum();
+            let open: u64 = statuses.iter().map(|status| status.counts.open).sum();
             let found = format!(
                 "programs of this machine use {} names of it, with {open} connections now",
-                of.len()
+                statuses.len()
             );
             finding("PASS", datacenter, found, "")
         } else {
-            let has_failed_port = of.iter().flat_map(|of| &of.failed).any(|(port, _)| *port > 0);
+            let has_failed_port = statuses.iter().flat_map(|status| &status.failed).any(|(port, _)| *port > 0);
             let advice = match has_failed_port {
                 true => "run `causeway reach enable` as root, which needs no listener for each address",
                 false => "DNS answers SERVFAIL for these names; `causeway resolve NAME` shows the details",
@@ -69,8 +68,8 @@ pub(super) fn captured(own: &str, address: std::net::SocketAddrV4) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use causeway_agent::tunnel::host::{Host, Kind};
-    use causeway_agent::tunnel::{Counts, address};
+    use causeway_tunnel::host::{Host, Kind};
+    use causeway_tunnel::{Counts, address};
 
     use super::*;
 
@@ -86,7 +85,7 @@ mod tests {
                 open: 2,
                 ..Counts::default()
             };
-            ListenerStatus {
+            NameStatus {
                 address: address::of(&host),
                 host,
                 ports: vec![5432],

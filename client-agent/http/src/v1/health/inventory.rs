@@ -5,7 +5,7 @@
 
 use std::collections::HashSet;
 
-use causeway_agent::failover::Selection;
+use causeway_agent::resolver::runtime::Selection;
 use causeway_agent::resolver::{Place, TargetId};
 use causeway_agent::views::Lookup;
 use causeway_proto::catalog::{Check, ServiceHealth};
@@ -73,9 +73,9 @@ pub(super) async fn query(
     let id = &first.target.id;
     let view = call
         .ctx
-        .failover
+        .resolver
         .as_ref()
-        .map(|failover| failover.views().cached_service(&id.datacenter, &id.service));
+        .map(|resolver| resolver.views().cached_service(&id.datacenter, &id.service));
     let is_absent =
         matches!(view, Some(Lookup::Warm(live)) if live.up && live.value.instances.is_empty());
     let read_target = |index| {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_agent::acl::Permissions;
-use causeway_agent::failover::{ClientFailover, Failover, Selection};
+use causeway_agent::resolver::runtime::{ClientResolver, Resolver, Selection};
 use causeway_agent::resolver::{Place, Request};
 use causeway_proto::access::Access;
 use causeway_proto::meta::{Consistency, MAX_WAIT};
@@ -45,11 +45,11 @@ pub(crate) enum Concerns<'a> {
 
 /// Decisions with the client's own token. `None`: the agent's decisions apply. They do if they rest
 /// on every instance, and tell the client nothing about a service that is hidden from it.
-pub(crate) async fn client_failover(
+pub(crate) async fn client_resolver(
     call: &Call<'_>,
-    failover: &Failover,
+    resolver: &Resolver,
     concerns: Concerns<'_>,
-) -> Option<Arc<ClientFailover>> {
+) -> Option<Arc<ClientResolver>> {
     let acls = call.ctx.acls.as_ref()?;
     let token = call.meta().ok()?.token;
     if token.as_deref() == acls.tokens().dns().as_deref() {
@@ -60,21 +60,21 @@ pub(crate) async fn client_failover(
     let identity = acls.resolve(token.as_deref()).await.ok()?;
     let can_share = match concerns {
         Concerns::Service(name) => {
-            identity.authorizer.service(name, Access::Read) && failover.sees_all_of(Some(name))
+            identity.authorizer.service(name, Access::Read) && resolver.sees_all_of(Some(name))
         }
-        Concerns::AllServices => failover.sees_all_of(None),
+        Concerns::AllServices => resolver.sees_all_of(None),
         Concerns::Hidden => false,
     };
-    (!can_share).then(|| failover.for_token(token))
+    (!can_share).then(|| resolver.for_token(token))
 }
 
-/// As [`client_failover`], for a request. One that cannot fail over needs no views.
-async fn failover_for(
+/// As [`client_resolver`], for a request. One that cannot fail over needs no views.
+async fn resolver_for(
     call: &Call<'_>,
-    failover: &Failover,
+    resolver: &Resolver,
     request: &Request,
-) -> Option<Arc<ClientFailover>> {
-    let plan = failover
+) -> Option<Arc<ClientResolver>> {
+    let plan = resolver
         .rules()
         .plan(request)
         .ok()
@@ -88,7 +88,7 @@ async fn failover_for(
         Concerns::Service(&request.service)
     };
     // Boxed to keep the future of other requests small.
-    Box::pin(client_failover(call, failover, concerns)).await
+    Box::pin(client_resolver(call, resolver, concerns)).await
 }
 
 /// The options for asking one target. `turn`: the change count that the client's indexes carry.
@@ -122,7 +122,7 @@ fn options_for(
 /// their own error, which programs recognise.
 async fn await_rules(
     call: &Call<'_>,
-    failover: &Failover,
+    resolver: &Resolver,
     request: &Request,
     options: &Options,
 ) -> Result<(), Failure> {
@@ -131,16 +131,16 @@ async fn await_rules(
             subset: Arc::default(),
             ..request.clone()
         };
-        let selection = Selection::without_rules(failover.datacenter(), &whole)?;
+        let selection = Selection::without_rules(resolver.datacenter(), &whole)?;
         let mut there = options_for(call, options, &selection, None);
         there.meta.min_index = 0;
         query_target(call, &selection, there, Role::Only).await?;
-        Ok(failover
-            .require_rules(failover.deadline(CHOICE_TIMEOUT))
+        Ok(resolver
+            .require_rules(resolver.deadline(CHOICE_TIMEOUT))
             .await?)
     };
     tokio::select! {
-        Ok(()) = failover.require_rules(failover.deadline(MAX_WAIT)) => Ok(()),
+        Ok(()) = resolver.require_rules(resolver.deadline(MAX_WAIT)) => Ok(()),
         result = probe => result,
     }
 }
@@ -148,22 +148,22 @@ async fn await_rules(
 /// Asks the target that currently answers a request. A blocking query returns when that changes.
 pub(super) async fn query(
     call: &Call<'_>,
-    failover: &Failover,
+    resolver: &Resolver,
     request: &Request,
     mut options: Options,
 ) -> Result<Reply, Failure> {
-    if failover.awaits_rules() {
+    if resolver.awaits_rules() {
         // Boxed to keep the future of other requests small.
-        Box::pin(await_rules(call, failover, request, &options)).await?;
+        Box::pin(await_rules(call, resolver, request, &options)).await?;
     }
-    let shared = failover;
+    let shared = resolver;
     let mut own = match call.ctx.acls {
-        Some(_) => failover_for(call, failover, request).await,
+        Some(_) => resolver_for(call, resolver, request).await,
         None => None,
     };
     let deadline = || shared.deadline(CHOICE_TIMEOUT);
-    let failover: &Failover = own.as_deref().map_or(shared, |own| own);
-    let mut selection = failover.decide(request, deadline()).await?;
+    let resolver: &Resolver = own.as_deref().map_or(shared, |own| own);
+    let mut selection = resolver.decide(request, deadline()).await?;
     let min_index = options.meta.min_index;
     // Clients choose their own timeouts by `wait`.
     let wait = if min_index > 0 {
@@ -171,7 +171,7 @@ pub(super) async fn query(
     } else {
         Duration::ZERO
     };
-    let end = failover.deadline(wait.min(TAKEOVER_TIMEOUT));
+    let end = resolver.deadline(wait.min(TAKEOVER_TIMEOUT));
     // A client that has followed a failover keeps getting indexes with a turn, so that they do not
     // fall when the service comes back.
     let has_turn = (1..TURN_COUNT).contains(&(min_index >> INDEX_BITS));
@@ -180,14 +180,14 @@ pub(super) async fn query(
         // A healthy datacenter must not be left for one in which this client sees nothing. A drain
         // may begin while the client waits.
         if own.is_none() && selection.plan.is_steered() {
-            own = Box::pin(client_failover(call, shared, Concerns::Hidden)).await;
+            own = Box::pin(client_resolver(call, shared, Concerns::Hidden)).await;
             if let Some(own) = &own {
                 selection = own.decide(request, deadline()).await?;
             }
         }
-        let failover: &Failover = own.as_deref().map_or(shared, |own| own);
-        let decide = || failover.decide(request, deadline());
-        selection = for_client(call, failover, selection).await;
+        let resolver: &Resolver = own.as_deref().map_or(shared, |own| own);
+        let decide = || resolver.decide(request, deadline());
+        selection = for_client(call, resolver, selection).await;
 
         let blocking = options.meta.min_index > 0;
         let turn = (selection.is_diverted() || has_turn).then(|| selection.turn());
@@ -211,7 +211,7 @@ pub(super) async fn query(
         };
         let reply = tokio::select! {
             reply = read => Some(reply),
-            () = failover.wait_for_change(&selection), if blocking => None,
+            () = resolver.wait_for_change(&selection), if blocking => None,
         };
         let Some(reply) = reply else {
             selection = decide().await?;
@@ -225,22 +225,22 @@ pub(super) async fn query(
         };
         let next = match gone_at {
             Some(index) => {
-                let deadline = end.max(failover.deadline(SETTLE_TIMEOUT));
+                let deadline = end.max(resolver.deadline(SETTLE_TIMEOUT));
                 // Boxed to keep the future small: few requests wait for it.
-                Box::pin(failover.settle(&selection, index, deadline)).await?
+                Box::pin(resolver.settle(&selection, index, deadline)).await?
             }
             None if selection.change_count.is_some() => decide().await?,
             None if turn.is_some() => selection.clone(),
             None => return reply.map(|(reply, ..)| reply),
         };
-        let next = for_client(call, failover, next).await;
+        let next = for_client(call, resolver, next).await;
 
         if next.change_count.is_some() && next.target.id != selection.target.id {
             selection = next;
             options.meta.min_index = 0;
             continue;
         }
-        if blocking && gone_at.is_some_and(|index| failover.is_back(&selection, index)) {
+        if blocking && gone_at.is_some_and(|index| resolver.is_back(&selection, index)) {
             options.meta.min_index = 0;
             continue;
         }
@@ -272,13 +272,13 @@ pub(crate) async fn from_newer_view(
     permissions: Option<&Permissions>,
     (index, age): (u64, Duration),
 ) -> Option<Reply> {
-    let failover = call.ctx.failover.as_ref()?;
+    let resolver = call.ctx.resolver.as_ref()?;
     let options = call.options().ok()?;
     let request = super::request(call, &options).ok()?;
-    let own = failover_for(call, failover, &request).await;
-    let failover: &Failover = own.as_deref().map_or(failover, |own| own);
-    let selection = failover
-        .decide(&request, failover.deadline(SETTLE_TIMEOUT))
+    let own = resolver_for(call, resolver, &request).await;
+    let resolver: &Resolver = own.as_deref().map_or(resolver, |own| own);
+    let selection = resolver
+        .decide(&request, resolver.deadline(SETTLE_TIMEOUT))
         .await
         .ok()?;
     let target = &selection.target;

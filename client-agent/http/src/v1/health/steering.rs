@@ -1,10 +1,10 @@
 //! Tells the resolver which targets the client of a request can use.
 
-use causeway_agent::failover::{Failover, Selection};
 use causeway_agent::resolver::Way;
-use causeway_agent::tunnel::host::Host;
-use causeway_agent::tunnel::{Addressing, Demand, Prospect, Tunnel};
+use causeway_agent::resolver::runtime::{Resolver, Selection};
 use causeway_proto::selector::Selector;
+use causeway_tunnel::host::Host;
+use causeway_tunnel::{Addressing, Demand, Prospect, Tunnel};
 
 use crate::call::Call;
 
@@ -12,13 +12,13 @@ use crate::call::Call;
 /// conditions of its request.
 pub(crate) async fn way(
     call: &Call<'_>,
-    failover: &Failover,
+    resolver: &Resolver,
     tunnel: Option<&Tunnel>,
     named: &Selector,
     to: Selection,
 ) -> Way {
     let id = &to.target.id;
-    let Some(view) = failover.views().peek_service(&id.datacenter, &id.service) else {
+    let Some(view) = resolver.views().peek_service(&id.datacenter, &id.service) else {
         return Way::Closed;
     };
     let tunnel = tunnel.filter(|_| !to.plan.is_own(&id.datacenter));
@@ -30,7 +30,7 @@ pub(crate) async fn way(
                 .target
                 .matcher
                 .clone()
-                .with_only_passing(failover.dns_only_passing());
+                .with_only_passing(resolver.dns_only_passing());
             let demand = Demand::of(
                 matcher
                     .select(&id.datacenter, &view)
@@ -54,7 +54,7 @@ pub(crate) async fn way(
 /// Takes a voluntary move back if the client cannot follow it.
 pub(super) async fn for_client(
     call: &Call<'_>,
-    failover: &Failover,
+    resolver: &Resolver,
     selection: Selection,
 ) -> Selection {
     if !selection
@@ -67,6 +67,6 @@ pub(super) async fn for_client(
     let plan = selection.plan.clone();
     let named = plan.request.matcher.selector();
     selection
-        .for_caller(|to| way(call, failover, call.tunnel(), named, to))
+        .for_caller(|to| way(call, resolver, call.tunnel(), named, to))
         .await
 }

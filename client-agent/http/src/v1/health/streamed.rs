@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use causeway_agent::failover::Failover;
+use causeway_agent::resolver::runtime::Resolver;
 use causeway_agent::views::{LiveValue, Lookup, ServiceView};
 use causeway_proto::catalog::ServiceHealth;
 use causeway_proto::health::{ServiceHealthReply, ServiceHealthRequest};
@@ -37,13 +37,13 @@ pub(super) async fn read(
     request: ServiceHealthRequest,
 ) -> Result<(Instances, ResponseMeta), Failure> {
     // Views do not know distances.
-    if let Some(failover) = &call.ctx.failover
+    if let Some(resolver) = &call.ctx.resolver
         && call.ctx.reads.use_streaming
         && options.meta.min_index > 0
         && options.meta.consistency != Consistency::Consistent
         && request.near.is_empty()
     {
-        let read = Box::pin(with_view(call, failover, options, &request)).await;
+        let read = Box::pin(with_view(call, resolver, options, &request)).await;
         // Any further read with these options needs the instances.
         options.meta.omit = Omit::Never;
         if let Some(read) = read? {
@@ -57,7 +57,7 @@ pub(super) async fn read(
 /// `None`: the query is due, but no view can answer it.
 async fn with_view(
     call: &Call<'_>,
-    shared: &Failover,
+    shared: &Resolver,
     options: &mut Options,
     request: &ServiceHealthRequest,
 ) -> Result<Option<(Instances, ResponseMeta)>, Failure> {

@@ -1,15 +1,15 @@
 //! `/v1/internal/reach`: services and nodes of other datacenters that programs of this machine
 //! connect to.
 
-use causeway_agent::tunnel::ListenerStatus;
-use causeway_agent::tunnel::host::{Host, Kind};
 use causeway_api::documents::exports::TunnelHost;
+use causeway_tunnel::NameStatus;
+use causeway_tunnel::host::{Host, Kind};
 
 use crate::call::Call;
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 
-fn document(listed: ListenerStatus) -> TunnelHost {
+fn document(listed: NameStatus) -> TunnelHost {
     let counts = listed.counts;
     let selection = listed.host.describe_scope();
     let Host {
@@ -49,7 +49,7 @@ pub(crate) fn list(call: &Call<'_>) -> Result<Reply, Failure> {
         .ctx
         .tunnel
         .as_ref()
-        .map(causeway_agent::tunnel::Tunnel::list)
+        .map(causeway_tunnel::Tunnel::list)
         .unwrap_or_default();
     call.json(&listed.into_iter().map(document).collect::<Vec<_>>())
 }

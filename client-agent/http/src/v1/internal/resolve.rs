@@ -4,10 +4,8 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use causeway_agent::failover::{Explanation, Failover, Selection};
+use causeway_agent::resolver::runtime::{Explanation, Resolver, Selection};
 use causeway_agent::resolver::{Place, Request, Target};
-use causeway_agent::tunnel::host::Host;
-use causeway_agent::tunnel::{Addressing, Demand};
 use causeway_agent::views::{LiveValue, ServiceView, ViewError};
 use causeway_api::documents::resolve::{ConsideredInstance, ConsideredTarget, Resolution};
 use causeway_api::wan_address::{node_address, service_address};
@@ -15,6 +13,8 @@ use causeway_proto::access::Access;
 use causeway_proto::catalog::ServiceHealth;
 use causeway_proto::drain::STAY_LOCAL_KEY;
 use causeway_proto::selector::Selector;
+use causeway_tunnel::host::Host;
+use causeway_tunnel::{Addressing, Demand};
 
 use crate::call::Call;
 use crate::message::failure::Failure;
@@ -25,7 +25,7 @@ use crate::v1::health;
 const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn explain(call: &Call<'_>) -> Result<Reply, Failure> {
-    let Some(failover) = &call.ctx.failover else {
+    let Some(resolver) = &call.ctx.resolver else {
         return Err(Failure::not_found(
             "this node resolves no names; ask another agent",
         ));
@@ -34,11 +34,11 @@ pub(crate) async fn explain(call: &Call<'_>) -> Result<Reply, Failure> {
     let named = request.matcher.selector().clone();
     request.matcher = request
         .matcher
-        .with_only_passing(failover.dns_only_passing());
+        .with_only_passing(resolver.dns_only_passing());
 
-    let deadline = failover.deadline(EXPLAIN_TIMEOUT);
+    let deadline = resolver.deadline(EXPLAIN_TIMEOUT);
     require_read(call, &request.service)?;
-    let mut explanation = match failover.explain(&request, deadline).await {
+    let mut explanation = match resolver.explain(&request, deadline).await {
         Ok(explanation) => explanation,
         Err(error) => {
             return call.json(&Resolution {
@@ -60,12 +60,12 @@ pub(crate) async fn explain(call: &Call<'_>) -> Result<Reply, Failure> {
     }
 
     let decided = explanation.selection.target.id.clone();
-    let way = |to| health::steering::way(call, failover, call.ctx.tunnel.as_ref(), &named, to);
+    let way = |to| health::steering::way(call, resolver, call.ctx.tunnel.as_ref(), &named, to);
     explanation.selection = explanation.selection.for_caller(way).await;
 
-    let now = failover.deadline(Duration::ZERO);
+    let now = resolver.deadline(Duration::ZERO);
     let mut resolution = Resolution {
-        rules: describe_rules(&explanation, &request, failover),
+        rules: describe_rules(&explanation, &request, resolver),
         targets: describe_targets(call, &explanation, now),
         skipped: explanation
             .skipped
@@ -122,7 +122,7 @@ fn require_read(call: &Call<'_>, service: &str) -> Result<(), Failure> {
 fn describe_rules(
     explanation: &Explanation,
     request: &Request,
-    failover: &Failover,
+    resolver: &Resolver,
 ) -> Vec<String> {
     let plan = &explanation.selection.plan;
     let first = &plan.first;
@@ -140,7 +140,7 @@ fn describe_rules(
     }
 
     let is_moved =
-        request.place == Place::Default && *first.id.datacenter != *failover.datacenter();
+        request.place == Place::Default && *first.id.datacenter != *resolver.datacenter();
     if is_moved || first.id.service != request.service {
         rules.push(format!(
             "The lookup is redirected to {} in {}.",
@@ -385,7 +385,7 @@ async fn add_addresses(
                 .map(|port| format!("{address}:{port}"))
                 .collect();
         }
-        Addressing::Offered(address) => resolution.addresses = vec![address.to_string()],
+        Addressing::Listener(address) => resolution.addresses = vec![address.to_string()],
         Addressing::Unavailable(reason) | Addressing::Unknown(reason) => {
             resolution.error = reason.to_string()
         }

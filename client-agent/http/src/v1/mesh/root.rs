@@ -1,5 +1,5 @@
-#![allow(clippy::disallowed_methods, reason = "the clock of a certificate")]
 //! Creates the root certificate of the empty service mesh.
+#![allow(clippy::disallowed_methods, reason = "the clock of a certificate")]
 
 use std::sync::OnceLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -121,10 +121,10 @@ fn token_instructions(name: &str, access: &Access) -> String {
         primary,
         default_policy,
     } = access;
-    let token = |of: &str, scope: &str, rules: &str| {
+    let token = |purpose: &str, scope: &str, rules: &str| {
         format!(
-            "  causeway acl policy create -name {name}-{of}{scope} -rules '{rules}'\n\
-             \x20 causeway acl token create -description {name}-{of} -policy-name {name}-{of}\n"
+            "  causeway acl policy create -name {name}-{purpose}{scope} -rules '{rules}'\n\
+             \x20 causeway acl token create -description {name}-{purpose} -policy-name {name}-{purpose}\n"
         )
     };
     let servers = token(
@@ -226,9 +226,9 @@ mod tests {
                 default_policy: "deny".to_owned(),
             },
         );
-        let rules = |of: &str| {
+        let rules = |purpose: &str| {
             text.lines()
-                .find(|line| line.contains(&format!("create -name dc3-{of} ")))
+                .find(|line| line.contains(&format!("create -name dc3-{purpose} ")))
                 .unwrap()
         };
         assert!(

@@ -209,23 +209,28 @@ mod tests {
 
     #[test]
     fn what_it_needs_is_read_from_a_neighbour() {
-        let of = |text: &str, servers| Neighbour::of(&settings(text), "dc3", servers);
+        let neighbour = |text: &str, servers| Neighbour::of(&settings(text), "dc3", servers);
         let whole = r#"{"datacenter": "dc3", "encrypt": "key", "retry_join": ["10.3.0.1"], "acl": {"tokens": {"agent": "t"}}}"#;
-        let found = of(whole, None).unwrap();
+        let found = neighbour(whole, None).unwrap();
         assert_eq!(
             (found.gossip.as_str(), found.servers, found.token.as_str()),
             ("key", vec!["10.3.0.1".to_owned()], "t")
         );
         assert_eq!(
-            of(whole, Some("10.3.0.7,s.example")).unwrap().servers,
+            neighbour(whole, Some("10.3.0.7,s.example"))
+                .unwrap()
+                .servers,
             ["10.3.0.7", "s.example"]
         );
         // A single server names no others.
         let alone = r#"{"datacenter": "dc3", "server": true}"#;
-        assert!(of(alone, None).unwrap_err().contains("-servers"));
-        assert_eq!(of(alone, Some("10.3.0.1")).unwrap().servers, ["10.3.0.1"]);
+        assert!(neighbour(alone, None).unwrap_err().contains("-servers"));
+        assert_eq!(
+            neighbour(alone, Some("10.3.0.1")).unwrap().servers,
+            ["10.3.0.1"]
+        );
         assert!(
-            of(r#"{"datacenter": "dc2", "retry_join": ["a"]}"#, None)
+            neighbour(r#"{"datacenter": "dc2", "retry_join": ["a"]}"#, None)
                 .unwrap_err()
                 .contains("settings of dc2")
         );

@@ -6,11 +6,11 @@
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
-use causeway_agent::tunnel::address;
-use causeway_agent::tunnel::host::{Host, Kind as HostKind};
 use causeway_certs::tls_command::{CaOptions, CertOptions, Kind, TlsError, create_ca, create_cert};
 use causeway_proto::drain::STAY_LOCAL_KEY;
 use causeway_proto::selector::PEERS_KEY;
+use causeway_tunnel::address;
+use causeway_tunnel::host::{Host, Kind as HostKind};
 use causeway_util::{files, uuid};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

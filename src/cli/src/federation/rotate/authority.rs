@@ -173,11 +173,11 @@ fn asks_for_its_own(all: &[String], datacenter: &str, text: &str) -> bool {
             .iter()
             .zip(words.iter().skip(1))
             .filter(|(flag, _)| **flag == "-dc")
-            .map(|(_, of)| *of);
+            .map(|(_, owner)| *owner);
         // An additional name within another datacenter would impersonate that.
         let speaks_for_another = |word: &&str| {
-            let of = word.split('.').nth(1).filter(|of| !is_this(of));
-            of.is_some_and(|of| all.iter().any(|other| other.eq_ignore_ascii_case(of)))
+            let owner = word.split('.').nth(1).filter(|owner| !is_this(owner));
+            owner.is_some_and(|owner| all.iter().any(|other| other.eq_ignore_ascii_case(owner)))
         };
         line.chars().all(is_plain)
             && words

@@ -252,8 +252,9 @@ fn roles(api: &Api) -> Result<Roles, ApiError> {
 /// Finds the first primary, whose operators got no token of their own. A datacenter that joined
 /// after a promotion has a later primary in its configuration.
 fn founder(tokens: &[Value], datacenters: Vec<String>, configured: &str) -> Option<String> {
-    let has =
-        |name: &str, of: &str| matching(tokens, &format!("{name}-{of}")) != Matches::default();
+    let has = |name: &str, purpose: &str| {
+        matching(tokens, &format!("{name}-{purpose}")) != Matches::default()
+    };
     datacenters
         .into_iter()
         .filter(|name| name == configured || has(name, "servers") && !has(name, "operators"))
@@ -270,7 +271,7 @@ fn replace(
 ) -> Result<String, RotationError> {
     let mut names: Vec<String> = ["operators", "servers", "replication"]
         .iter()
-        .map(|of| format!("{datacenter}-{of}"))
+        .map(|purpose| format!("{datacenter}-{purpose}"))
         .collect();
     if datacenter == founder {
         names.push(FIRST.to_owned());

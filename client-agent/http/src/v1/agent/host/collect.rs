@@ -1,8 +1,8 @@
+//! Collects the state of the machine from Linux.
 #![allow(
     clippy::disallowed_methods,
     reason = "the files and the clock that tell of the machine"
 )]
-//! Collects the state of the machine from Linux.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -1,0 +1,134 @@
+//! Decides with a client's token where the agent's own one does not show the same instances.
+//!
+//! No token of an agent is sure to read another datacenter, and what it cannot read looks like a
+//! service without instances. So such a client gets views and choices of its own, under the same
+//! rules.
+
+use std::collections::HashMap;
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use causeway_util::tasks::Tasks;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::Notify;
+use tokio::time::sleep;
+use tokio_util::sync::DropGuard;
+
+use super::{Inner, Resolver};
+
+/// Maximum number of tokens whose decisions are kept between requests. The least recently used one
+/// is evicted.
+const MAX_TOKENS: usize = 256;
+/// Idle time after which the decisions and views of a token are dropped.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Failover decisions for one token. Their tasks and streams end when the last reference is
+/// dropped.
+#[derive(Debug)]
+pub struct ClientResolver {
+    resolver: Resolver,
+    _stop: DropGuard,
+}
+
+impl Deref for ClientResolver {
+    type Target = Resolver;
+
+    fn deref(&self) -> &Resolver {
+        &self.resolver
+    }
+}
+
+struct Client {
+    decisions: Arc<ClientResolver>,
+    used: Instant,
+}
+
+/// The decisions for clients, by token; `None`: the anonymous one.
+#[derive(Default)]
+pub(super) struct Clients(Mutex<HashMap<Option<String>, Client>>);
+
+impl Resolver {
+    /// Whether these decisions are known to rest on every instance of a service, or with `None` of
+    /// all services.
+    pub fn sees_all_of(&self, service: Option<&str>) -> bool {
+        self.0.views.reads_everywhere(service)
+    }
+
+    /// The decisions for a client with this token.
+    pub fn for_token(&self, token: Option<String>) -> Arc<ClientResolver> {
+        let inner = &*self.0;
+        let now = Instant::now();
+        let mut clients = inner.clients.0.lock();
+        if clients.len() >= MAX_TOKENS
+            && !clients.contains_key(&token)
+            && let Some(oldest) = clients
+                .iter()
+                .min_by_key(|(_, client)| client.used)
+                .map(|(token, _)| token.clone())
+        {
+            clients.remove(&oldest);
+        }
+
+        let start = || Client {
+            decisions: Arc::new(inner.start_client(token.clone())),
+            used: now,
+        };
+        let client = clients.entry(token.clone()).or_insert_with(start);
+        client.used = now;
+        Arc::clone(&client.decisions)
+    }
+}
+
+impl Inner {
+    fn start_client(&self, token: Option<String>) -> ClientResolver {
+        let stop = self.stop.child_token();
+        let resolver = Resolver(Arc::new(Self {
+            views: self.views.for_token(token, stop.clone()),
+            channel: self.channel.clone(),
+            own: Arc::clone(&self.own),
+            node: Arc::clone(&self.node),
+            rules: Arc::clone(&self.rules),
+            rules_state: self.rules_state.clone(),
+            datacenters: Arc::clone(&self.datacenters),
+            choices: RwLock::default(),
+            chosen: Notify::new(),
+            opened: Mutex::default(),
+            resuming: Mutex::default(),
+            rules_version: Arc::clone(&self.rules_version),
+            inputs_version: Arc::clone(&self.inputs_version),
+            last_turn: Arc::clone(&self.last_turn),
+            needs_datacenters: Arc::clone(&self.needs_datacenters),
+            wake: Arc::clone(&self.wake),
+            dns_only_passing: Arc::clone(&self.dns_only_passing),
+            clients: Clients::default(),
+            started: self.started,
+            tasks: Tasks::new(),
+            stop: stop.clone(),
+        }));
+        self.tasks.spawn(resolver.clone().tick());
+        ClientResolver {
+            resolver,
+            _stop: stop.drop_guard(),
+        }
+    }
+
+    /// Drops the decisions of tokens that are no longer used.
+    pub(super) async fn expire_clients(self: Arc<Self>) {
+        while self
+            .stop
+            .run_until_cancelled(sleep(IDLE_TIMEOUT / 4))
+            .await
+            .is_some()
+        {
+            let now = Instant::now();
+            self.clients.0.lock().retain(|_, client| {
+                // A blocking query is using them.
+                if Arc::strong_count(&client.decisions) > 1 {
+                    client.used = now;
+                }
+                now.saturating_duration_since(client.used) < IDLE_TIMEOUT
+            });
+        }
+    }
+}

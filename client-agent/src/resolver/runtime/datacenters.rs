@@ -1,0 +1,141 @@
+//! Follows the datacenters of the federation at a gateway: whether they are reachable, and their
+//! round-trip times.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use causeway_proto::federation::directory_client::DirectoryClient;
+use causeway_proto::federation::{DirectoryRequest, GatewayState, GatewayStatus};
+use causeway_proto::meta::{Meta, ResponseMeta};
+use tokio::time::{sleep, timeout};
+
+use super::{Datacenters, FIRST_LOOKUP_TIMEOUT, Inner, MAX_RESPONSE_BYTES, RPC_TIMEOUT};
+use crate::resolver::KnownDatacenter;
+use crate::resolver::machine::is_clearly_nearer;
+
+/// How long a gateway blocks a request for datacenters, and so roughly the maximum age of round
+/// trip times. Changes of reachability are reported at once.
+const DATACENTERS_QUERY_WAIT: Duration = Duration::from_secs(5);
+/// Minimum delay between requests for datacenters, if the gateway blocks them.
+const DATACENTERS_QUERY_DELAY: Duration = Duration::from_millis(200);
+/// The same delay if the gateway answers at once, or not at all.
+const DATACENTERS_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Keeps the round-trip times that have hardly changed. The spokes of a hub are about equally far
+/// away, so noise would bring each of them among the nearest in turn, and open a link to it.
+fn without_noise(
+    last: &[KnownDatacenter],
+    measured: impl Iterator<Item = KnownDatacenter>,
+) -> Vec<KnownDatacenter> {
+    let last: HashMap<&str, u64> = last
+        .iter()
+        .filter_map(|known| Some((&*known.datacenter, known.rtt_us?)))
+        .collect();
+    let damp = |mut known: KnownDatacenter| {
+        if let (Some(&old), Some(new)) = (last.get(&*known.datacenter), known.rtt_us)
+            && !is_clearly_nearer(old.min(new), old.max(new))
+        {
+            known.rtt_us = Some(old);
+        }
+        known
+    };
+    measured.map(damp).collect()
+}
+
+impl Inner {
+    pub(super) fn set_datacenters(&self, list: Vec<KnownDatacenter>) {
+        let last = self.datacenters.load();
+        if last.known && last.list == list {
+            return;
+        }
+        self.datacenters
+            .store(Arc::new(Datacenters { list, known: true }));
+        self.inputs_version.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Requests the datacenters and returns the response's index. `index`: the known one; 0: answer
+    /// at once.
+    pub(super) async fn fetch_datacenters(&self, index: u64) -> Option<u64> {
+        let mut client = DirectoryClient::new(self.channel.clone())
+            .max_decoding_message_size(MAX_RESPONSE_BYTES);
+        let meta = Meta {
+            min_index: index,
+            wait: Some(DATACENTERS_QUERY_WAIT),
+            ..Meta::default()
+        };
+        let within = if index > 0 {
+            meta.wait_time(1.0) + FIRST_LOOKUP_TIMEOUT
+        } else {
+            RPC_TIMEOUT
+        };
+        match timeout(
+            within,
+            client.sites(meta.request(DirectoryRequest::default())),
+        )
+        .await
+        {
+            Ok(Ok(reply)) => {
+                let convert = |s: GatewayStatus| {
+                    let linked = s.state() == GatewayState::Linked;
+                    let left = s.local || s.state() == GatewayState::Left;
+                    let rtt_us = Some(s.rtt_us).filter(|rtt| *rtt > 0);
+                    let datacenter = s.record.filter(|_| !left)?.datacenter;
+                    Some(KnownDatacenter {
+                        datacenter: datacenter.as_str().into(),
+                        rtt_us,
+                        linked,
+                    })
+                };
+                let index = ResponseMeta::from_response(&reply).index;
+                let measured = reply.into_inner().gateways.into_iter().filter_map(convert);
+                self.set_datacenters(without_noise(&self.datacenters.load().list, measured));
+                return Some(index);
+            }
+            // The last known datacenters stay valid, since the views know their own age.
+            Ok(Err(status)) => {
+                tracing::debug!(
+                    error = status.message(),
+                    "cannot list datacenters: no gateway answered"
+                )
+            }
+            Err(_) => tracing::debug!("listing datacenters timed out"),
+        }
+        None
+    }
+
+    pub(super) async fn follow_datacenters(self: Arc<Self>) {
+        let mut index = 0;
+        loop {
+            tokio::select! {
+                () = self.stop.cancelled() => return,
+                () = async {
+                    while !self.needs_datacenters.load(Ordering::Acquire) {
+                        self.wake.notified().await;
+                    }
+                    index = self.fetch_datacenters(index).await.unwrap_or(0);
+                    // Gateways of earlier releases do not hold the request.
+                    let delay = if index > 0 { DATACENTERS_QUERY_DELAY } else { DATACENTERS_POLL_INTERVAL };
+                    sleep(delay.mul_f64(0.8 + rand::random::<f64>() * 0.4)).await;
+                } => {}
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::without_noise;
+    use crate::resolver::runtime::fake::site;
+
+    #[test]
+    fn only_a_clear_change_of_a_round_trip_counts() {
+        let last = [site("a", 40_000), site("b", 40_000), site("gone", 1)];
+        let measured = [site("a", 37_000), site("b", 46_000), site("new", 5)];
+        assert_eq!(
+            without_noise(&last, measured.into_iter()),
+            [site("a", 40_000), site("b", 46_000), site("new", 5)]
+        );
+    }
+}

@@ -1,0 +1,142 @@
+//! Reports on decisions for operators.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures::future::join_all;
+
+use super::{FIRST_LOOKUP_TIMEOUT, Resolver, Selection};
+use crate::resolver::{Request, RuleError, Target, Way};
+use crate::views::{LiveValue, ServiceView, ViewError};
+
+/// Maximum number of services with a rule of their own that are checked for a report of failovers.
+const MAX_REPORTED_SERVICES: usize = 1000;
+/// Maximum number of services for which such a report opens views of other datacenters.
+const MAX_OPENED_FOR_REPORT: usize = 32;
+
+/// Services that are served from other datacenters.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RemoteServices {
+    /// Services with their datacenter.
+    pub found: Vec<(String, Arc<str>)>,
+    /// Services that are unavailable here, and that were not looked for elsewhere yet.
+    pub unchecked: Vec<String>,
+}
+
+/// The view of a target, or the reason why it has no content.
+type TargetView = Result<LiveValue<ServiceView>, ViewError>;
+
+/// A decision with everything that it rests on.
+#[derive(Debug)]
+pub struct Explanation {
+    /// The decision.
+    pub selection: Selection,
+    /// The targets in the order of preference, each with its view.
+    pub targets: Vec<(Arc<Target>, TargetView)>,
+    /// The reasons why further targets of the rule cannot be used.
+    pub skipped: Vec<RuleError>,
+    /// Whether the servers have sent the rules since the agent started.
+    pub has_current_rules: bool,
+}
+
+impl Resolver {
+    /// Decides a request, and reads the views of all its targets.
+    pub async fn explain(
+        &self,
+        request: &Request,
+        deadline: Instant,
+    ) -> Result<Explanation, RuleError> {
+        let inner = &*self.0;
+        let Selection { plan, target, .. } = self.decide(request, deadline).await?;
+        let deadline = deadline.min(Instant::now() + 2 * FIRST_LOOKUP_TIMEOUT);
+        inner.wait_for_datacenters(&plan, deadline).await;
+
+        let (fallbacks, skipped) =
+            plan.fallbacks_including(Some(&target.id), &inner.datacenters.load().list);
+        let targets = std::iter::once(plan.first.clone())
+            .chain(fallbacks.into_iter().map(|fallback| fallback.target));
+        let with_view = async |target: Arc<Target>| {
+            let view = inner.live_view(&target, deadline).await;
+            (target, view)
+        };
+        let targets = join_all(targets.map(with_view)).await;
+        Ok(Explanation {
+            // The views that were just opened may have changed it.
+            selection: self.select_known(request)?,
+            targets,
+            skipped,
+            has_current_rules: inner.rules_state.borrow().is_loaded(),
+        })
+    }
+
+    /// Services that are currently served from other datacenters, among those with a rule of their
+    /// own and those recently looked up by this agent.
+    ///
+    /// For services that were not looked up, this opens views of other datacenters, up to a limit.
+    /// `way` is that of the programs on the agent's machine.
+    pub async fn remote_services<F: Future<Output = Way>>(
+        &self,
+        deadline: Instant,
+        way: impl Fn(Selection) -> F,
+    ) -> RemoteServices {
+        let inner = &*self.0;
+        let mut known = BTreeSet::new();
+        let mut names = BTreeSet::new();
+        for (request, choice) in inner.choices.read().iter() {
+            known.insert(request.service.to_string());
+            if choice.decided.load().is_fallback {
+                names.insert(request.service.to_string());
+            }
+        }
+
+        let rules = self.rules();
+        let is_away = async |name: String| {
+            let plan = rules.plan(&Request::plain(&name)).ok()?;
+            let first = &plan.first;
+            // A service that cannot be read here is looked for elsewhere.
+            let is_here = first.id.datacenter == inner.own
+                && plan.kept_percent(first).is_none()
+                && inner
+                    .live_view(first, deadline)
+                    .await
+                    .is_ok_and(|live| super::has_instance(first, &live));
+            (!is_here).then_some(name)
+        };
+        let defined: Vec<String> = rules
+            .names()
+            .take(MAX_REPORTED_SERVICES)
+            .map(str::to_owned)
+            .collect();
+        names.extend(
+            join_all(defined.into_iter().map(is_away))
+                .await
+                .into_iter()
+                .flatten(),
+        );
+        {
+            let mut opened = inner.opened.lock();
+            opened.retain(|name| names.contains(name));
+            for name in names.iter().filter(|name| !known.contains(*name)) {
+                if opened.len() < MAX_OPENED_FOR_REPORT {
+                    opened.insert(name.clone());
+                }
+            }
+            known.extend(opened.iter().cloned());
+        }
+
+        let (to_decide, unchecked): (Vec<String>, Vec<String>) =
+            names.into_iter().partition(|name| known.contains(name));
+        let decide = async |name: String| {
+            let selection = self.decide(&Request::plain(&name), deadline).await.ok()?;
+            let selection = selection.for_caller(&way).await;
+            let datacenter = selection.target.id.datacenter.clone();
+            (datacenter != inner.own).then_some((name, datacenter))
+        };
+        let found = join_all(to_decide.into_iter().map(decide)).await;
+        RemoteServices {
+            found: found.into_iter().flatten().collect(),
+            unchecked,
+        }
+    }
+}

@@ -1,0 +1,309 @@
+//! Streams of flows that start here: opened through the gateways of this datacenter, and reopened
+//! when one breaks.
+#![allow(clippy::disallowed_methods, reason = "reads the clock")]
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use causeway_proto::channel::Channel;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::dial_queue::DialQueue;
+use crate::carrier::flow_task::{NextStream, ReplacementStream, StreamSource};
+use crate::carrier::outcome::Outcome;
+use crate::carrier::recency::LastUse;
+use crate::carrier::stream::{StreamError, TunnelStream};
+use crate::frame::{FlowId, Frame, Position, Refusal, Target};
+
+/// Timeout for the other end's answer on a new stream.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Delay between attempts while no flow gets through.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Maximum number of flows to one datacenter that open streams concurrently.
+const MAX_CONCURRENT_DIALS: usize = 256;
+/// After every gateway has refused a datacenter for this long, its flows end.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum number of nodes that may refuse a flow before it fails.
+const MAX_AVOIDED_NODES: usize = 3;
+
+/// Channels to the gateways of this datacenter, in the order to try them.
+pub type Gateways = Arc<dyn Fn() -> Vec<Channel> + Send + Sync>;
+
+/// State of the path to a datacenter, shared by its flows.
+pub(super) struct Path {
+    /// Whether the last attempt failed. Then one flow at a time probes the path, and the others
+    /// wait for it.
+    broken: AtomicBool,
+    probe: Semaphore,
+    dial_queue: DialQueue,
+    /// Counts streams that were opened successfully.
+    restored: watch::Sender<u64>,
+    /// Why the last attempt through all gateways failed; `None`: it succeeded.
+    last_error: Mutex<Option<StreamError>>,
+}
+
+impl Default for Path {
+    fn default() -> Self {
+        Self {
+            broken: AtomicBool::new(false),
+            probe: Semaphore::new(1),
+            dial_queue: DialQueue::new(MAX_CONCURRENT_DIALS),
+            restored: watch::Sender::new(0),
+            last_error: Mutex::default(),
+        }
+    }
+}
+
+impl Path {
+    fn set_last_error(&self, error: Option<StreamError>) {
+        *self.last_error.lock() = error;
+    }
+}
+
+/// A flow that starts here.
+#[derive(Clone)]
+pub(super) struct Dial {
+    pub(super) gateways: Gateways,
+    pub(super) datacenter: Arc<str>,
+    pub(super) path: Arc<Path>,
+    pub(super) id: FlowId,
+    pub(super) target: Target,
+    /// The node where the flow ends, once known.
+    pub(super) holder: Arc<Mutex<String>>,
+}
+
+impl Dial {
+    async fn open_stream(
+        self,
+        at: Position,
+        accepted: bool,
+        mut used: watch::Receiver<Instant>,
+    ) -> Result<ReplacementStream, Outcome> {
+        let holder = self.holder.lock().clone();
+        let first = match accepted {
+            true => Frame::Resume(self.id, at, holder),
+            false => Frame::Open(self.id, self.target.clone(), at),
+        };
+        let mut refused_since = None;
+        let mut failures = 0_u32;
+
+        loop {
+            let mut restored = self.path.restored.subscribe();
+            let mut probe = None;
+            if self.path.broken.load(Ordering::Relaxed) {
+                tokio::select! {
+                    permit = self.path.probe.acquire() => probe = permit.ok(),
+                    // The sender is part of the path, so this does not fail.
+                    _ = restored.changed() => {}
+                }
+            }
+
+            // One failure is excused: the path may have come back during that attempt.
+            let dial_permit = self
+                .path
+                .dial_queue
+                .acquire(failures.saturating_sub(1), &mut used)
+                .await;
+            restored.mark_unchanged();
+            let mut refusal = None;
+            let mut last_error = StreamError::NoGateway("none is a live member".to_owned());
+
+            for channel in (self.gateways)() {
+                let attempt = self.attempt(&channel, &first).await;
+                match &attempt {
+                    // Another gateway did answer, so this agent is not the cause.
+                    Err(StreamError::NoGateway(_))
+                        if !matches!(last_error, StreamError::NoGateway(_)) => {}
+                    Err(error) => last_error = error.clone(),
+                    Ok(_) => {}
+                }
+
+                match attempt {
+                    Ok(Ok(joined)) => {
+                        self.path.set_last_error(None);
+                        self.path.broken.store(false, Ordering::Relaxed);
+                        self.path
+                            .restored
+                            .send_modify(|count| *count = count.wrapping_add(1));
+                        return Ok(joined);
+                    }
+                    Ok(Err(ended)) => return Err(ended),
+                    Err(StreamError::Refused(text)) => refusal = Some(text),
+                    Err(StreamError::NoGateway(reason) | StreamError::Broken(reason)) => {
+                        tracing::trace!(datacenter = %self.datacenter, why = reason, "no connection for a flow yet; retrying");
+                        refused_since = None;
+                    }
+                }
+            }
+
+            if let Some(text) = refusal {
+                // A gateway that has just started knows no other datacenter yet.
+                if refused_since.get_or_insert_with(Instant::now).elapsed() > REFUSAL_TIMEOUT {
+                    return Err(Outcome::Refused(Refusal::Other, text));
+                }
+            }
+
+            failures = failures.saturating_add(restored.has_changed().unwrap_or(false).into());
+            self.path.set_last_error(Some(last_error));
+            self.path.broken.store(true, Ordering::Relaxed);
+            drop(dial_permit);
+            sleep(RETRY_DELAY).await;
+            drop(probe);
+        }
+    }
+
+    /// The inner error comes from the other end, the outer one from the path to it.
+    async fn attempt(
+        &self,
+        channel: &Channel,
+        first: &Frame,
+    ) -> Result<Result<ReplacementStream, Outcome>, StreamError> {
+        let mut stream = TunnelStream::open(channel, &self.datacenter, &self.target.service, first);
+        let answer = async {
+            loop {
+                match stream.incoming.next().await {
+                    Ok(Frame::Holder(node)) => self.set_holder(node),
+                    other => return other,
+                }
+            }
+        };
+        match timeout(ACCEPT_TIMEOUT, answer).await {
+            Ok(Ok(Frame::Accept(at))) => Ok(Ok(ReplacementStream {
+                stream,
+                at,
+                announce_as: None,
+            })),
+            Ok(Ok(Frame::Refuse(refusal, text))) => Ok(Err(Outcome::Refused(refusal, text))),
+            Ok(Ok(_)) => Err(StreamError::Broken("an answer out of turn".to_owned())),
+            Ok(Err(lost)) => Err(lost),
+            Err(_) => Err(StreamError::Broken(format!(
+                "no answer within {} s",
+                ACCEPT_TIMEOUT.as_secs()
+            ))),
+        }
+    }
+
+    fn set_holder(&self, node: String) {
+        *self.holder.lock() = node;
+    }
+}
+
+impl StreamSource for Dial {
+    fn next(&mut self, at: Position, accepted: bool, used: &mut LastUse) -> NextStream {
+        Box::pin(self.clone().open_stream(at, accepted, used.watch()))
+    }
+
+    fn is_passive(&self) -> bool {
+        false
+    }
+
+    fn set_remote_node(&mut self, node: String) {
+        self.set_holder(node);
+    }
+
+    fn try_another(&mut self, refusal: Refusal) -> bool {
+        let failed = std::mem::take(&mut *self.holder.lock());
+        let avoided = &mut self.target.avoided_nodes;
+        let may_retry = refusal == Refusal::NoInstance
+            && !failed.is_empty()
+            && avoided.len() < MAX_AVOIDED_NODES;
+        if may_retry {
+            avoided.push(failed);
+        }
+        may_retry
+    }
+
+    fn last_error(&self) -> Option<StreamError> {
+        self.path.last_error.lock().clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use causeway_proto::channel::TransportError;
+    use causeway_proto::rejection::Reason;
+    use tokio::net::{TcpListener, TcpStream};
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+    use crate::carrier::flow_task::FlowTask;
+    use crate::carrier::memory_budget::Budgets;
+    use crate::carrier::metrics::{Metrics, Side};
+    use crate::flow::Flow;
+    use crate::host::{Host, Kind};
+
+    /// How a flow ends whose gateways are these.
+    async fn end_through(gateways: Vec<Channel>) -> Outcome {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let _program = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
+        let (socket, _) = listener.accept().await.unwrap();
+        let (mut flow, id, target) = (Flow::new(0), FlowId([1; 16]), Target::default());
+        let stream = TunnelStream::open(
+            &gateways[0],
+            "dc2",
+            "db",
+            &Frame::Open(id, target.clone(), flow.open()),
+        );
+        let gateways = Arc::new(move || gateways.clone());
+        let path = Arc::default();
+        let streams = Dial {
+            gateways,
+            datacenter: "dc2".into(),
+            path,
+            id,
+            target,
+            holder: Arc::default(),
+        };
+        let withdrawn = CancellationToken::new();
+        let is_connected = Arc::default();
+        let budget = Budgets::default().for_datacenter("dc2");
+        let end = FlowTask {
+            flow,
+            streams,
+            accepted: false,
+            started: Instant::now(),
+            withdrawn,
+            is_connected,
+            budget,
+        };
+        end.run(
+            socket,
+            stream,
+            &Metrics::new(Side::Caller, &Host::new("dc2", Kind::Service, "db")),
+        )
+        .await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flow_without_a_connection_says_whose_fault_it_is() {
+        let rejecting = || {
+            Channel::from_fn(|_| async {
+                Err(TransportError::unsent(
+                    "the peer may reject our certificate",
+                ))
+            })
+        };
+        let unlinked = || Channel::closed(Reason::Unreachable.status("dc2 is not linked"));
+        let Outcome::NoGateway(text) = end_through(vec![rejecting(), rejecting()]).await else {
+            panic!("not told")
+        };
+        assert!(
+            text.contains("may reject our certificate") && text.contains("auto_encrypt.tls"),
+            "{text}"
+        );
+        // The gateway that does answer knows more than the one that does not.
+        let Outcome::Lost(text) = end_through(vec![unlinked(), rejecting()]).await else {
+            panic!("not told")
+        };
+        assert!(
+            text.contains("dc2 is not linked") && text.contains("federation doctor"),
+            "{text}"
+        );
+    }
+}

@@ -1,0 +1,126 @@
+//! Limits the selections that the calling agent listens for. Clients can make them up, so one that
+//! is not in use expires, and makes room for a new one before that.
+
+use tokio::time::Instant;
+
+use super::life::Aged;
+use super::name::Name;
+use super::{MAX_HOSTS, MAX_SELECTIONS, State};
+use crate::carrier::limits::{FileBudget, FileUse, OutOfFiles};
+use crate::host::Host;
+
+impl State {
+    /// The selections without open connections, those that are missed least first.
+    fn idle_selections(&self, filter: impl Fn(&Name) -> bool) -> Vec<(&Host, &Name)> {
+        let mut idle: Vec<_> = self
+            .hosts
+            .iter()
+            .filter(|(host, remote)| {
+                host.scope.is_some() && filter(remote) && remote.metrics.read().open == 0
+            })
+            .collect();
+        idle.sort_by_cached_key(|(_, remote)| {
+            (remote.metrics.read().total > 0, remote.life.used_at())
+        });
+        idle
+    }
+
+    /// Closes the listeners of a name, and frees its address and its files.
+    fn forget(&mut self, host: &Host) {
+        let Some(remote) = self.hosts.remove(host) else {
+            return;
+        };
+        tracing::debug!(%host, "stopped listening for a selection that is not in use");
+        for stop in remote.tcp.open.values().chain(remote.udp.open.values()) {
+            stop.cancel();
+        }
+        self.claims.release(remote.address, host);
+    }
+
+    /// Whether there is room for a new name. A selection that is not in use may be dropped for it.
+    pub(super) fn make_room(&mut self, host: &Host) -> bool {
+        let is_alike = |other: &&Host| other.scope.is_some() == host.scope.is_some();
+        let alike = self.hosts.keys().filter(is_alike).count();
+        if host.scope.is_none() {
+            return alike < MAX_HOSTS;
+        }
+        if alike < MAX_SELECTIONS {
+            return true;
+        }
+
+        let idle = self.idle_selections(|_| true);
+        let Some(oldest) = idle.first().map(|(other, _)| Host::clone(other)) else {
+            return false;
+        };
+        self.forget(&oldest);
+        true
+    }
+
+    /// Gives a selection the files for this number of listeners, or none. Selections that are not
+    /// in use are dropped if that frees enough.
+    pub(super) fn reserve_listeners(
+        &mut self,
+        host: &Host,
+        count: usize,
+        budget: &FileBudget,
+    ) -> Result<(), OutOfFiles> {
+        let held = self
+            .hosts
+            .get_mut(host)
+            .map(|remote| std::mem::take(&mut remote.files));
+        let mut files = held.unwrap_or_default();
+        files.truncate(count);
+        while files.len() < count {
+            match budget.reserve(FileUse::Listener) {
+                Ok(file) => files.push(file),
+                Err(error) if !self.free_files(count - files.len()) => return Err(error),
+                Err(_) => {}
+            }
+        }
+        if let Some(remote) = self.hosts.get_mut(host) {
+            remote.files = files;
+        }
+        Ok(())
+    }
+
+    /// Drops idle selections that hold this number of files. Returns `false`, and drops none, if
+    /// they hold fewer.
+    fn free_files(&mut self, mut missing: usize) -> bool {
+        let mut dropped = Vec::new();
+        for (host, remote) in self.idle_selections(|remote| !remote.files.is_empty()) {
+            if missing == 0 {
+                break;
+            }
+            missing = missing.saturating_sub(remote.files.len());
+            dropped.push(host.clone());
+        }
+        if missing > 0 {
+            return false;
+        }
+        for host in &dropped {
+            self.forget(host);
+        }
+        true
+    }
+
+    /// Drops the selections that have expired. Returns whether the published names have changed.
+    pub(super) fn expire_selections(&mut self, now: Instant) -> bool {
+        let mut expired = Vec::new();
+        let mut has_changed = false;
+        for (host, remote) in self
+            .hosts
+            .iter_mut()
+            .filter(|(host, _)| host.scope.is_some())
+        {
+            match remote.life.age(&remote.metrics.read(), now) {
+                Aged::Unchanged => {}
+                Aged::Changed => has_changed = true,
+                Aged::Expired => expired.push(host.clone()),
+            }
+        }
+        for host in &expired {
+            self.forget(host);
+        }
+        has_changed || !expired.is_empty()
+    }
+}

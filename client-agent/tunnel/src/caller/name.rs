@@ -1,0 +1,162 @@
+//! The record of one remote service or node that the agent listens for.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::life::Life;
+use super::published::Addressing;
+use super::selected::Selected;
+use crate::address;
+use crate::carrier::limits::FileGuard;
+use crate::carrier::metrics::{Counts, Metrics, Side};
+use crate::host::{Host, Kind};
+
+/// Name (in lower case) and ports of a service on a node.
+pub(super) type ServicePorts = (Arc<str>, Vec<u16>);
+
+/// Ports, each with the exported service that it belongs to.
+pub(super) type Ports = BTreeMap<u16, Arc<str>>;
+
+/// The state of a remote service or node, for operators.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NameStatus {
+    /// The service or node.
+    pub host: Host,
+    /// Its virtual address.
+    pub address: Ipv4Addr,
+    /// TCP ports with a listener.
+    pub ports: Vec<u16>,
+    /// UDP ports with a listener.
+    pub udp_ports: Vec<u16>,
+    /// Ports without a listener, with the reason. Port 0 stands for all.
+    pub failed: Vec<(u16, String)>,
+    /// Metrics of its flows.
+    pub counts: Counts,
+}
+
+/// The ports of a name for one protocol.
+#[derive(Default)]
+pub(super) struct Listening {
+    /// Ports that should accept connections.
+    pub(super) ports: Ports,
+    /// Those with a socket. Cancelling the token closes the socket, but ends no flow.
+    pub(super) open: BTreeMap<u16, CancellationToken>,
+    /// Those that need a socket and have none, with the reason.
+    pub(super) failed: BTreeMap<u16, String>,
+}
+
+/// A service or node to listen for.
+///
+/// [`State`](super::State) owns it, and its [`Life`] says whether lookups see it. `selected` and
+/// `registered` are the inputs from its datacenter. [`super::reconcile`] derives all fields after
+/// them, and nothing else changes those.
+pub(super) struct Name {
+    pub(super) address: Ipv4Addr,
+    pub(super) life: Life,
+    pub(super) metrics: Arc<Metrics>,
+
+    /// The instances behind a service's name; `None` for a node.
+    pub(super) selected: Option<Arc<Selected>>,
+    /// Services registered on a node, once known.
+    pub(super) registered: Option<Vec<ServicePorts>>,
+
+    pub(super) tcp: Listening,
+    pub(super) udp: Listening,
+    /// The TCP ports that are exported in addition to the service's own.
+    pub(super) further: BTreeSet<u16>,
+    /// Ports that another name with the same address has.
+    pub(super) taken: BTreeMap<u16, Host>,
+    /// Ports on which local services run beside its sockets.
+    pub(super) beside: BTreeSet<u16>,
+    /// The files that a selection has reserved for its sockets.
+    pub(super) files: Vec<FileGuard>,
+    /// Whether the firewall rule leaves its address out, and when that was found.
+    pub(super) exception: Option<(bool, Instant)>,
+    /// Why no port is listened on, if that is a fault.
+    pub(super) obstacle: Option<String>,
+}
+
+impl Name {
+    pub(super) fn new(host: &Host, now: Instant) -> Self {
+        Self {
+            address: address::of(host),
+            life: Life::new(now),
+            metrics: Arc::new(Metrics::new(Side::Caller, host)),
+            selected: (host.kind == Kind::Service).then(|| Arc::new(Selected::new(host))),
+            registered: None,
+            tcp: Listening::default(),
+            udp: Listening::default(),
+            further: BTreeSet::new(),
+            taken: BTreeMap::new(),
+            beside: BTreeSet::new(),
+            files: Vec::new(),
+            exception: None,
+            obstacle: None,
+        }
+    }
+
+    /// The answer that its ports allow now. `is_redirected`: the firewall rule serves them.
+    pub(super) fn addressing(&self, host: &Host, is_redirected: bool) -> Addressing {
+        // A service needs all its own ports. A node is useful with any.
+        let is_own = |port| !self.further.contains(port);
+        let lacks = host.kind == Kind::Service && self.tcp.failed.keys().any(is_own);
+        let works = if is_redirected {
+            !self.tcp.ports.is_empty()
+        } else {
+            !lacks && !self.tcp.open.is_empty()
+        };
+        if works {
+            return Addressing::Virtual(self.address);
+        }
+
+        match self.failures(host).into_iter().next() {
+            Some((_, reason)) => Addressing::Unavailable(reason.into()),
+            // Nothing is exported, or no instance is selected.
+            None => Addressing::Direct,
+        }
+    }
+
+    pub(super) fn status(&self, host: &Host) -> NameStatus {
+        let works = |port: &u16| !self.tcp.failed.contains_key(port);
+        NameStatus {
+            host: host.clone(),
+            address: self.address,
+            ports: self.tcp.ports.keys().copied().filter(works).collect(),
+            udp_ports: self.udp.open.keys().copied().collect(),
+            failed: self.failures(host),
+            counts: self.metrics.read(),
+        }
+    }
+
+    /// Ports that accept no connections, with the reason.
+    pub(super) fn failures(&self, host: &Host) -> Vec<(u16, String)> {
+        let failed = self
+            .tcp
+            .failed
+            .iter()
+            .chain(&self.udp.failed)
+            .map(|(port, reason)| (*port, reason.clone()));
+        let text = |port, other| {
+            format!(
+                "{other} has the same address, {}:{port}; rename one of them",
+                self.address
+            )
+        };
+        let obstacle = self
+            .obstacle
+            .iter()
+            .map(|reason| (0, format!("cannot connect to {host}: {reason}")));
+        obstacle
+            .chain(failed)
+            .chain(
+                self.taken
+                    .iter()
+                    .map(|(port, other)| (*port, text(port, other))),
+            )
+            .collect()
+    }
+}

@@ -1,0 +1,106 @@
+//! File of remote names with listeners. Programs keep their virtual addresses even if the agent
+//! restarts.
+#![allow(clippy::disallowed_methods, reason = "uses the disk")]
+
+use std::path::Path;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use causeway_util::files;
+use prost::Message;
+
+use super::{MAX_HOSTS, MAX_SELECTIONS};
+use crate::host::{Host, Kind, Scope};
+
+/// Writes the names, one per line. Blocking.
+pub(super) fn write(path: &Path, hosts: &[Host]) -> std::io::Result<()> {
+    let text: String = hosts.iter().map(line).collect();
+    files::replace(path, text, files::PRIVATE)
+}
+
+/// Reads the names. Blocking. Without the file, each name is restored by its first DNS query.
+pub(super) fn read(path: &Path) -> Vec<Host> {
+    match std::fs::read_to_string(path) {
+        Ok(text) => text
+            .lines()
+            .filter_map(parse)
+            .take(MAX_HOSTS + MAX_SELECTIONS)
+            .collect(),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+        Err(error) => {
+            tracing::warn!(file = %path.display(), %error, "cannot read the saved names that programs use in other datacenters");
+            Vec::new()
+        }
+    }
+}
+
+/// Stands in for the kind in the line of a selection. Release 0.2.0 skips such lines.
+const SELECTION: &str = "selection";
+
+fn line(host: &Host) -> String {
+    let Host {
+        datacenter,
+        kind,
+        name,
+        scope,
+    } = host;
+    match scope {
+        None => format!("{name}.{}.{datacenter}\n", kind.as_str()),
+        Some(scope) => format!(
+            "{name}.{}.{SELECTION}.{datacenter}\n",
+            STANDARD.encode(scope.encode_to_vec())
+        ),
+    }
+}
+
+/// Names of services and nodes may contain dots, those of datacenters do not.
+fn parse(line: &str) -> Option<Host> {
+    let (rest, datacenter) = line.rsplit_once('.')?;
+    let host = match rest.rsplit_once('.')? {
+        (rest, SELECTION) => {
+            let (name, scope) = rest.rsplit_once('.')?;
+            let scope = Scope::decode(STANDARD.decode(scope).ok()?.as_slice()).ok()?;
+            Host::selection(datacenter, name, &scope.subset, scope.selector)
+        }
+        (name, kind) => {
+            let mut kinds = [Kind::Service, Kind::Node].into_iter();
+            Host::new(
+                datacenter,
+                kinds.find(|known| known.as_str() == kind)?,
+                name,
+            )
+        }
+    };
+    (!host.name.is_empty() && !datacenter.is_empty()).then_some(host)
+}
+
+#[cfg(test)]
+mod tests {
+    use causeway_proto::selector::Selector;
+
+    use super::*;
+
+    #[test]
+    fn names_survive_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("data/reach-names");
+        assert_eq!(read(&path), []);
+        let hosts = [
+            Host::new("dc2", Kind::Service, "db"),
+            Host::new("dc3", Kind::Node, "n1.rack-2"),
+            Host::selection(
+                "dc2",
+                "db.v2",
+                "eu",
+                Selector {
+                    tags: vec!["a.b\n".into()],
+                    ..Selector::default()
+                },
+            ),
+        ];
+        write(&path, &hosts).unwrap();
+        assert_eq!(read(&path), hosts);
+        std::fs::write(&path, "\n.service.dc2\ndb.query.dc2\nweb.service.dc2\n").unwrap();
+        assert_eq!(read(&path), [Host::new("dc2", Kind::Service, "web")]);
+    }
+}

@@ -1,0 +1,130 @@
+//! Keeps the names whose addresses programs may have learnt, and their exports, across a restart.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "reads the clock and uses the disk"
+)]
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use super::exports_file::{ExportsByDatacenter, ExportsFile};
+use super::name::Name;
+use super::{Datacenter, Inner, Tunnel, names_file};
+use crate::address;
+use crate::host::Host;
+
+impl Tunnel {
+    /// Saves the names that programs have learnt since the last call.
+    pub async fn save(&self) {
+        self.0.save().await;
+    }
+}
+
+impl Inner {
+    /// Restores the names from the last run, and returns them.
+    pub(super) async fn restore(self: &Arc<Self>) -> Vec<Host> {
+        let Some(path) = self.parts.names_file.clone() else {
+            return Vec::new();
+        };
+        let hosts = tokio::task::spawn_blocking(move || names_file::read(&path))
+            .await
+            .unwrap_or_default();
+        if hosts.is_empty() {
+            return hosts;
+        }
+        self.detect_redirect_rule().await;
+        let mut state = self.state.lock();
+        for host in &hosts {
+            let new = || Datacenter::new(Instant::now());
+            state
+                .datacenters
+                .entry(host.datacenter.clone())
+                .or_insert_with(new);
+            let remote = state
+                .hosts
+                .entry(host.clone())
+                .or_insert_with(|| Name::new(host, Instant::now()));
+            remote.life.restore();
+            state.claims.restore(address::of(host), host);
+        }
+        hosts
+    }
+
+    /// Applies the saved exports of the restored names, until their datacenters answer.
+    pub(super) async fn restore_exports(&self) -> Option<ExportsFile> {
+        let path = self
+            .parts
+            .names_file
+            .as_ref()?
+            .with_file_name("remote-exports");
+        let (file, saved) = ExportsFile::open(path).await;
+        let mut state = self.state.lock();
+        for (name, exports) in saved {
+            if let Some(known) = state.datacenters.get_mut(&name) {
+                known.exports.get_or_insert(exports);
+                known.was_asked = true;
+            }
+        }
+        self.publish(&state);
+        Some(file)
+    }
+
+    /// The exports of the datacenters for which programs may have virtual addresses.
+    pub(super) fn exports_in_use(&self) -> ExportsByDatacenter {
+        let state = self.state.lock();
+        let advertised = state
+            .hosts
+            .iter()
+            .filter(|(_, remote)| remote.life.is_advertised());
+        let names: BTreeSet<&String> = advertised.map(|(host, _)| &host.datacenter).collect();
+        let with_exports =
+            |name: &String| Some((name.clone(), state.datacenters.get(name)?.exports.clone()?));
+        names.into_iter().filter_map(with_exports).collect()
+    }
+
+    /// Writes the file of names if they changed, and again after a failure.
+    pub(super) async fn save(&self) {
+        let Some(path) = self.parts.names_file.clone() else {
+            return;
+        };
+        // Held during the write, so that the newest names are written last.
+        let mut saved = self.saved.lock().await;
+        let used = self.advertised_hosts();
+        let Some(saved) = saved
+            .as_mut()
+            .filter(|saved| saved.is_due(Instant::now().into_std(), &used))
+        else {
+            return;
+        };
+        let write = move || {
+            let written = names_file::write(&path, &used);
+            (path, used, written)
+        };
+        // Fails only when the runtime shuts down.
+        let Ok((path, used, written)) = tokio::task::spawn_blocking(write).await else {
+            return;
+        };
+        if let Err(error) = &written
+            && !saved.is_failing()
+        {
+            tracing::warn!(
+                file = %path.display(), %error,
+                "cannot save the names that programs use in other datacenters; retrying"
+            );
+        }
+        saved.record(Instant::now().into_std(), used, written.is_ok());
+    }
+
+    /// Names whose virtual addresses programs may have learnt.
+    fn advertised_hosts(&self) -> Vec<Host> {
+        self.state
+            .lock()
+            .hosts
+            .iter()
+            .filter(|(_, remote)| remote.life.is_advertised())
+            .map(|(host, _)| host.clone())
+            .collect()
+    }
+}

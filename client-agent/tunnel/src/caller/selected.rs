@@ -1,0 +1,224 @@
+//! Applies the rules to the names that the calling agent listens for.
+//!
+//! Filters are slow to compile and to evaluate, so that happens here, without the lock on the
+//! tunnel's state. Under that lock, only [`Selected::evaluated`] may be called.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, OnceLock};
+
+use arc_swap::ArcSwapOption;
+use causeway_agent::resolver::runtime::Resolver;
+use causeway_agent::resolver::{
+    Matcher, Place, Request, RuleError, Rules, Target, UNRESOLVED, order_by_weight,
+};
+use causeway_agent::views::{Lookup, ServiceView, Views};
+use causeway_proto::selector::{LimitError, Selector, named_port};
+use causeway_util::filter::FilterError;
+use parking_lot::Mutex;
+use rand::RngExt;
+
+use crate::exports::Exports;
+use crate::host::Host;
+use crate::instances;
+
+/// Why connections cannot follow a selection.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(super) enum SelectionError {
+    #[error(transparent)]
+    Rule(#[from] RuleError),
+    #[error(
+        "this agent has not read the service-resolver entries yet; check its connection to its servers"
+    )]
+    RulesUnknown,
+    #[error("its filter is invalid: {0}")]
+    Filter(Arc<FilterError>),
+    #[error(transparent)]
+    Limit(#[from] LimitError),
+    #[error(
+        "its datacenter runs release 0.2.0, which cannot limit connections to a tag, filter or subset; upgrade that datacenter"
+    )]
+    EarlierRelease,
+}
+
+/// The target that one version of the rules plans for a name.
+pub(super) struct Planned {
+    rules: Arc<Rules>,
+    /// Whether the rules are not known yet. The target then has every instance that they might
+    /// select, so that there are listeners at which connections can wait.
+    pub(super) is_provisional: bool,
+    dns_only_passing: bool,
+    /// The service that connections go to. A redirect makes it another one than the name says.
+    pub(super) service: Arc<str>,
+    target: Result<Arc<Target>, SelectionError>,
+}
+
+impl Planned {
+    /// The selector that connections carry to a datacenter with these exports.
+    pub(super) fn selector(&self, exports: &Exports) -> Result<&Selector, SelectionError> {
+        if self.is_provisional {
+            return Err(SelectionError::RulesUnknown);
+        }
+        let target = self.target.as_ref().map_err(Clone::clone)?;
+        let selector = target.matcher.selector();
+        if selector.is_narrow() && !exports.honours_selectors() {
+            return Err(SelectionError::EarlierRelease);
+        }
+        Ok(selector)
+    }
+
+    /// Whether the name has a subset that the rules no longer define.
+    pub(super) fn is_retired(&self) -> bool {
+        matches!(
+            self.target,
+            Err(SelectionError::Rule(RuleError::UnknownSubset { .. }))
+        )
+    }
+
+    /// The ports of the instances that it selects from a view.
+    pub(super) fn ports(&self, view: &ServiceView) -> BTreeSet<u16> {
+        let selected = self.target.iter().flat_map(|target| target.select(view));
+        instances::ports(selected.map(|one| &**one.instance))
+    }
+}
+
+/// A planned target, applied to a view.
+pub(super) struct Evaluated {
+    pub(super) planned: Arc<Planned>,
+    view: Arc<ServiceView>,
+    /// The ports of the selected instances.
+    pub(super) ports: BTreeSet<u16>,
+}
+
+impl Evaluated {
+    /// The port of an instance that is drawn by weight: the one that the name asks for, or else its
+    /// default port.
+    pub(super) fn draw_port(&self, rng: &mut impl RngExt) -> Option<u16> {
+        let target = self.planned.target.as_ref().ok()?;
+        let ports = target.select(&self.view).filter_map(|one| {
+            let service = one.instance.service.as_ref()?;
+            let port =
+                named_port(service, &target.matcher.selector().port_name).unwrap_or(service.port);
+            Some((
+                u16::try_from(port).ok().filter(|port| *port > 0)?,
+                one.weight,
+            ))
+        });
+        order_by_weight(ports, rng).first().copied()
+    }
+}
+
+/// The instances that the name of a service stands for.
+pub(super) struct Selected {
+    host: Host,
+    /// The lookup's own conditions.
+    matcher: OnceLock<Result<Matcher, SelectionError>>,
+    planned: ArcSwapOption<Planned>,
+    /// Held during an evaluation, so that an older result never replaces a newer one.
+    evaluating: Mutex<()>,
+    evaluated: ArcSwapOption<Evaluated>,
+}
+
+impl Selected {
+    pub(super) fn new(host: &Host) -> Self {
+        Self {
+            host: host.clone(),
+            matcher: OnceLock::new(),
+            planned: ArcSwapOption::empty(),
+            evaluating: Mutex::new(()),
+            evaluated: ArcSwapOption::empty(),
+        }
+    }
+
+    fn target(
+        &self,
+        rules: &Arc<Rules>,
+        is_provisional: bool,
+        dns_only_passing: bool,
+    ) -> Result<Arc<Target>, SelectionError> {
+        let host = &self.host;
+        let scope = host.scope.as_deref().cloned().unwrap_or_default();
+        let compile = || {
+            Matcher::new(scope.selector).map_err(|error| SelectionError::Filter(Arc::new(error)))
+        };
+        let matcher = self.matcher.get_or_init(compile).clone()?;
+        // A prepared query has a health rule of its own.
+        let matcher = matcher.with_only_passing(dns_only_passing && scope.subset != UNRESOLVED);
+        let request = Request {
+            service: host.name.as_str().into(),
+            subset: if is_provisional {
+                UNRESOLVED
+            } else {
+                &scope.subset
+            }
+            .into(),
+            place: Place::Datacenter(host.datacenter.as_str().into()),
+            matcher,
+        };
+
+        let target = rules.plan(&request)?.first;
+        target.matcher.selector().check_limits()?;
+        Ok(target)
+    }
+
+    /// The target under the current rules.
+    pub(super) fn planned(&self, resolver: &Resolver) -> Arc<Planned> {
+        // Read before the rules, which are stored before the wait for them ends.
+        let is_provisional = resolver.awaits_rules();
+        let rules = resolver.rules();
+        let dns_only_passing = resolver.dns_only_passing();
+        let is_current = |old: &Arc<Planned>| {
+            Arc::ptr_eq(&old.rules, &rules)
+                && old.is_provisional == is_provisional
+                && old.dns_only_passing == dns_only_passing
+        };
+        if let Some(planned) = self.planned.load_full().filter(is_current) {
+            return planned;
+        }
+
+        let target = self.target(&rules, is_provisional, dns_only_passing);
+        let planned = Arc::new(Planned {
+            service: match &target {
+                Ok(target) => target.id.service.clone(),
+                Err(_) => self.host.name.as_str().into(),
+            },
+            target,
+            rules,
+            is_provisional,
+            dns_only_passing,
+        });
+        self.planned.store(Some(planned.clone()));
+        planned
+    }
+
+    /// Applies the current rules to the current view, if either has changed.
+    pub(super) fn evaluate(&self, resolver: &Resolver, views: &Views) {
+        let _one = self.evaluating.lock();
+        let planned = self.planned(resolver);
+        // Old content counts as well, since the path may soon be restored.
+        let Lookup::Warm(live) = views.cached_service(&self.host.datacenter, &planned.service)
+        else {
+            return self.evaluated.store(None);
+        };
+        let is_current = |old: Arc<Evaluated>| {
+            Arc::ptr_eq(&old.planned, &planned) && Arc::ptr_eq(&old.view, &live.value)
+        };
+        if !self.evaluated().is_some_and(is_current) {
+            self.evaluated.store(Some(Arc::new(Evaluated {
+                ports: planned.ports(&live.value),
+                planned,
+                view: live.value,
+            })));
+        }
+    }
+
+    /// The result of the last evaluation; `None`: the datacenter cannot be asked.
+    pub(super) fn evaluated(&self) -> Option<Arc<Evaluated>> {
+        self.evaluated.load_full()
+    }
+
+    /// Holds up evaluations, as a slow filter does.
+    #[cfg(test)]
+    pub(super) fn stall(&self) -> parking_lot::MutexGuard<'_, ()> {
+        self.evaluating.lock()
+    }
+}

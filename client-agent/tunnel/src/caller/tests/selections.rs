@@ -1,0 +1,371 @@
+//! Selections at the calling agent: their rules, their files and their lifetime.
+
+use bytes::Bytes;
+use causeway_api::config_entry::config_entry;
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+use tokio_util::sync::DropGuard;
+
+use super::*;
+use crate::caller::life::{IDLE_TIMEOUT, RENEWAL_INTERVAL, UNUSED_TIMEOUT};
+use crate::carrier::flow_task::OPEN_TIMEOUT;
+use crate::carrier::outcome::Outcome;
+use crate::carrier::stream::{Incoming, outgoing};
+
+/// An agent of dc1 that listens for the services of dc2.
+struct Caller {
+    tunnel: Tunnel,
+    /// The TCP port of all instances, which is also the UDP port of `mail`.
+    port: u16,
+    /// Keeps other tests from being given that port.
+    _reserved: TcpListener,
+    _stop: DropGuard,
+}
+
+impl Caller {
+    /// `db` and `mail` have one instance each, with the tags `a` to `d`.
+    async fn start(resolver: Resolver, files: usize, gateways: Gateways) -> Self {
+        let reserved = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = reserved.local_addr().unwrap().port();
+        let (stop, servers, fake) = (CancellationToken::new(), Servers::default(), Fake::new());
+        servers.exported.store(true, Ordering::SeqCst);
+        servers
+            .further_port
+            .store(u32::from(port), Ordering::SeqCst);
+        servers.udp_port.store(u32::from(port), Ordering::SeqCst);
+        for name in ["db", "mail"] {
+            let mut one = instance("db-1", "127.0.0.1", name, name, i32::from(port));
+            one.service.as_mut().unwrap().tags = ["a", "b", "c", "d"].map(str::to_owned).into();
+            fake.put("dc2", one);
+        }
+
+        let parts = TunnelParts {
+            views: Views::start(
+                fake.channel(),
+                "dc1".to_owned(),
+                views::Limits::default(),
+                stop.clone(),
+            ),
+            channel: Channel::new(StatusServer::new(servers)),
+            gateways,
+            node: "app-1".to_owned(),
+            routed: Vec::new(),
+            listeners: Vec::new(),
+            names_file: None,
+            resolver,
+            files: FileBudget::new(files),
+            local_ports: Arc::new(LocalPorts::new),
+        };
+        let tunnel = Tunnel::start(parts, stop.clone());
+        // As without the firewall rule, where each name has listeners of its own.
+        tunnel.0.redirect_rule_detected.set(()).unwrap();
+        Self {
+            tunnel,
+            port,
+            _reserved: reserved,
+            _stop: stop.drop_guard(),
+        }
+    }
+
+    async fn look_up(&self, host: &Host) -> Addressing {
+        let deadline = std::time::Instant::now() + TEST_TIMEOUT;
+        self.tunnel.decide(host, &demand(self.port), deadline).await
+    }
+
+    /// Looks a name up, and returns the accept loop at its address.
+    async fn listen(&self, host: &Host) -> Arc<AcceptLoop> {
+        let address = address::of(host);
+        assert_eq!(self.look_up(host).await, Addressing::Virtual(address));
+        let at = SocketAddrV4::new(address, self.port);
+        self.tunnel.0.accepting_at(at).unwrap()
+    }
+
+    fn names(&self) -> Vec<Host> {
+        self.tunnel
+            .list()
+            .into_iter()
+            .map(|status| status.host)
+            .collect()
+    }
+
+    async fn until_closed(&self, host: &Host) {
+        let at = (address::of(host), self.port);
+        until(&self.tunnel, async || TcpListener::bind(at).await.is_ok()).await;
+    }
+}
+
+fn tagged(tag: &str) -> Host {
+    let selector = Selector {
+        tags: vec![tag.to_owned()],
+        ..Selector::default()
+    };
+    Host::selection("dc2", "db", "", selector)
+}
+
+#[tokio::test]
+async fn listeners_of_selections_stay_within_their_share_of_the_files() {
+    // The share is two files.
+    let caller = Caller::start(no_rules(), 10, Arc::new(Vec::new)).await;
+    let [a, b, c, d] = ["a", "b", "c", "d"].map(tagged);
+    caller.listen(&a).await.metrics.begin();
+    caller.listen(&b).await;
+    let of_c = caller.listen(&c).await;
+    assert_eq!(caller.names(), [a, c], "the idle one makes room");
+    assert_eq!(
+        caller.tunnel.cached_addressing(&b, &demand(caller.port)),
+        None
+    );
+    caller.until_closed(&b).await;
+
+    of_c.metrics.begin();
+    let refused = caller.look_up(&d).await;
+    assert!(
+        matches!(&refused, Addressing::Unavailable(reason) if reason.contains("LimitNOFILE")),
+        "{refused:?}"
+    );
+    of_c.metrics.end(&Outcome::Regular);
+    until(&caller.tunnel, async || {
+        caller.look_up(&d).await.virtual_address().is_some()
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_selection_expires_unless_it_is_looked_up_or_connected_to() {
+    let caller = Caller::start(no_rules(), 1000, Arc::new(Vec::new)).await;
+    let plain = Host::new("dc2", Kind::Service, "db");
+    let [unused, asked, idle, busy] = ["a", "b", "c", "d"].map(tagged);
+    for host in [&plain, &unused, &asked] {
+        caller.listen(host).await;
+    }
+    let once = caller.listen(&idle).await;
+    once.metrics.begin();
+    once.metrics.end(&Outcome::Regular);
+    caller.listen(&busy).await.metrics.begin();
+    sleep(2 * RECONCILE_INTERVAL).await;
+
+    // Cached DNS answers are dropped, so that the next lookup gets here.
+    let version = caller.tunnel.view_version().version();
+    sleep(RENEWAL_INTERVAL).await;
+    assert_ne!(caller.tunnel.view_version().version(), version);
+    assert_eq!(caller.names().len(), 5);
+    caller.listen(&asked).await;
+
+    sleep(UNUSED_TIMEOUT).await;
+    assert_eq!(caller.names(), [plain.clone(), asked, idle, busy.clone()]);
+    caller.until_closed(&unused).await;
+
+    let next_week = Instant::now() + IDLE_TIMEOUT;
+    caller.tunnel.0.state.lock().expire_selections(next_week);
+    assert_eq!(caller.names(), [plain, busy]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_filter_does_not_hold_up_other_names() {
+    let caller = Caller::start(no_rules(), 1000, Arc::new(Vec::new)).await;
+    let slow = tagged("a");
+    caller.listen(&slow).await;
+    let inner = &caller.tunnel.0;
+    let selected = inner.selected(&slow).unwrap();
+
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    std::thread::scope(|scope| {
+        let _stalled = selected.stall();
+        let runtime = tokio::runtime::Handle::current();
+        let slow = &slow;
+        scope.spawn(move || {
+            let _entered = runtime.enter();
+            inner.listen(slow, None)
+        });
+        // The lookup and the periodic reconciliation each hold a reference while they evaluate.
+        while Arc::strong_count(&selected) < 4 {
+            assert!(Instant::now() < deadline, "they do not both evaluate");
+            std::thread::yield_now();
+        }
+        assert!(inner.state.try_lock_for(TEST_TIMEOUT).is_some());
+    });
+}
+
+/// Replaces the rules with one `service-resolver` entry.
+fn define(resolver: &Resolver, mut entry: Value) {
+    entry["Kind"] = "service-resolver".into();
+    resolver.define(&[config_entry(&entry).unwrap()]);
+}
+
+/// An entry whose subsets `a` and `b` select by those tags.
+fn with_default_subset(service: &str, default: &str) -> Value {
+    let subset = |tag| json!({"Filter": format!("{tag} in Service.Tags")});
+    json!({"Name": service, "DefaultSubset": default, "Subsets": {"a": subset("a"), "b": subset("b")}})
+}
+
+/// The service and the conditions of a flow.
+fn describe(target: &Target) -> String {
+    let selector = target.selector.as_deref().cloned().unwrap_or_default();
+    format!("{} ({selector})", target.service)
+}
+
+/// A gateway that hands its streams to the test.
+fn recording_gateway() -> (Gateways, mpsc::Receiver<TunnelStream>) {
+    let (streams, opened) = mpsc::channel(16);
+    let channel = Channel::from_fn(move |request: Request| {
+        let (out, body) = outgoing();
+        let incoming = Incoming::from_body(request.into_body());
+        assert!(streams.try_send(TunnelStream { out, incoming }).is_ok());
+        async move { Ok(http::Response::new(body)) }
+    });
+    (Arc::new(move || vec![channel.clone()]), opened)
+}
+
+/// The next flow that arrives at the gateway, with the description of its target.
+async fn next_flow(opened: &mut mpsc::Receiver<TunnelStream>) -> (TunnelStream, String) {
+    let mut stream = timeout(TEST_TIMEOUT, opened.recv()).await.unwrap().unwrap();
+    match stream.incoming.next().await {
+        Ok(Frame::Open(_, target, _)) => (stream, describe(&target)),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn a_udp_session_follows_a_new_default_subset_and_a_redirect() {
+    let (resolver, (gateways, mut opened)) = (no_rules(), recording_gateway());
+    define(&resolver, with_default_subset("mail", "a"));
+    let caller = Caller::start(resolver.clone(), 1000, gateways).await;
+    let host = Host::new("dc2", Kind::Service, "mail");
+    caller.listen(&host).await;
+    let program = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let to = (address::of(&host), caller.port);
+    program.send_to(b"line", to).await.unwrap();
+    let (mut old, target) = next_flow(&mut opened).await;
+    assert_eq!(target, "mail (filter a in Service.Tags)");
+
+    let mut redirect = with_default_subset("mail", "");
+    redirect["Redirect"] = json!({"ServiceSubset": "a"});
+    for (entry, expected) in [
+        (
+            with_default_subset("mail", "b"),
+            "mail (filter b in Service.Tags)",
+        ),
+        (redirect, "mail (filter a in Service.Tags)"),
+    ] {
+        define(&resolver, entry);
+        until(&caller.tunnel, async || {
+            let has_moved = !opened.is_empty();
+            if !has_moved {
+                program.send_to(b"line", to).await.unwrap();
+            }
+            has_moved
+        })
+        .await;
+        let (new, target) = next_flow(&mut opened).await;
+        assert_eq!(target, expected);
+        let ended = async { while old.incoming.next().await.is_ok() {} };
+        timeout(TEST_TIMEOUT, ended).await.unwrap();
+        old = new;
+    }
+
+    // A program that only receives gets nothing more from an instance that is left out.
+    define(&resolver, with_default_subset("mail", "b"));
+    until(&caller.tunnel, async || {
+        old.send_now(&Frame::Datagram(Bytes::from_static(b"news")));
+        old.out.is_closed()
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_stored_address_follows_a_redirect_to_another_service() {
+    let (resolver, (gateways, mut opened)) = (no_rules(), recording_gateway());
+    let caller = Caller::start(resolver.clone(), 1000, gateways).await;
+    let host = Host::new("dc2", Kind::Service, "db");
+    caller.listen(&host).await;
+    define(
+        &resolver,
+        json!({"Name": "db", "Redirect": {"Service": "mail"}}),
+    );
+    // The catalog lists the service's own instances, and gives them another address now.
+    let whole = resolver.rules().whole_subset("db");
+    let own = Host::selection("dc2", "db", whole, Selector::default());
+    caller.listen(&own).await;
+
+    for (host, expected) in [(&host, "mail ()"), (&own, "db ()")] {
+        let _program = TcpStream::connect((address::of(host), caller.port))
+            .await
+            .unwrap();
+        let (stream, target) = next_flow(&mut opened).await;
+        assert_eq!(target, expected);
+        stream.send_now(&Frame::Refuse(Refusal::Other, "test".to_owned()));
+    }
+    // Only `mail` has a UDP port.
+    until(&caller.tunnel, async || {
+        caller.tunnel.list()[0].udp_ports == [caller.port]
+    })
+    .await;
+}
+
+/// An agent that has no rules until the test defines some.
+fn unknown_rules() -> Resolver {
+    let stop = CancellationToken::new();
+    stop.cancel();
+    let channel = Fake::new().channel();
+    let views = Views::start(
+        channel.clone(),
+        "dc1".to_owned(),
+        views::Limits::default(),
+        stop.clone(),
+    );
+    Resolver::start(channel, views, ("n1", None), None, stop)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_flow_waits_for_the_rules_and_never_goes_without_them() {
+    let (resolver, (gateways, _opened)) = (unknown_rules(), recording_gateway());
+    let caller = Caller::start(resolver.clone(), 1000, gateways).await;
+    let plain = caller
+        .listen(&Host::new("dc2", Kind::Service, "mail"))
+        .await;
+    let subset = caller
+        .listen(&Host::selection("dc2", "mail", "b", Selector::default()))
+        .await;
+    let target = async |accepting: &AcceptLoop, udp| {
+        let found = accepting.target(None, udp, Instant::now()).await;
+        let reason = || accepting.metrics.read().error.unwrap();
+        found
+            .map(|(_, target)| describe(&target))
+            .ok_or_else(reason)
+    };
+
+    for udp in [false, true] {
+        let started = Instant::now();
+        let reason = target(&plain, udp).await.unwrap_err();
+        assert!(
+            reason.contains("has not read the service-resolver"),
+            "{reason}"
+        );
+        assert_eq!(started.elapsed().as_secs(), OPEN_TIMEOUT.as_secs());
+    }
+
+    let arrive = async {
+        sleep(OPEN_TIMEOUT / 2).await;
+        define(&resolver, with_default_subset("mail", "a"));
+    };
+    let (default, named, ()) = tokio::join!(target(&plain, false), target(&subset, true), arrive);
+    assert_eq!(default.unwrap(), "mail (filter a in Service.Tags)");
+    assert_eq!(named.unwrap(), "mail (filter b in Service.Tags)");
+
+    // An error of the rules is not taken for their absence.
+    define(&resolver, json!({"Name": "mail"}));
+    let reason = target(&subset, false).await.unwrap_err();
+    assert!(reason.contains("has no subset"), "{reason}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retired_subset_is_no_fault() {
+    let resolver = no_rules();
+    define(&resolver, with_default_subset("db", "a"));
+    let caller = Caller::start(resolver.clone(), 1000, Arc::new(Vec::new)).await;
+    let host = Host::selection("dc2", "db", "b", Selector::default());
+    caller.listen(&host).await;
+    resolver.define(&[]);
+    until(&caller.tunnel, async || caller.names().is_empty()).await;
+    caller.until_closed(&host).await;
+}

@@ -1,0 +1,159 @@
+//! Starts the caller, and runs the task that keeps its names and the exports current.
+#![allow(clippy::disallowed_methods, reason = "reads the clock")]
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use arc_swap::ArcSwap;
+use causeway_agent::views::ViewVersion;
+use causeway_util::files::SavedContent;
+use causeway_util::tasks::Tasks;
+use futures::StreamExt;
+use parking_lot::Mutex;
+use tokio::sync::{OnceCell, watch};
+use tokio::time::{Instant, interval, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    EXPORTS_TIMEOUT, Inner, LocalPorts, RECONCILE_INTERVAL, REFRESH_INTERVAL, Tunnel, TunnelParts,
+};
+use crate::carrier::limits::Sessions;
+use crate::carrier::memory_budget::Budgets;
+use crate::host::{Host, Kind};
+
+/// Maximum number of concurrent requests about names of one datacenter.
+const MAX_CONCURRENT_REFRESHES: usize = 16;
+
+impl Tunnel {
+    /// Starts with the names from the last run. Call it inside the runtime for the flows.
+    /// Everything ends with `stop`.
+    pub fn start(parts: TunnelParts, stop: CancellationToken) -> Self {
+        let inner = Arc::new(Inner {
+            parts,
+            state: Mutex::default(),
+            published: ArcSwap::default(),
+            view_version: Arc::new(ViewVersion::new(std::time::Instant::now())),
+            flows: Arc::default(),
+            sessions: Sessions::default(),
+            budgets: Budgets::default(),
+            redirected: watch::Sender::new(false),
+            redirect_rule_detected: OnceCell::new(),
+            saved: tokio::sync::Mutex::default(),
+            tasks: Tasks::new(),
+            stop,
+        });
+        inner.tasks.spawn(inner.clone().run());
+        let tunnel = Self(inner);
+        tunnel.start_listeners();
+        tunnel.0.tasks.close();
+        tunnel
+    }
+
+    /// Resolves when the stop token is cancelled and every task has ended.
+    pub async fn stopped(&self) {
+        self.0.stop.cancelled().await;
+        self.0.tasks.wait().await;
+    }
+}
+
+impl Inner {
+    /// Keeps listeners and exports current.
+    async fn run(self: Arc<Self>) {
+        let saved = self.restore().await;
+        *self.saved.lock().await = Some(SavedContent::new(saved));
+        let mut exports_file = self.restore_exports().await;
+        let mut tick = interval(RECONCILE_INTERVAL);
+        while self.stop.run_until_cancelled(tick.tick()).await.is_some() {
+            let hosts: Vec<_> = self.state.lock().hosts.keys().cloned().collect();
+            for host in &hosts {
+                self.evaluate(host);
+                tokio::task::coop::consume_budget().await;
+            }
+
+            let now = Instant::now();
+            let due: Vec<String> = {
+                let mut state = self.state.lock();
+                let local = if hosts.is_empty() {
+                    LocalPorts::new()
+                } else {
+                    (self.parts.local_ports)()
+                };
+                let mut has_changed = state.expire_selections(now);
+                for host in &hosts {
+                    has_changed |= self.reconcile(&mut state, host, &local);
+                }
+                if has_changed {
+                    self.publish(&state);
+                }
+                let published = self.published.load();
+                let used = |name: &String| {
+                    let was_queried = published.get(name).is_some_and(|remote_names| {
+                        remote_names.was_queried.swap(false, Ordering::Relaxed)
+                    });
+                    was_queried || hosts.iter().any(|host| host.datacenter == *name)
+                };
+                let mut due = Vec::new();
+                for (name, known) in state
+                    .datacenters
+                    .iter_mut()
+                    .filter(|(_, known)| now >= known.refresh_at)
+                {
+                    known.refresh_at = now + REFRESH_INTERVAL;
+                    if used(name) {
+                        due.push(name.clone());
+                    }
+                }
+                due
+            };
+
+            for datacenter in due {
+                let inner = self.clone();
+                self.tasks.spawn(async move {
+                    timeout(EXPORTS_TIMEOUT * 5, inner.refresh(&datacenter)).await
+                });
+            }
+            self.save().await;
+            if let Some(file) = &mut exports_file {
+                file.save(self.exports_in_use()).await;
+            }
+        }
+    }
+
+    /// Reads a datacenter's exports again, and the services of its nodes, which no view follows.
+    async fn refresh(self: &Arc<Self>, datacenter: &str) {
+        self.read_exports(datacenter, true).await;
+        let hosts: Vec<Host> = self
+            .state
+            .lock()
+            .hosts
+            .keys()
+            .filter(|host| host.datacenter == datacenter)
+            .cloned()
+            .collect();
+        let deadline = std::time::Instant::now() + EXPORTS_TIMEOUT * 2;
+        let refreshes = futures::stream::iter(hosts).for_each_concurrent(
+            MAX_CONCURRENT_REFRESHES,
+            |host| async move {
+                match self.selected(&host) {
+                    Some(selected) => {
+                        // Reopens a lost view. The next reconciliation uses its content.
+                        let service = selected.planned(&self.parts.resolver).service.clone();
+                        let _ = self
+                            .parts
+                            .views
+                            .live_service(&host.datacenter, &service, deadline)
+                            .await;
+                    }
+                    None if host.kind == Kind::Node => {
+                        if let Some(registered) = self.registered_services(&host, deadline).await {
+                            self.listen(&host, Some(registered));
+                        }
+                    }
+                    // The selection has expired.
+                    None => {}
+                }
+            },
+        );
+        refreshes.await;
+    }
+}

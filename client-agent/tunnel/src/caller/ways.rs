@@ -1,0 +1,148 @@
+//! Judges whether a caller can use the addresses that a target would give it.
+#![allow(clippy::disallowed_methods, reason = "reads the clock")]
+
+use std::net::IpAddr;
+use std::time::Instant;
+
+use causeway_agent::resolver::Way;
+use causeway_api::wan_address::{node_address, service_address};
+use causeway_proto::catalog::ServiceHealth;
+use causeway_proto::query::ExecuteReply;
+
+use super::{Addressing, EXPORTS_TIMEOUT, Tunnel};
+
+/// The kind of address that a lookup asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Family {
+    /// Either kind.
+    Any,
+    /// IPv4.
+    V4,
+    /// IPv6.
+    V6,
+}
+
+/// The circumstances of one lookup.
+#[derive(Debug, Clone, Copy)]
+pub struct Asker<'a> {
+    /// The agent's tunnel, even if the caller runs on another machine.
+    pub tunnel: Option<&'a Tunnel>,
+    /// The agent's datacenter.
+    pub own: &'a str,
+    /// The addresses that it asks for.
+    pub family: Family,
+    /// Whether `translate_wan_addrs` is set.
+    pub translates: bool,
+}
+
+/// The answer that a target would give.
+#[derive(Debug)]
+pub struct Prospect<'a> {
+    /// Its datacenter, in lower case.
+    pub datacenter: &'a str,
+    /// Its service, in lower case.
+    pub service: &'a str,
+    /// The addressing for this caller.
+    pub addressing: &'a Addressing,
+    /// The healthy instances.
+    pub instances: Vec<&'a ServiceHealth>,
+}
+
+/// The means that this machine has to reach a service.
+#[derive(Debug, Clone, Copy)]
+struct Means {
+    has_route: bool,
+    may_connect: bool,
+}
+
+impl Asker<'_> {
+    /// The way to an answer; `None`: its datacenter has not been asked for its exports yet.
+    pub fn cached_way(&self, to: &Prospect<'_>) -> Option<Way> {
+        let is_needed =
+            |tunnel: &&Tunnel| to.datacenter != self.own && !tunnel.has_route(to.datacenter);
+        let Some(tunnel) = self.tunnel.filter(is_needed) else {
+            return Some(self.judge(
+                to,
+                Means {
+                    has_route: true,
+                    may_connect: true,
+                },
+            ));
+        };
+        let exports = tunnel.0.published.load().get(to.datacenter)?.exports();
+        let node = Some(tunnel.0.parts.node.as_str());
+        let means = Means {
+            // A rule that leads to a datacenter without any connections presupposes a route.
+            has_route: exports.as_ref().is_some_and(|exports| exports.is_empty()),
+            may_connect: exports.is_some_and(|exports| exports.of_node(node).allow(to.service)),
+        };
+        Some(self.judge(to, means))
+    }
+
+    /// The way to an answer, after a short wait for the exports of its datacenter.
+    pub async fn way(&self, to: &Prospect<'_>) -> Way {
+        if let Some(way) = self.cached_way(to) {
+            return way;
+        }
+        if let Some(tunnel) = self.tunnel {
+            let deadline = Instant::now() + EXPORTS_TIMEOUT;
+            tunnel.0.await_exports(to.datacenter, deadline, false).await;
+        }
+        self.cached_way(to).unwrap_or(Way::Doubtful)
+    }
+
+    /// Whether the result of a prepared query stands: no drain has moved it, or the caller can follow.
+    pub async fn accepts(&self, result: &ExecuteReply, addressing: &Addressing) -> bool {
+        if !result.is_steered {
+            return true;
+        }
+        let to = Prospect {
+            datacenter: &result.datacenter.to_lowercase(),
+            service: &result.service.to_lowercase(),
+            addressing,
+            instances: result.instances.iter().collect(),
+        };
+        // Boxed to keep the future of other queries small.
+        Box::pin(self.way(&to)).await == Way::Open
+    }
+
+    fn judge(&self, to: &Prospect<'_>, means: Means) -> Way {
+        let translates = self.translates && to.datacenter != self.own;
+        let is_usable = |instance: &&ServiceHealth| {
+            let given = address(instance, translates);
+            // A host name may have addresses of both kinds.
+            let has_family = !matches!(
+                (given.parse::<IpAddr>(), self.family),
+                (Ok(IpAddr::V4(_)), Family::V6) | (Ok(IpAddr::V6(_)), Family::V4)
+            );
+            // A separate WAN address exists in order to be reached from other datacenters.
+            has_family && (means.has_route || given != address(instance, false))
+        };
+        match to.addressing {
+            Addressing::Unavailable(_) | Addressing::Unknown(_) => Way::Closed,
+            Addressing::Virtual(_) if !means.may_connect => Way::Closed,
+            Addressing::Virtual(_) | Addressing::Listener(_) if self.family != Family::V6 => {
+                Way::Open
+            }
+            Addressing::Direct if to.instances.iter().any(is_usable) => Way::Open,
+            Addressing::Virtual(_) | Addressing::Listener(_) | Addressing::Direct => Way::Doubtful,
+        }
+    }
+}
+
+fn address(instance: &ServiceHealth, translates: bool) -> &str {
+    let own = instance
+        .service
+        .as_ref()
+        .map(|service| service_address(service, translates).0);
+    let of_node = instance
+        .node
+        .as_ref()
+        .map(|node| node_address(node, translates));
+    own.filter(|own| !own.is_empty())
+        .or(of_node)
+        .unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,501 @@
+//! The task of one end of a flow: moves bytes between a program's TCP connection and the stream to
+//! the other end, and replaces that stream when it breaks.
+//!
+//! [`crate::flow`] describes the protocol and the timeouts. Both ends run the same task, and differ
+//! in their [`StreamSource`]: the caller's end dials streams, and the service's end waits for them.
+#![allow(clippy::disallowed_methods, reason = "reads the clock")]
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures::future::BoxFuture;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::memory_budget::{Budget, BudgetShare};
+use super::metrics::Metrics;
+use super::outcome::Outcome;
+use super::program::{Health, Program, program_ready};
+use super::recency::LastUse;
+use super::stream::{StreamError, TunnelStream};
+use crate::flow::{Flow, Violation};
+use crate::frame::{Frame, Position, Refusal};
+
+/// Maximum number of bytes moved at once.
+pub(crate) const MAX_BATCH_BYTES: usize = 64 << 10;
+/// Room for frames without data, in bytes.
+const CONTROL_FRAME_RESERVE_BYTES: usize = 64;
+/// Delay of an acknowledgement, so that it can travel with data.
+const ACK_DELAY: Duration = Duration::from_millis(40);
+/// How long a flow survives without a stream; about as long as TCP retransmits by default.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(900);
+/// Timeout for a new flow to be accepted or refused.
+pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a gateway to explain why it stopped reading.
+const CLOSE_REASON_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for the last frames, and for reporting an abort to the other end.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Idle time after which keep-alive probes the program's connection.
+const KEEP_ALIVE_IDLE_TIME: Duration = Duration::from_secs(60);
+
+/// A replacement for a lost stream, with the position of the other end.
+pub(crate) struct ReplacementStream {
+    pub(crate) stream: TunnelStream,
+    pub(crate) at: Position,
+    /// This node's name, if the other end waits for this end's position.
+    pub(crate) announce_as: Option<String>,
+}
+
+/// A stream that is being opened or waited for.
+pub(crate) type NextStream = BoxFuture<'static, Result<ReplacementStream, Outcome>>;
+
+/// Source of new streams.
+pub(crate) trait StreamSource: Send {
+    /// The next stream for a flow at position `at`. `accepted`: whether the other end ever
+    /// answered.
+    fn next(&mut self, at: Position, accepted: bool, last_use: &mut LastUse) -> NextStream;
+    /// Whether the other end opens the streams, possibly while there is still one.
+    fn is_passive(&self) -> bool;
+    /// Reports the node where the flow ends.
+    fn set_remote_node(&mut self, _node: String) {}
+    /// Reports that the other end has refused the flow. Returns whether another instance may accept
+    /// it on the next stream.
+    fn try_another(&mut self, _refusal: Refusal) -> bool {
+        false
+    }
+    /// Why the last attempt to open a stream failed, if that is known.
+    fn last_error(&self) -> Option<StreamError> {
+        None
+    }
+}
+
+/// Sets the socket options of a program's connection.
+pub(crate) fn set_socket_options(socket: &TcpStream) {
+    // Optional: a flow works without them.
+    let socket = SockRef::from(socket);
+    let _ = socket.set_tcp_nodelay(true);
+    let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEP_ALIVE_IDLE_TIME));
+}
+
+/// Resets a program's connection, so that it notices the abort.
+pub(crate) fn reset(socket: TcpStream) {
+    // If this fails, the program sees a regular end instead.
+    let _ = SockRef::from(&socket).set_linger(Some(Duration::ZERO));
+    drop(socket);
+}
+
+/// The last error from a stream whose other side stopped reading.
+async fn read_close_reason(stream: &mut Option<TunnelStream>) -> StreamError {
+    let close_reason = async {
+        loop {
+            // Skipped frames are sent again on the next stream.
+            if let Err(reason) = next_frame(stream).await {
+                return reason;
+            }
+        }
+    };
+    let silent = || StreamError::Broken("the gateway stopped reading".to_owned());
+    tokio::time::timeout(CLOSE_REASON_TIMEOUT, close_reason)
+        .await
+        .unwrap_or_else(|_| silent())
+}
+
+async fn sleep_until_some(at: Option<Instant>) {
+    match at {
+        Some(at) => tokio::time::sleep_until(at).await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn next_frame(stream: &mut Option<TunnelStream>) -> Result<Frame, StreamError> {
+    match stream {
+        Some(stream) => stream.incoming.next().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// One end of a flow and its dependencies.
+pub(crate) struct FlowTask<C> {
+    pub(crate) flow: Flow,
+    pub(crate) streams: C,
+    /// Whether the other end has answered.
+    pub(crate) accepted: bool,
+    /// The time from which [`OPEN_TIMEOUT`] counts.
+    pub(crate) started: Instant,
+    /// Cancelled when the flow is no longer allowed.
+    pub(crate) withdrawn: CancellationToken,
+    /// Whether the flow has a stream.
+    pub(crate) is_connected: Arc<AtomicBool>,
+    pub(crate) budget: Arc<Budget>,
+}
+
+impl<C: StreamSource> FlowTask<C> {
+    /// Runs until both programs have finished, or the flow fails.
+    pub(crate) async fn run(
+        mut self,
+        socket: TcpStream,
+        stream: TunnelStream,
+        metrics: &Metrics,
+    ) -> Outcome {
+        let mut program = Some(Program::new(socket));
+        let mut stream = Some(stream);
+        let ended = self.relay(&mut program, &mut stream, metrics).await;
+
+        if let Some(Program { socket, .. }) = program {
+            match ended {
+                Outcome::Regular => drop(socket),
+                _ => reset(socket),
+            }
+        }
+        if let Some(TunnelStream { out, mut incoming }) = stream {
+            // Keeps receiving until the other end closes as well, so that the last frames arrive.
+            drop(out);
+            let _ = tokio::time::timeout(LINGER_TIMEOUT, async move {
+                while incoming.next().await.is_ok() {}
+            })
+            .await;
+        }
+        ended
+    }
+
+    async fn relay(
+        &mut self,
+        program: &mut Option<Program>,
+        stream: &mut Option<TunnelStream>,
+        metrics: &Metrics,
+    ) -> Outcome {
+        let mut next_stream: Option<NextStream> = None;
+        // The reason of an abort that the other end does not know yet.
+        let mut aborted: Option<Outcome> = None;
+        let began = Instant::now();
+        let mut share = BudgetShare::new(self.budget.clone());
+        let mut last_use = LastUse::new(began);
+        let mut acknowledge_at: Option<Instant> = None;
+        let mut give_up_at = (!self.accepted).then(|| self.started + OPEN_TIMEOUT);
+        // The time at which the program's reset is passed on, even if its last bytes were not.
+        let mut reset_at: Option<Instant> = None;
+
+        loop {
+            match program {
+                None => reset_at = None,
+                Some(open) if open.health == Health::Open => open.close_half(&self.flow),
+                Some(failed) if failed.health == Health::Drained && !self.flow.has_unsent() => {
+                    self.abort(program, &mut aborted, &mut give_up_at, Outcome::Reset);
+                    reset_at = None;
+                }
+                Some(_) => reset_at = reset_at.or_else(|| Some(Instant::now() + LINGER_TIMEOUT)),
+            }
+            if self.flow.is_aborted_by_peer()
+                && let Some(Program { socket, .. }) = program.take()
+            {
+                reset(socket);
+                aborted.get_or_insert(Outcome::Reset);
+            }
+
+            if self.flow.is_over() {
+                return aborted.unwrap_or(Outcome::Regular);
+            }
+            if stream.is_none() && self.flow.is_aborted_by_peer() {
+                // A later attempt to resume the flow is told that it has ended.
+                return Outcome::Reset;
+            }
+
+            let now = Instant::now();
+            last_use.update(now, self.flow.bytes_carried());
+            if next_stream.is_none() && (stream.is_none() || self.streams.is_passive()) {
+                // If the other end opens the streams, it is told the position on arrival.
+                let at = if self.streams.is_passive() {
+                    Position::default()
+                } else {
+                    self.flow.position()
+                };
+                next_stream = Some(self.streams.next(at, self.accepted, &mut last_use));
+            }
+
+            self.flow
+                .grow_windows(now - began, |bytes| share.reserve(bytes));
+            if !self.flow.owes_acknowledgement() {
+                acknowledge_at = None;
+            } else if acknowledge_at.is_none() {
+                acknowledge_at = Some(now + ACK_DELAY);
+            }
+
+            let out = stream
+                .as_ref()
+                .filter(|_| self.flow.has_frames())
+                .map(|stream| stream.out.clone());
+            let mut lost = None;
+            // All frames that have arrived go to the program in one write, and one chunk carries
+            // all that follows from them. The windows limit what can precede a later branch.
+            tokio::select! {
+                biased;
+                () = self.withdrawn.cancelled(), if aborted.is_none() => {
+                    self.abort(program, &mut aborted, &mut give_up_at, Outcome::Withdrawn);
+                }
+                () = sleep_until_some(reset_at) => {
+                    self.abort(program, &mut aborted, &mut give_up_at, Outcome::Reset);
+                }
+                () = sleep_until_some(give_up_at) => {
+                    let last = match stream {
+                        None => self.streams.last_error(),
+                        Some(_) => Some(StreamError::Broken(format!("no answer within {} s", OPEN_TIMEOUT.as_secs()))),
+                    };
+                    return aborted.unwrap_or_else(|| Outcome::unconnected(last));
+                }
+                replacement = async { match &mut next_stream { Some(next_stream) => next_stream.await, None => std::future::pending().await } } => {
+                    next_stream = None;
+                    match replacement {
+                        Ok(replacement) => {
+                            if let Err(error) = self.switch_stream(replacement, stream) {
+                                return Outcome::Lost(error.to_string());
+                            }
+                            self.accepted = true;
+                            if aborted.is_none() {
+                                give_up_at = None;
+                            }
+                        }
+                        Err(Outcome::Refused(Refusal::Unknown, _)) if self.flow.peer_forgot() => {
+                            // Only the program's remaining data is left to deliver.
+                            if self.flow.is_over() {
+                                return aborted.unwrap_or(Outcome::Regular);
+                            }
+                            return self.drain_to_program(program, metrics).await;
+                        }
+                        Err(Outcome::Refused(refusal, _)) if !self.accepted && self.streams.try_another(refusal) => {}
+                        Err(ended) => return aborted.unwrap_or(ended),
+                    }
+                }
+                frame = next_frame(stream) => match frame {
+                    Ok(Frame::Accept(at)) if !self.accepted => {
+                        self.accepted = true;
+                        give_up_at = None;
+                        if let Err(error) = self.flow.receive(Frame::Ack(at)) {
+                            return Outcome::Lost(error.to_string());
+                        }
+                    }
+                    Ok(Frame::Holder(node)) => self.streams.set_remote_node(node),
+                    Ok(Frame::Reset) => {
+                        // The bytes before the reset may say why.
+                        while program.as_mut().is_some_and(|program| program.write(&mut self.flow, metrics)) {}
+                        if let Err(error) = self.flow.receive(Frame::Reset) {
+                            return Outcome::Lost(error.to_string());
+                        }
+                    }
+                    Ok(Frame::Refuse(refusal, text)) if !self.accepted && self.streams.try_another(refusal) => {
+                        lost = Some(StreamError::Broken(text));
+                    }
+                    Ok(Frame::Refuse(refusal, text)) => return aborted.unwrap_or(Outcome::Refused(refusal, text)),
+                    Ok(frame) => if let Err(error) = self.flow.receive(frame) {
+                        return Outcome::Lost(error.to_string());
+                    },
+                    Err(reason) => lost = Some(reason),
+                },
+                ready = program_ready(program.as_ref(), &self.flow) => match (ready, program.as_mut()) {
+                    (Ok(ready), Some(program)) => program.transfer(ready, &mut self.flow, metrics),
+                    _ => self.abort(program, &mut aborted, &mut give_up_at, Outcome::Reset),
+                },
+                permit = async { match &out { Some(out) => out.reserve().await, None => std::future::pending().await } } => {
+                    match permit {
+                        Ok(permit) => permit.send(self.encode_frames(false)),
+                        Err(_) => lost = Some(read_close_reason(stream).await),
+                    }
+                }
+                () = sleep_until_some(acknowledge_at) => {
+                    acknowledge_at = None;
+                    if let Some(stream) = stream {
+                        // If the queue is full, the acknowledgement follows with the queued data.
+                        if let Ok(permit) = stream.out.try_reserve() {
+                            permit.send(self.encode_frames(true));
+                        }
+                    }
+                }
+            }
+
+            match lost {
+                Some(StreamError::Refused(text)) => {
+                    return aborted.unwrap_or(Outcome::Refused(Refusal::Other, text));
+                }
+                Some(StreamError::NoGateway(reason) | StreamError::Broken(reason)) => {
+                    tracing::debug!(
+                        why = reason,
+                        "a flow lost its connection and waits for another"
+                    );
+                    *stream = None;
+                    self.is_connected.store(false, Ordering::Relaxed);
+                    self.flow.disconnected();
+                    give_up_at.get_or_insert(Instant::now() + RESUME_TIMEOUT);
+                }
+                None => {}
+            }
+        }
+    }
+
+    /// Aborts the flow here, and reports that to the other end for a limited time.
+    fn abort(
+        &mut self,
+        program: &mut Option<Program>,
+        aborted: &mut Option<Outcome>,
+        give_up_at: &mut Option<Instant>,
+        reason: Outcome,
+    ) {
+        if let Some(Program { socket, .. }) = program.take() {
+            reset(socket);
+        }
+        self.flow.abort();
+        aborted.get_or_insert(reason);
+        *give_up_at = Some(Instant::now() + LINGER_TIMEOUT);
+    }
+
+    fn switch_stream(
+        &mut self,
+        replacement: ReplacementStream,
+        stream: &mut Option<TunnelStream>,
+    ) -> Result<(), Violation> {
+        self.flow.disconnected();
+        self.flow.connected(replacement.at)?;
+        if let Some(node) = replacement.announce_as {
+            replacement.stream.accept(node, self.flow.position());
+        }
+        *stream = Some(replacement.stream);
+        self.is_connected.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn encode_frames(&mut self, flush_ack: bool) -> Bytes {
+        let mut bytes = BytesMut::with_capacity(
+            self.flow.sendable_bytes().min(MAX_BATCH_BYTES) + CONTROL_FRAME_RESERVE_BYTES,
+        );
+        self.flow
+            .write_frames(&mut bytes, MAX_BATCH_BYTES, flush_ack);
+        bytes.freeze()
+    }
+
+    /// Delivers the remaining data to the program without the other end.
+    async fn drain_to_program(
+        &mut self,
+        program: &mut Option<Program>,
+        metrics: &Metrics,
+    ) -> Outcome {
+        while let Some(open) = program.as_mut().filter(|_| !self.flow.is_over()) {
+            let Ok(ready) = program_ready(Some(open), &self.flow).await else {
+                return Outcome::Reset;
+            };
+            open.transfer(ready, &mut self.flow, metrics);
+            if open.health != Health::Open {
+                return Outcome::Reset;
+            }
+            open.close_half(&self.flow);
+        }
+        Outcome::Regular
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::carrier::memory_budget::Budgets;
+    use crate::carrier::metrics::Side;
+    use crate::carrier::stream::{Incoming, outgoing};
+    use crate::host::{Host, Kind};
+
+    /// Has only the first stream.
+    struct SingleStream;
+
+    impl StreamSource for SingleStream {
+        fn next(&mut self, _at: Position, _accepted: bool, _used: &mut LastUse) -> NextStream {
+            Box::pin(std::future::pending())
+        }
+
+        fn is_passive(&self) -> bool {
+            false
+        }
+    }
+
+    /// Runs an end, and returns its program's connection.
+    async fn start(
+        flow: Flow,
+        stream: TunnelStream,
+    ) -> (TcpStream, tokio::task::JoinHandle<Outcome>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let program = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
+        let (socket, _) = listener.accept().await.unwrap();
+        let end = FlowTask {
+            flow,
+            streams: SingleStream,
+            accepted: true,
+            started: Instant::now(),
+            withdrawn: CancellationToken::new(),
+            is_connected: Arc::default(),
+            budget: Budgets::default().for_datacenter("dc2"),
+        };
+        let metrics = Metrics::new(Side::Caller, &Host::new("dc2", Kind::Service, "db"));
+        (
+            program,
+            tokio::spawn(async move { end.run(socket, stream, &metrics).await }),
+        )
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_may_be_idle_for_a_month() {
+        let ((near_out, near_body), (far_out, far_body)) = (outgoing(), outgoing());
+        let mut near = Flow::new(0);
+        let mut far = Flow::new(0);
+        far.connected(near.open()).unwrap();
+        near.receive(Frame::Ack(far.position())).unwrap();
+        let stream = |out, body| TunnelStream {
+            out,
+            incoming: Incoming::from_body(body),
+        };
+        let (mut program, near) = start(near, stream(near_out, far_body)).await;
+        let (mut service, far) = start(far, stream(far_out, near_body)).await;
+        for _ in 0..3 {
+            program.write_all(b"select 1").await.unwrap();
+            service.read_exact(&mut [0; 8]).await.unwrap();
+            tokio::time::sleep(Duration::from_secs(30 * 86_400)).await;
+            service.write_all(b"1").await.unwrap();
+            program.read_exact(&mut [0]).await.unwrap();
+        }
+        drop((program, service));
+        assert_eq!(
+            (near.await.unwrap(), far.await.unwrap()),
+            (Outcome::Regular, Outcome::Regular)
+        );
+    }
+
+    #[tokio::test]
+    async fn data_that_arrives_with_a_reset_reaches_the_program() {
+        let ((out, _sent), (far, body)) = (outgoing(), outgoing());
+        let mut flow = Flow::new(0);
+        flow.open();
+        let (mut program, end) = start(
+            flow,
+            TunnelStream {
+                out,
+                incoming: Incoming::from_body(body),
+            },
+        )
+        .await;
+        for (text, resets) in [("hello", false), ("too many clients", true)] {
+            let mut frames = BytesMut::new();
+            Frame::Data(text.into()).encode(&mut frames);
+            if resets {
+                Frame::Reset.encode(&mut frames);
+            }
+            far.send(frames.freeze()).await.unwrap();
+            let mut read = vec![0; text.len()];
+            program.read_exact(&mut read).await.unwrap();
+            assert_eq!(read, text.as_bytes());
+        }
+        drop(far);
+        assert_eq!(end.await.unwrap(), Outcome::Reset);
+    }
+}

@@ -1,0 +1,160 @@
+//! Moves bytes between a flow and the TCP connection of a program or service.
+
+use std::io::{self, ErrorKind, IoSlice};
+use std::net::Shutdown;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use socket2::SockRef;
+use tokio::io::{Interest, Ready};
+use tokio::net::TcpStream;
+
+use super::metrics::Metrics;
+use crate::flow::Flow;
+use crate::frame::MAX_DATA_BYTES;
+
+/// Maximum number of buffers per write to the program.
+const MAX_WRITE_SLICES: usize = 16;
+
+/// The state of a program's connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Health {
+    Open,
+    /// The program has reset it. The bytes that it wrote before can still be read, and they often
+    /// say why.
+    Draining,
+    /// Those bytes have been read.
+    Drained,
+}
+
+/// A program's connection.
+pub(crate) struct Program {
+    pub(crate) socket: TcpStream,
+    pub(crate) health: Health,
+    /// Whether it closed its sending half.
+    finished: bool,
+    /// Whether its receiving half was closed.
+    write_shut_down: bool,
+}
+
+impl Program {
+    pub(crate) fn new(socket: TcpStream) -> Self {
+        Self {
+            socket,
+            health: Health::Open,
+            finished: false,
+            write_shut_down: false,
+        }
+    }
+
+    fn can_read(&self, flow: &Flow) -> bool {
+        !self.finished && self.health != Health::Drained && flow.send_capacity() > 0
+    }
+
+    /// The events to wait for, if any.
+    fn interest(&self, flow: &Flow) -> Option<Interest> {
+        if self.health != Health::Open {
+            return self.can_read(flow).then_some(Interest::READABLE);
+        }
+        let mut interest = Interest::ERROR;
+        if self.can_read(flow) {
+            interest |= Interest::READABLE;
+        }
+        if flow.has_inbox() {
+            interest |= Interest::WRITABLE;
+        }
+        Some(interest)
+    }
+
+    fn fail(&mut self, error: &io::Error) {
+        tracing::trace!(%error, "a local program reset its connection");
+        self.health = if self.finished {
+            Health::Drained
+        } else {
+            Health::Draining
+        };
+    }
+
+    /// Moves as much as possible without waiting.
+    pub(crate) fn transfer(&mut self, ready: Ready, flow: &mut Flow, metrics: &Metrics) {
+        if ready.is_error()
+            && let Ok(Some(error)) | Err(error) = self.socket.take_error()
+        {
+            self.fail(&error);
+        }
+        if ready.is_writable() || ready.is_write_closed() {
+            self.write(flow, metrics);
+        }
+        if self.can_read(flow) && (ready.is_readable() || ready.is_read_closed()) {
+            self.read(flow, metrics);
+        }
+    }
+
+    /// Writes once, and returns whether the socket took anything.
+    pub(crate) fn write(&mut self, flow: &mut Flow, metrics: &Metrics) -> bool {
+        if self.health != Health::Open || !flow.has_inbox() {
+            return false;
+        }
+        let mut slices = [IoSlice::new(&[]); MAX_WRITE_SLICES];
+        let mut filled = 0;
+        for (slice, bytes) in slices.iter_mut().zip(flow.inbox()) {
+            *slice = IoSlice::new(bytes);
+            filled += 1;
+        }
+
+        match self
+            .socket
+            .try_write_vectored(slices.get(..filled).unwrap_or_default())
+        {
+            Ok(taken) => {
+                flow.consume(taken);
+                metrics.received(taken);
+                return taken > 0;
+            }
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+            Err(error) => self.fail(&error),
+        }
+        false
+    }
+
+    fn read(&mut self, flow: &mut Flow, metrics: &Metrics) {
+        let room = flow.send_capacity().min(MAX_DATA_BYTES);
+        let mut buffer = BytesMut::with_capacity(room);
+        match self.socket.try_read_buf(&mut (&mut buffer).limit(room)) {
+            Ok(0) if self.health == Health::Open => {
+                self.finished = true;
+                flow.finish();
+            }
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+            // The socket reports a reset only after all bytes that came before it.
+            Ok(0) | Err(_) => self.health = Health::Drained,
+            Ok(taken) => {
+                metrics.sent(taken);
+                // Copies small reads, so that they do not hold a large buffer until they are
+                // acknowledged.
+                let small = taken < buffer.capacity() / 2;
+                flow.push(if small {
+                    Bytes::copy_from_slice(&buffer)
+                } else {
+                    buffer.freeze()
+                });
+            }
+        }
+    }
+
+    /// Closes the receiving half once the other program has finished.
+    pub(crate) fn close_half(&mut self, flow: &Flow) {
+        if !self.write_shut_down && flow.is_received() {
+            self.write_shut_down = true;
+            // Fails if the program has gone. Its socket error then ends the flow.
+            let _ = SockRef::from(&self.socket).shutdown(Shutdown::Write);
+        }
+    }
+}
+
+/// Waits for the program's socket; forever if there is none.
+pub(crate) async fn program_ready(program: Option<&Program>, flow: &Flow) -> io::Result<Ready> {
+    match program.and_then(|program| Some((program, program.interest(flow)?))) {
+        Some((program, interest)) => program.socket.ready(interest).await,
+        None => std::future::pending().await,
+    }
+}
