@@ -103,7 +103,7 @@ fn is_derived(item: &Item) -> bool {
 }
 
 /// Reduces an item of access control to what release 0.1.0 knows.
-pub fn as_first(item: &mut Item) {
+pub fn reduce_to_first_level(item: &mut Item) {
     match &mut item.item {
         Some(item::Item::Token(token)) => {
             token.templated_policies.clear();
@@ -342,7 +342,7 @@ mod tests {
             item: Some(item::Item::Token(token)),
         };
         assert_eq!(token.item.clone().map(set), Some(3));
-        as_first(&mut token);
+        reduce_to_first_level(&mut token);
         assert_eq!(token.item.map(set), Some(FIRST));
     }
 

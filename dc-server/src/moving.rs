@@ -87,7 +87,10 @@ impl Mover {
         let missing = if state.is_moving() { RESTORED } else { NO_MOVE };
         let source = source.ok_or_else(|| Reason::Refused.status(missing))?;
         let mut client = self.client.lock();
-        if let Some((_, consul)) = client.as_ref().filter(|(of, _)| of == source) {
+        if let Some((_, consul)) = client
+            .as_ref()
+            .filter(|(connected_to, _)| connected_to == source)
+        {
             return Ok(Arc::clone(consul));
         }
         let consul = self.connect(state, source)?;

@@ -11,6 +11,17 @@
 //! The new primary then announces the record until every datacenter has it ([`announcer`]). A
 //! datacenter follows only if an operator with the right to do so ordered the move ([`record`]), so
 //! that none can make itself the primary of the others.
+//!
+//! | word | meaning |
+//! |---|---|
+//! | record | The primary's name, its term, its predecessors and the proofs of the order. Each datacenter stores the latest one that it has accepted. |
+//! | term | The number of moves, which has nothing to do with Raft's terms. The higher one wins. Two promotions of one term need an operator. |
+//! | `governs_all` | The record covers config entries and prepared queries. Those of release 0.2.0 moved only the ACLs. |
+//! | baseline | Hashes of the new primary's items at its takeover. An old primary that returns lists its dropped writes by them. |
+//! | standing | A datacenter's account of itself: its record, whether it can follow a promotion, and its problem. |
+//!
+//! The operators' commands are in `rpc/promotion.rs`, and the effects of a record on the tables are in
+//! `store/primary.rs`. [`replication`] starts the followers anew with each record.
 
 mod announcer;
 pub(crate) mod inventory;
@@ -54,6 +65,10 @@ pub(crate) struct Parts {
 }
 
 /// This server's part in the role of the primary datacenter.
+///
+/// The services and the leader share it. It reads the record from the store each time, so every
+/// server knows the primary. The leader alone runs the `keep_` methods, and only its reports of
+/// holds and rivals mean anything. A new leader rebuilds those from the next calls.
 pub struct Primary {
     pub(crate) parts: Parts,
     configs: ConfigReplica,

@@ -188,6 +188,10 @@ impl Default for Limits {
 pub type Random = Arc<dyn Fn() -> u128 + Send + Sync>;
 
 /// State shared by all handlers.
+///
+/// The server creates it, sets the optional parts, and passes it to [`services`]. A handler assumes
+/// that the router has authorised its call and has made the store as current as the call asks. It
+/// validates against one state, so the store checks again whatever a concurrent write could change.
 pub struct Handlers<L> {
     /// This server's store.
     pub store: Arc<Store>,
@@ -270,12 +274,12 @@ impl<L: Log> Handlers<L> {
 
     /// Refuses to write a replicated key. `tree`: the write affects all keys with this prefix.
     fn may_write(&self, key: &str, tree: bool) -> Result<(), Status> {
-        let Some(job) = self.copies.find(key, tree) else {
+        let Some(prefix) = self.copies.find(key, tree) else {
             return Ok(());
         };
         Err(Reason::Refused.status(format!(
             "{key:?} is copied from {} (kv_replication): write {:?} there, with -datacenter {}. To own these keys here, remove the block from the servers' configuration and reload",
-            job.from, job.source, job.from
+            prefix.from, prefix.source, prefix.from
         )))
     }
 

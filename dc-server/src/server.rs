@@ -82,7 +82,11 @@ pub struct ServerStatus {
     pub stats: StatsReply,
 }
 
-/// A running server.
+/// A running server, which owns the tasks of its parts.
+///
+/// After [`Self::start`], the node serves [`Self::channel`] and watches [`Self::broken`]. It ends
+/// the server with [`Self::stop`]. A server that leaves its datacenter for good is given
+/// [`Self::leave`] and [`Self::drained`] before that.
 pub struct Server {
     node: Arc<Node>,
     uuid: String,

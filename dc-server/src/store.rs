@@ -123,6 +123,11 @@ pub struct Applied {
 type AwaitedState = (u64, oneshot::Sender<Arc<State>>);
 
 /// Publishes the newest [`State`] and wakes its watchers.
+///
+/// Raft's state machine is the only writer, and applies entries in the order of the log. Everything
+/// else shares the store to read it, and proposes commands to change it. A reader keeps one state
+/// for all the reads that must agree. The store does not know whether it is current: a reader that
+/// needs this first calls [`Consensus::make_current`](crate::consensus::Consensus::make_current).
 #[derive(Debug)]
 pub struct Store {
     state: ArcSwap<State>,
@@ -183,7 +188,8 @@ impl Store {
     }
 
     /// Applies commands in order, with one publication and one wake-up for each topic.
-    pub fn apply_batch(&self, commands: &[(u64, command::Command)]) -> Vec<Applied> {
+    #[cfg(test)]
+    pub(crate) fn apply_batch(&self, commands: &[(u64, command::Command)]) -> Vec<Applied> {
         let entry = |(index, command): &(u64, command::Command)| {
             (*index, Entry::Command(command.clone(), Stamp::default()))
         };

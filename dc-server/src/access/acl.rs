@@ -166,7 +166,7 @@ pub fn holdings(state: &State, token: &Token) -> Holdings {
     out.policies.extend(
         templated
             .into_iter()
-            .filter_map(|of| of.policy().ok())
+            .filter_map(|templated| templated.policy().ok())
             .map(Arc::new),
     );
     out

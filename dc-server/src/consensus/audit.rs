@@ -229,7 +229,7 @@ fn acl_objects(change: &acl::Change, state: &State) -> Vec<String> {
     let deleted = change
         .delete
         .iter()
-        .filter_map(|of| state.acl(of.kind(), &of.id, "").0);
+        .filter_map(|target| state.acl(target.kind(), &target.id, "").0);
     let set = change.set.iter().map(|item| object("set", item));
     deleted
         .map(|item| object("delete", &item))

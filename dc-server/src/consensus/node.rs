@@ -185,7 +185,15 @@ async fn confirm_leadership(
     }
 }
 
-/// Raft of one server.
+/// Raft of one server, which all its parts share.
+///
+/// [`Self::open`] starts it, and [`Self::stop`] ends it. In between, the owner serves
+/// [`Self::service`] to the other servers, and runs [`Self::settle`] and then
+/// [`Self::extend_election_timeout`]. A server with a log does not vote before it has settled.
+///
+/// [`Self::propose`] returns once its command is in this server's store. A proposal that was dropped
+/// or interrupted may still be applied. [`Self::leadership`] only says where to send a call, and
+/// [`Self::make_current`] proves that a read here misses no acknowledged write.
 pub struct Consensus {
     id: u64,
     /// The last term in which this leader began to transfer leadership.
@@ -838,7 +846,7 @@ impl Consensus {
         let heartbeat = metrics.heartbeat.as_ref();
         let answers = |id: &u64| {
             let acknowledged_at = heartbeat
-                .and_then(|all| all.iter().find(|(of, _)| *of == id))
+                .and_then(|all| all.iter().find(|(follower_id, _)| *follower_id == id))
                 .and_then(|(_, acknowledged_at)| acknowledged_at.as_ref());
             *id != self.id
                 && acknowledged_at

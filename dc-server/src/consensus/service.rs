@@ -333,7 +333,7 @@ fn committed(request: &wire::AppendRequest, term: u64) -> Option<u64> {
     let own = request
         .commit
         .as_ref()
-        .filter(|id| id.leader.is_some_and(|of| of.term == term))?;
+        .filter(|id| id.leader.is_some_and(|leader| leader.term == term))?;
     Some(own.index.max(request.applied))
 }
 

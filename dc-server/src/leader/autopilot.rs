@@ -184,9 +184,9 @@ mod tests {
     }
 
     fn report(change: impl Fn(&mut Report)) -> ObservedServer {
-        let mut of = seen(3);
-        change(of.report.as_mut().unwrap());
-        of
+        let mut third = seen(3);
+        change(third.report.as_mut().unwrap());
+        third
     }
 
     #[test]

@@ -103,6 +103,10 @@ impl Timers {
 }
 
 /// The leader's duties, and what they need.
+///
+/// Every server runs [`Self::run`] in one task. After each election that this server wins, it waits
+/// for a current store, restores a pending snapshot, begins an epoch, and starts all duties. The loss
+/// of the leadership drops them at any point, so each duty derives its work from the store anew.
 pub struct Leader {
     /// Raft of this server.
     pub consensus: Arc<Consensus>,

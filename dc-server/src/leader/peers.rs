@@ -334,7 +334,7 @@ mod tests {
         }
     }
 
-    fn of(voters: &[u64], learners: &[u64]) -> Configuration {
+    fn configuration_of(voters: &[u64], learners: &[u64]) -> Configuration {
         Configuration {
             voters: voters.iter().copied().collect(),
             is_joint: false,
@@ -400,20 +400,20 @@ mod tests {
         let mut tracker = Tracker::default();
         let all = [server(1, Alive), server(2, Alive)];
         assert_eq!(
-            tracker.next(now, 1, &all, &of(&[1], &[]), &rules()),
+            tracker.next(now, 1, &all, &configuration_of(&[1], &[]), &rules()),
             Some(Change::AddLearner(2, peer(2)))
         );
-        let mut late = of(&[1], &[2]);
+        let mut late = configuration_of(&[1], &[2]);
         late.matched.insert(2, 100);
         assert_eq!(tracker.next(now, 1, &all, &late, &rules()), None);
         late.matched.remove(&2);
         assert_eq!(tracker.next(now, 1, &all, &late, &rules()), None);
         assert_eq!(
-            tracker.next(now, 1, &all, &of(&[1], &[2]), &rules()),
+            tracker.next(now, 1, &all, &configuration_of(&[1], &[2]), &rules()),
             Some(Change::Promote(2))
         );
         assert_eq!(
-            tracker.next(now, 1, &all, &of(&[1, 2], &[]), &rules()),
+            tracker.next(now, 1, &all, &configuration_of(&[1, 2], &[]), &rules()),
             None
         );
     }
@@ -433,7 +433,13 @@ mod tests {
                 feature_level,
                 ..rules()
             };
-            Tracker::default().next(Instant::now(), 1, &all, &of(&[1], &[]), &rules)
+            Tracker::default().next(
+                Instant::now(),
+                1,
+                &all,
+                &configuration_of(&[1], &[]),
+                &rules,
+            )
         };
         assert_eq!(next(1), Some(Change::AddLearner(2, peer(2))));
         assert_eq!(next(2), Some(Change::AddLearner(3, peer(3))));
@@ -444,7 +450,7 @@ mod tests {
     fn who_left_goes_at_once_who_failed_later() {
         let now = Instant::now();
         let mut tracker = Tracker::default();
-        let three = of(&[1, 2, 3], &[]);
+        let three = configuration_of(&[1, 2, 3], &[]);
         let left = [server(1, Alive), server(2, Alive), server(3, Left)];
         assert_eq!(
             tracker.next(now, 1, &left, &three, &rules()),
@@ -476,7 +482,7 @@ mod tests {
     fn nobody_is_removed_below_quorum() {
         let now = Instant::now();
         let mut tracker = Tracker::default();
-        let three = of(&[1, 2, 3], &[]);
+        let three = configuration_of(&[1, 2, 3], &[]);
         let two_failed = [server(1, Alive), server(2, Failed), server(3, Failed)];
         tracker.next(now, 1, &two_failed, &three, &rules());
         assert_eq!(
@@ -484,7 +490,7 @@ mod tests {
             None
         );
         // Two voters, one of them gone: removing it leaves a quorum of one.
-        let both = of(&[1, 2], &[]);
+        let both = configuration_of(&[1, 2], &[]);
         assert_eq!(
             tracker.next(
                 now,
@@ -496,7 +502,13 @@ mod tests {
             Some(Change::Remove(2))
         );
         assert_eq!(
-            tracker.next(now, 1, &[server(1, Left)], &of(&[1], &[]), &rules()),
+            tracker.next(
+                now,
+                1,
+                &[server(1, Left)],
+                &configuration_of(&[1], &[]),
+                &rules()
+            ),
             None
         );
     }
@@ -509,7 +521,7 @@ mod tests {
             Instant::now(),
             1,
             &[server(1, Alive), moved.clone()],
-            &of(&[1, 2], &[]),
+            &configuration_of(&[1, 2], &[]),
             &rules(),
         );
         assert_eq!(change, Some(Change::Update(2, moved.peer)));

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use causeway_proto::acl::item::Item as Of;
+use causeway_proto::acl::item::Item as AclItem;
 use causeway_proto::acl::{DescribeReply, Difference, Fingerprint, Link, SharedItem};
 use causeway_proto::config::Entry;
 use causeway_proto::query::PreparedQuery;
@@ -14,7 +14,7 @@ const CONFIG_ENTRY: &str = "config entry";
 const QUERY: &str = "prepared query";
 
 /// A shared item in this datacenter.
-pub(crate) struct Held {
+pub(crate) struct StoredItem {
     pub(crate) item: SharedItem,
     /// Whether it was replicated from another datacenter.
     is_copy: bool,
@@ -32,19 +32,19 @@ fn hash(bytes: &[u8]) -> u64 {
 }
 
 /// `plain`: the item without the fields that differ between an original and its copies.
-fn held(
+fn stored_item(
     kind: &str,
     id: &str,
     name: String,
     plain: &impl Message,
     origin: &str,
     content: String,
-) -> Held {
+) -> StoredItem {
     let fingerprint = Fingerprint {
         key: hash(format!("{kind}/{id}").as_bytes()),
         content: hash(&plain.encode_to_vec()),
     };
-    Held {
+    StoredItem {
         item: SharedItem {
             kind: kind.to_owned(),
             name,
@@ -62,9 +62,9 @@ fn unnamed(links: &mut [Link]) -> Vec<String> {
     links.iter().map(|link| link.id.clone()).collect()
 }
 
-fn of_acl(item: Of) -> Option<Held> {
+fn of_acl(item: AclItem) -> Option<StoredItem> {
     Some(match item {
-        Of::Token(mut token) if !token.local => {
+        AclItem::Token(mut token) if !token.local => {
             let origin = std::mem::take(&mut token.origin);
             (token.secret_id, token.derived) = Default::default();
             (token.create_index, token.modify_index) = (0, 0);
@@ -76,12 +76,12 @@ fn of_acl(item: Of) -> Option<Held> {
             let name = format!("{} {}", token.accessor_id, token.description)
                 .trim_end()
                 .to_owned();
-            held("token", &token.accessor_id, name, &token, &origin, content)
+            stored_item("token", &token.accessor_id, name, &token, &origin, content)
         }
-        Of::Policy(mut policy) => {
+        AclItem::Policy(mut policy) => {
             let origin = std::mem::take(&mut policy.origin);
             (policy.create_index, policy.modify_index) = (0, 0);
-            held(
+            stored_item(
                 "policy",
                 &policy.id,
                 policy.name.clone(),
@@ -90,17 +90,17 @@ fn of_acl(item: Of) -> Option<Held> {
                 policy.rules.clone(),
             )
         }
-        Of::Role(mut role) => {
+        AclItem::Role(mut role) => {
             let origin = std::mem::take(&mut role.origin);
             (role.create_index, role.modify_index) = (0, 0);
             let content = format!("policies {:?}", unnamed(&mut role.policies));
-            held("role", &role.id, role.name.clone(), &role, &origin, content)
+            stored_item("role", &role.id, role.name.clone(), &role, &origin, content)
         }
-        Of::Token(_) | Of::AuthMethod(_) | Of::BindingRule(_) => return None,
+        AclItem::Token(_) | AclItem::AuthMethod(_) | AclItem::BindingRule(_) => return None,
     })
 }
 
-fn of_entry(entry: &Entry) -> Held {
+fn of_entry(entry: &Entry) -> StoredItem {
     let plain = Entry {
         origin: String::new(),
         create_index: 0,
@@ -109,7 +109,7 @@ fn of_entry(entry: &Entry) -> Held {
     };
     let name = format!("{}/{}", entry.kind, entry.name);
     let content = format!("{:?}", entry.resolver);
-    held(
+    stored_item(
         CONFIG_ENTRY,
         &fold(&name),
         name,
@@ -119,7 +119,7 @@ fn of_entry(entry: &Entry) -> Held {
     )
 }
 
-fn of_query(query: &PreparedQuery) -> Held {
+fn of_query(query: &PreparedQuery) -> StoredItem {
     let plain = PreparedQuery {
         name: query.name.clone(),
         template: query.template.clone(),
@@ -129,10 +129,10 @@ fn of_query(query: &PreparedQuery) -> Held {
     };
     // The ID of a query without a name is a secret.
     let name = match (query.name.as_str(), &query.service) {
-        ("", Some(of)) => format!("without a name, for the service {}", of.service),
+        ("", Some(lookup)) => format!("without a name, for the service {}", lookup.service),
         (name, _) => name.to_owned(),
     };
-    held(
+    stored_item(
         QUERY,
         &query.id,
         name,
@@ -143,8 +143,8 @@ fn of_query(query: &PreparedQuery) -> Held {
 }
 
 /// All shared items of a state.
-pub(crate) fn of(state: &State) -> Vec<Held> {
-    let mut all: Vec<Held> = state
+pub(crate) fn list(state: &State) -> Vec<StoredItem> {
+    let mut all: Vec<StoredItem> = state
         .acl_items()
         .filter_map(|item| of_acl(item.item?))
         .collect();
@@ -155,10 +155,10 @@ pub(crate) fn of(state: &State) -> Vec<Held> {
 
 /// The items of a state, for a comparison by another datacenter.
 pub(crate) fn describe(state: &State, is_primary: bool) -> DescribeReply {
-    let (items, local): (Vec<_>, Vec<_>) = of(state)
+    let (items, local): (Vec<_>, Vec<_>) = list(state)
         .into_iter()
-        .partition(|held| is_primary || held.is_copy);
-    let listed = |all: Vec<Held>| all.into_iter().map(|held| held.item).collect();
+        .partition(|stored| is_primary || stored.is_copy);
+    let listed = |all: Vec<StoredItem>| all.into_iter().map(|stored| stored.item).collect();
     DescribeReply {
         items: listed(items),
         local_items: listed(local),
@@ -323,7 +323,8 @@ mod tests {
             origin: "dc1".into(),
             ..Token::default()
         };
-        let [original, copy] = [original, copy].map(|token| of_acl(Of::Token(token)).unwrap().item);
+        let [original, copy] =
+            [original, copy].map(|token| of_acl(AclItem::Token(token)).unwrap().item);
         assert_eq!(original, copy);
     }
 
@@ -376,7 +377,7 @@ mod tests {
         let before = listed(vec![
             entry("same", ""),
             entry("stale", "2"),
-            of_acl(Of::Token(token)).unwrap().item,
+            of_acl(AclItem::Token(token)).unwrap().item,
             of_query(&query).item,
             entry("deleted since", ""),
         ]);

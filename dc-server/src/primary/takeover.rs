@@ -30,11 +30,11 @@ impl Primary {
         let yields = !taken && self.source().is_none();
         let mut stored = published(record);
         if taken {
-            let held = inventory::of(&self.parts.store.state());
-            stored.baseline = inventory::fingerprints(held.iter().map(|held| &held.item));
+            let inventory = inventory::list(&self.parts.store.state());
+            stored.baseline = inventory::fingerprints(inventory.iter().map(|ours| &ours.item));
         } else if yields && !handover {
-            let held = inventory::of(&self.parts.store.state());
-            let items: Vec<_> = held.iter().map(|held| held.item.clone()).collect();
+            let inventory = inventory::list(&self.parts.store.state());
+            let items: Vec<_> = inventory.iter().map(|ours| ours.item.clone()).collect();
             stored.dropped = inventory::differences(own, &items, &record.baseline);
             // An empty datacenter has deleted nothing, and operators repeat the listed deletions.
             if self.continuity.is_new() {
@@ -47,14 +47,14 @@ impl Primary {
                 .iter()
                 .filter(|item| item.difference() != Difference::Deleted)
             {
-                let same = held
+                let same = inventory
                     .iter()
-                    .find(|held| held.item.fingerprint == item.fingerprint);
+                    .find(|ours| ours.item.fingerprint == item.fingerprint);
                 tracing::warn!(
                     primary = record.datacenter,
                     kind = item.kind,
                     name = item.name,
-                    was = same.map(|held| held.content.as_str()),
+                    was = same.map(|ours| ours.content.as_str()),
                     "dropping a write that the new primary does not have"
                 );
             }

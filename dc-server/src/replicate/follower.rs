@@ -1,4 +1,18 @@
 //! Follows one list of another datacenter.
+//!
+//! A follower repeats *rounds*. A round reads the source's list with a blocking query, compares it
+//! with the store, and writes the differences to this datacenter's log. The module of each list
+//! supplies that round. This module adds the positions, and decides what comes next:
+//!
+//! | The round | The next one |
+//! |---|---|
+//! | succeeded | waits for a change after the index of the response |
+//! | succeeded in a new epoch of the source | compares everything, since an index may now mean other data |
+//! | was told to [hold](crate::continuity) | compares everything after a backoff; operators see the reason meanwhile |
+//! | failed otherwise | compares everything after a backoff |
+//!
+//! Only a complete response deletes anything. Nothing but the data and the position is stored, so a
+//! new leader starts with a full comparison, which also completes a round that was cut short.
 #![allow(
     clippy::disallowed_methods,
     reason = "reads the clock, and draws jitter for retries"

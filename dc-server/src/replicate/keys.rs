@@ -10,7 +10,7 @@ pub use replicator::{ReplicatedPrefixes, Replicator};
 
 /// A prefix of another datacenter that is replicated here.
 #[derive(Debug, Default, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Job {
+pub struct ReplicatedPrefix {
     /// The other datacenter.
     pub from: String,
     /// Prefix of the keys there.

@@ -280,13 +280,13 @@ mod tests {
             datacenters: Some(datacenters),
             ..Failover::default()
         };
-        let of = |failover| ServiceQuery {
+        let with_failover = |failover| ServiceQuery {
             failover: Some(failover),
             ..ServiceQuery::default()
         };
         let mut copy = PreparedQuery {
             token: "secret".into(),
-            service: Some(of(failover)),
+            service: Some(with_failover(failover)),
             ..query(1, "a", "")
         };
         let known = ["dc2", "dc3", "dc4"].map(str::to_owned);
@@ -301,7 +301,7 @@ mod tests {
             )
         };
         assert_eq!(copy.lent, [lent("dc3")].into());
-        copy.service = Some(of(Failover {
+        copy.service = Some(with_failover(Failover {
             nearest_n: 1,
             ..Failover::default()
         }));

@@ -174,9 +174,12 @@ mod tests {
         };
         let a = IpAddr::from([10, 0, 0, 1]);
         let b = IpAddr::from([10, 0, 0, 2]);
-        let of = |from| Sender::Address(from, None);
+        let sender_at = |from| Sender::Address(from, None);
         let datacenter = |name: &str| Sender::Datacenter(name.to_owned(), None);
-        for (one, other) in [(of(a), of(b)), (datacenter("dc3"), datacenter("dc2"))] {
+        for (one, other) in [
+            (sender_at(a), sender_at(b)),
+            (datacenter("dc3"), datacenter("dc2")),
+        ] {
             let reservation: Vec<_> = (0..2)
                 .map(|_| limits.enter(&one, class, 8).unwrap())
                 .collect();
@@ -207,8 +210,8 @@ mod tests {
             assert!(limits.enter(&one, class, 8).is_ok());
         }
 
-        let mut one = of(a);
-        let mut two = of(a);
+        let mut one = sender_at(a);
+        let mut two = sender_at(a);
         for size in [
             MAX_SENDER_REQUEST_BYTES / 4,
             MAX_SENDER_REQUEST_BYTES / 2,
@@ -227,7 +230,11 @@ mod tests {
                 .grow(&mut one, MAX_SENDER_REQUEST_BYTES / 2 + 1)
                 .is_err()
         );
-        assert!(limits.grow(&mut of(b), MAX_SENDER_REQUEST_BYTES).is_ok());
+        assert!(
+            limits
+                .grow(&mut sender_at(b), MAX_SENDER_REQUEST_BYTES)
+                .is_ok()
+        );
         drop(two);
         assert!(limits.grow(&mut one, MAX_SENDER_REQUEST_BYTES).is_ok());
     }

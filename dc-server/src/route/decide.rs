@@ -503,28 +503,34 @@ mod tests {
             identities,
             verified,
         };
-        let of = |p: &Peer| Caller::of(Some(p), "dc1");
+        let caller_of = |p: &Peer| Caller::of(Some(p), "dc1");
         assert_eq!(
-            of(&peer(vec![id(Role::Server, "dc1")], true)),
+            caller_of(&peer(vec![id(Role::Server, "dc1")], true)),
             Caller::Server
         );
         assert_eq!(
-            of(&peer(vec![id(Role::Server, "dc2")], true)),
+            caller_of(&peer(vec![id(Role::Server, "dc2")], true)),
             Caller::Other
         );
         assert_eq!(
-            of(&peer(vec![id(Role::Server, "dc1")], false)),
+            caller_of(&peer(vec![id(Role::Server, "dc1")], false)),
             Caller::Other
         );
         for dc in ["dc1", "dc2"] {
             assert_eq!(
-                of(&peer(vec![id(Role::Gateway, dc)], true)),
+                caller_of(&peer(vec![id(Role::Gateway, dc)], true)),
                 Caller::Gateway
             );
-            assert_eq!(of(&peer(vec![id(Role::Gateway, dc)], false)), Caller::Other);
+            assert_eq!(
+                caller_of(&peer(vec![id(Role::Gateway, dc)], false)),
+                Caller::Other
+            );
         }
-        assert_eq!(of(&peer(vec![id(Role::Agent, "dc1")], true)), Caller::Other);
-        assert_eq!(of(&Peer::in_process()), Caller::Inside);
+        assert_eq!(
+            caller_of(&peer(vec![id(Role::Agent, "dc1")], true)),
+            Caller::Other
+        );
+        assert_eq!(caller_of(&Peer::in_process()), Caller::Inside);
         assert_eq!(Caller::of(None, "dc1"), Caller::Other);
     }
 

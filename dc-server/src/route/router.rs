@@ -79,6 +79,11 @@ const HOLD_INTERVAL_MS: Range<u64> = 80..160;
 const RETRY_JITTER_MS: Range<u64> = 5..25;
 
 /// The layer in front of a server's services.
+///
+/// Every encoded call enters through [`Self::channel`], and the services rely on its decisions about
+/// limits, leadership, `exports` and tokens. The router has no task: a call runs in that of its
+/// caller, and keeps its slots until the response is sent or dropped. The calls of
+/// `server/in_process.rs` use [`Self::admits`] and [`Self::write`] instead of the channel.
 pub struct Router {
     consensus: Arc<Consensus>,
     services: Channel,

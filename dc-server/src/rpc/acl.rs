@@ -4,7 +4,7 @@ use causeway_proto::access::{
     ANONYMOUS_SECRET, DENIED, DefaultPolicy, DerivedToken, HIDDEN, NOT_FOUND, ResolvedToken,
 };
 use causeway_proto::acl::acl_server::Acl;
-use causeway_proto::acl::item::Item as Of;
+use causeway_proto::acl::item::Item as AclItem;
 use causeway_proto::acl::{
     AnnounceReply, AnnounceRequest, AuthMethod, Bootstrap, BootstrapRequest, Change, DeleteReply,
     DeleteRequest, DescribeReply, DescribeRequest, GetRequest, Item, ItemReply, ItemsReply, Kind,
@@ -96,13 +96,13 @@ impl<L: Log> Service<L> {
         } else {
             None
         };
-        matches!(item.and_then(|item| item.item), Some(Of::Token(token)) if token.local)
+        matches!(item.and_then(|item| item.item), Some(AclItem::Token(token)) if token.local)
     }
 
     /// Adds the secret to a copied token, which has none, by asking the primary on behalf of the
     /// caller.
     async fn add_secret(&self, meta: &Meta, item: &mut Item) {
-        let Some(Of::Token(token)) = &mut item.item else {
+        let Some(AclItem::Token(token)) = &mut item.item else {
             return;
         };
         let (Some(acls), "") = (&self.acls, token.secret_id.as_str()) else {
@@ -188,8 +188,8 @@ impl<L: Log> Service<L> {
 
     /// The written item from the store: after a retry, the one that the first attempt created.
     fn read_back(&self, item: &Item) -> Result<Response<ItemReply>, Status> {
-        let of = acl_reference(item);
-        let (item, _) = self.store.state().acl(of.kind(), &of.id, "");
+        let target = acl_reference(item);
+        let (item, _) = self.store.state().acl(target.kind(), &target.id, "");
         if item.is_none() {
             return Err(Reason::OutcomeUnknown.status("the entry was written and deleted again"));
         }
@@ -200,7 +200,7 @@ impl<L: Log> Service<L> {
 /// A token as returned to its holder, with the secret that was presented. A datacenter that
 /// presented a derived key does not learn the secret.
 fn for_holder(mut item: Item, credential: Credential<'_>) -> Item {
-    if let Some(Of::Token(token)) = &mut item.item {
+    if let Some(AclItem::Token(token)) = &mut item.item {
         token.secret_id = match credential {
             Credential::Secret(secret) => secret.to_owned(),
             Credential::Anonymous => ANONYMOUS_SECRET.to_owned(),
@@ -232,8 +232,8 @@ fn may_have_secrets(remote_caller: &Neighbour, state: &State, own: &str) -> Resu
     Ok(())
 }
 
-fn digest(of: &str) -> u128 {
-    let digest = ring::digest::digest(&ring::digest::SHA256, of.as_bytes());
+fn digest(text: &str) -> u128 {
+    let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
     digest
         .as_ref()
         .iter()
@@ -335,12 +335,12 @@ impl<L: Log> Acl for Service<L> {
             .item
             .clone()
             .ok_or_else(|| Reason::Invalid.status("an item is missing"))?;
-        let of = acl_reference(&item);
+        let target = acl_reference(&item);
         let local = match &item.item {
-            Some(Of::Token(token)) if request.create => token.local,
+            Some(AclItem::Token(token)) if request.create => token.local,
             // These always belong to their own datacenter.
-            Some(Of::AuthMethod(_) | Of::BindingRule(_)) => true,
-            _ => self.is_local(of.kind(), &of.id),
+            Some(AclItem::AuthMethod(_) | AclItem::BindingRule(_)) => true,
+            _ => self.is_local(target.kind(), &target.id),
         };
         if let Some(meta) = self.meta_for_primary(local, request.handed_on, &meta)? {
             let acls = self.acls()?;
@@ -367,7 +367,7 @@ impl<L: Log> Acl for Service<L> {
         let item =
             write::prepare(&state, item, request.create, drawn, again).map_err(|e| refused(&e))?;
         drop(state);
-        if let Some(Of::AuthMethod(method)) = &item.item {
+        if let Some(AclItem::AuthMethod(method)) = &item.item {
             self.check_method(method).await?;
         }
 
@@ -386,11 +386,11 @@ impl<L: Log> Acl for Service<L> {
         let meta = Meta::read(request.metadata().as_ref());
         let call = call_id(&request);
         let request = request.into_inner();
-        let of = request.r#ref.clone().unwrap_or_default();
+        let target = request.r#ref.clone().unwrap_or_default();
         let caller = self.acls()?.resolve(Credential::of(&meta)).await?;
-        write::may_delete(of.kind(), &of.id, &caller.accessor).map_err(|e| refused(&e))?;
-        let local = matches!(of.kind(), Kind::AuthMethod | Kind::BindingRule)
-            || self.is_local(of.kind(), &of.id);
+        write::may_delete(target.kind(), &target.id, &caller.accessor).map_err(|e| refused(&e))?;
+        let local = matches!(target.kind(), Kind::AuthMethod | Kind::BindingRule)
+            || self.is_local(target.kind(), &target.id);
         if let Some(meta) = self.meta_for_primary(local, request.handed_on, &meta)? {
             let acls = self.acls()?;
             return acls
@@ -407,7 +407,7 @@ impl<L: Log> Acl for Service<L> {
         self.write(
             call,
             Command::Acl(Change {
-                delete: vec![of],
+                delete: vec![target],
                 ..Change::default()
             }),
         )
@@ -517,7 +517,9 @@ impl<L: Log> Acl for Service<L> {
                 let mut items = [Kind::Policy, Kind::Role, Kind::Token]
                     .map(|kind| state.acls(kind).0)
                     .concat();
-                items.retain(|item| !matches!(&item.item, Some(Of::Token(token)) if token.local));
+                items.retain(
+                    |item| !matches!(&item.item, Some(AclItem::Token(token)) if token.local),
+                );
                 let primary_record = state.acl_primary().map(|record| published(record));
                 if let Some(remote_caller) = remote_caller.filter(|_| *derived) {
                     // An operator chose this datacenter as the next primary or as a standby, so it
@@ -529,7 +531,7 @@ impl<L: Log> Acl for Service<L> {
                                 .eq_ignore_ascii_case(&remote_caller.datacenter)
                         });
                     for item in &mut items {
-                        if let Some(Of::Token(token)) = &mut item.item {
+                        if let Some(AclItem::Token(token)) = &mut item.item {
                             *token = copy_for_datacenter(
                                 std::mem::take(token),
                                 &remote_caller.datacenter,
@@ -551,7 +553,7 @@ impl<L: Log> Acl for Service<L> {
             if remote_caller.is_some() {
                 // Lists for other datacenters never contain secrets.
                 for item in &mut items {
-                    if let Some(Of::Token(token)) = &mut item.item {
+                    if let Some(AclItem::Token(token)) = &mut item.item {
                         token.secret_id.clear();
                     }
                 }
@@ -562,11 +564,11 @@ impl<L: Log> Acl for Service<L> {
             let by =
                 |method: &str| auth_method.is_empty() || method.eq_ignore_ascii_case(auth_method);
             items.retain(|item| match &item.item {
-                Some(Of::Token(it)) => {
+                Some(AclItem::Token(it)) => {
                     names(&it.policies, policy) && names(&it.roles, role) && by(&it.auth_method)
                 }
-                Some(Of::BindingRule(it)) => by(&it.auth_method),
-                Some(Of::Role(it)) => names(&it.policies, policy),
+                Some(AclItem::BindingRule(it)) => by(&it.auth_method),
+                Some(AclItem::Role(it)) => names(&it.policies, policy),
                 _ => true,
             });
             (
@@ -658,7 +660,7 @@ impl<L: Log> Acl for Service<L> {
         let token = write::prepare_login(&state, token, drawn).map_err(|e| refused(&e))?;
         drop(state);
         let item = Item {
-            item: Some(Of::Token(token)),
+            item: Some(AclItem::Token(token)),
         };
         self.write(
             call,
@@ -713,7 +715,7 @@ impl<L: Log> Acl for Service<L> {
             return acls.forward_logout(&meta, request).await.map(Response::new);
         }
 
-        let of = Ref {
+        let target = Ref {
             kind: Kind::Token.into(),
             id: token.accessor_id.clone(),
         };
@@ -721,7 +723,7 @@ impl<L: Log> Acl for Service<L> {
         self.write(
             call,
             Command::Acl(Change {
-                delete: vec![of],
+                delete: vec![target],
                 ..Change::default()
             }),
         )

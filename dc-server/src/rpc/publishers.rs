@@ -177,8 +177,9 @@ impl ViewPublishers {
         let _ = tokio::time::timeout(STOP_TIMEOUT, self.tasks.wait()).await;
     }
 
-    /// Number of subjects with subscribers, for statistics.
-    pub fn followed(&self) -> usize {
+    /// Number of subjects with subscribers.
+    #[cfg(test)]
+    pub(super) fn followed(&self) -> usize {
         self.channels.lock().len()
     }
 

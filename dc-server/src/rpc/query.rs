@@ -136,7 +136,10 @@ impl<L: Log> Service<L> {
             known.sort_by_key(is_avoided);
         }
         let mut order = candidates(&failover, known.as_deref(), &self.datacenter);
-        let service = query.service.as_ref().map_or("", |of| of.service.as_str());
+        let service = query
+            .service
+            .as_ref()
+            .map_or("", |lookup| lookup.service.as_str());
         let imports = self.exports.imports().borrow().clone();
         order.retain(|dc| is_imported(imports.as_ref(), dc, service));
         // A drained datacenter is used only if no other has an instance, and this one goes first.

@@ -65,7 +65,7 @@ fn branch(key: &str) -> Option<&str> {
     let ((at, other), _) = key
         .char_indices()
         .zip(FEDERATION_PREFIX.chars())
-        .find(|((_, own), of)| own != of)?;
+        .find(|((_, own), expected)| own != expected)?;
     key.get(..at + other.len_utf8())
 }
 

@@ -1,4 +1,20 @@
 //! Calls from the agent in the same process, without encoding, queues and timers.
+//!
+//! This is a second way into the server, beside [`Router::channel`]. The agent tries it first for
+//! four frequent calls: reading a key, writing a key, listing a service's instances, and registering.
+//! Each takes three steps:
+//!
+//! 1. The router checks the token against this server's own store, and never asks the primary.
+//! 2. [`Router::admits`] or [`Router::write`] decides, as for any call, whether this server answers.
+//! 3. A read goes straight to the store, and a write to its handler.
+//!
+//! A step that does not pass returns `None`, which means that nothing was done. The agent then sends
+//! the call through the channel, which alone refuses tokens, forwards, waits for a leader and serves
+//! blocking queries. A write whose outcome is unknown must not return `None`, because the agent would
+//! repeat it as a new write. It is retried here with its idempotency key.
+//!
+//! **A new rule of the router does not apply here by itself.** If it concerns one of these calls,
+//! return `None` in the cases that it covers.
 
 use std::sync::Arc;
 

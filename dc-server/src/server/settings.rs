@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use crate::access::acl;
 use crate::access::exports::Policy;
 use crate::consensus::log::Options;
-use crate::replicate::keys::Job;
+use crate::replicate::keys::ReplicatedPrefix;
 use crate::route::Limits;
 use crate::rpc;
 use crate::store::autopilot;
@@ -73,7 +73,7 @@ pub struct ServerConfig {
     /// What is accepted from other datacenters; `None`: everything.
     pub imports: Option<Imports>,
     /// Prefixes replicated from other datacenters; change them with [`super::Server::copies`].
-    pub replicate: Vec<Job>,
+    pub replicate: Vec<ReplicatedPrefix>,
     /// Interval at which the leader writes coordinates.
     pub coordinate_period: Duration,
     /// Access control; `None`: it is off.

@@ -8,12 +8,12 @@
 use std::sync::Arc;
 
 use causeway_proto::access::{DerivedToken, GLOBAL_READ_ONLY_ID};
-use causeway_proto::acl::item::Item as Of;
+use causeway_proto::acl::item::Item as AclItem;
 use causeway_proto::acl::{
     AuthMethod, BindingRule, Bootstrap, Change, Item, Kind, Link, Policy, PrimaryRecord, Ref, Role,
     Token,
 };
-use causeway_proto::journal::change::Change as What;
+use causeway_proto::journal::change::Change as JournalChange;
 use causeway_proto::journal::{Action, ItemChange};
 use imbl::OrdMap;
 
@@ -25,20 +25,20 @@ pub(crate) fn same(a: &Item, b: &Item) -> bool {
     let plain = |item: &Item| {
         let mut item = item.clone();
         match &mut item.item {
-            Some(Of::Token(t)) => {
+            Some(AclItem::Token(t)) => {
                 (t.create_index, t.modify_index) = (0, 0);
                 t.policies
                     .iter_mut()
                     .chain(&mut t.roles)
                     .for_each(|link| link.name.clear());
             }
-            Some(Of::Policy(p)) => (p.create_index, p.modify_index) = (0, 0),
-            Some(Of::Role(r)) => {
+            Some(AclItem::Policy(p)) => (p.create_index, p.modify_index) = (0, 0),
+            Some(AclItem::Role(r)) => {
                 (r.create_index, r.modify_index) = (0, 0);
                 r.policies.iter_mut().for_each(|link| link.name.clear());
             }
-            Some(Of::AuthMethod(m)) => (m.create_index, m.modify_index) = (0, 0),
-            Some(Of::BindingRule(r)) => (r.create_index, r.modify_index) = (0, 0),
+            Some(AclItem::AuthMethod(m)) => (m.create_index, m.modify_index) = (0, 0),
+            Some(AclItem::BindingRule(r)) => (r.create_index, r.modify_index) = (0, 0),
             None => {}
         }
         item
@@ -49,11 +49,11 @@ pub(crate) fn same(a: &Item, b: &Item) -> bool {
 /// The reference by which an item is named, here and in refusals.
 pub(crate) fn reference(item: &Item) -> Ref {
     let (kind, id) = match &item.item {
-        Some(Of::Token(token)) => (Kind::Token, token.accessor_id.as_str()),
-        Some(Of::Policy(policy)) => (Kind::Policy, policy.id.as_str()),
-        Some(Of::Role(role)) => (Kind::Role, role.id.as_str()),
-        Some(Of::AuthMethod(method)) => (Kind::AuthMethod, method.name.as_str()),
-        Some(Of::BindingRule(rule)) => (Kind::BindingRule, rule.id.as_str()),
+        Some(AclItem::Token(token)) => (Kind::Token, token.accessor_id.as_str()),
+        Some(AclItem::Policy(policy)) => (Kind::Policy, policy.id.as_str()),
+        Some(AclItem::Role(role)) => (Kind::Role, role.id.as_str()),
+        Some(AclItem::AuthMethod(method)) => (Kind::AuthMethod, method.name.as_str()),
+        Some(AclItem::BindingRule(rule)) => (Kind::BindingRule, rule.id.as_str()),
         None => (Kind::Unspecified, ""),
     };
     Ref {
@@ -65,11 +65,11 @@ pub(crate) fn reference(item: &Item) -> Ref {
 /// Names an item for the journal and the audit log.
 pub(crate) fn change_of(action: Action, item: &Item) -> ItemChange {
     let (kind, id, name): (&str, &str, &str) = match &item.item {
-        Some(Of::Token(token)) => ("token", &token.accessor_id, &token.name),
-        Some(Of::Policy(policy)) => ("policy", &policy.id, &policy.name),
-        Some(Of::Role(role)) => ("role", &role.id, &role.name),
-        Some(Of::AuthMethod(method)) => ("auth-method", "", &method.name),
-        Some(Of::BindingRule(rule)) => ("binding-rule", &rule.id, ""),
+        Some(AclItem::Token(token)) => ("token", &token.accessor_id, &token.name),
+        Some(AclItem::Policy(policy)) => ("policy", &policy.id, &policy.name),
+        Some(AclItem::Role(role)) => ("role", &role.id, &role.name),
+        Some(AclItem::AuthMethod(method)) => ("auth-method", "", &method.name),
+        Some(AclItem::BindingRule(rule)) => ("binding-rule", &rule.id, ""),
         None => ("", "", ""),
     };
     ItemChange {
@@ -82,27 +82,27 @@ pub(crate) fn change_of(action: Action, item: &Item) -> ItemChange {
 
 pub(super) fn token(token: Token) -> Item {
     Item {
-        item: Some(Of::Token(token)),
+        item: Some(AclItem::Token(token)),
     }
 }
 pub(super) fn policy(policy: Policy) -> Item {
     Item {
-        item: Some(Of::Policy(policy)),
+        item: Some(AclItem::Policy(policy)),
     }
 }
 pub(super) fn role(role: Role) -> Item {
     Item {
-        item: Some(Of::Role(role)),
+        item: Some(AclItem::Role(role)),
     }
 }
 fn method(method: AuthMethod) -> Item {
     Item {
-        item: Some(Of::AuthMethod(method)),
+        item: Some(AclItem::AuthMethod(method)),
     }
 }
 fn rule(rule: BindingRule) -> Item {
     Item {
-        item: Some(Of::BindingRule(rule)),
+        item: Some(AclItem::BindingRule(rule)),
     }
 }
 
@@ -155,8 +155,13 @@ impl State {
 
     /// The binding rules of an auth method, by ID.
     pub fn acl_rules_of(&self, method: &str) -> Vec<Arc<BindingRule>> {
-        let of = |rule: &&Arc<BindingRule>| fold(&rule.auth_method) == fold(method);
-        self.acls.rules.values().filter(of).cloned().collect()
+        let is_of_method = |rule: &&Arc<BindingRule>| fold(&rule.auth_method) == fold(method);
+        self.acls
+            .rules
+            .values()
+            .filter(is_of_method)
+            .cloned()
+            .collect()
     }
 
     /// Links for display: with current names, without deleted items.
@@ -296,18 +301,18 @@ impl State {
     pub fn acl_is_for_all(&self, change: &Change) -> bool {
         let local = |token: &Token| token.local;
         let set = change.set.iter().any(|item| match &item.item {
-            Some(Of::Token(token)) => !local(token),
-            Some(Of::AuthMethod(_) | Of::BindingRule(_)) => false,
+            Some(AclItem::Token(token)) => !local(token),
+            Some(AclItem::AuthMethod(_) | AclItem::BindingRule(_)) => false,
             _ => true,
         });
-        let holds = |of: &Ref| match of.kind() {
+        let holds = |target: &Ref| match target.kind() {
             Kind::Token => self
                 .acls
                 .tokens
-                .get(of.id.as_str())
+                .get(target.id.as_str())
                 .is_some_and(|token| !local(token)),
-            Kind::Policy => self.acls.policies.contains_key(of.id.as_str()),
-            Kind::Role => self.acls.roles.contains_key(of.id.as_str()),
+            Kind::Policy => self.acls.policies.contains_key(target.id.as_str()),
+            Kind::Role => self.acls.roles.contains_key(target.id.as_str()),
             // Each datacenter has its own.
             Kind::AuthMethod | Kind::BindingRule | Kind::Unspecified => false,
         };
@@ -324,11 +329,16 @@ impl State {
         let over = |it: &&Arc<Token>| {
             it.expiration_time_ms != 0 && it.expiration_time_ms <= now_ms && it.origin.is_empty()
         };
-        let of = |it: &Arc<Token>| Ref {
+        let to_reference = |it: &Arc<Token>| Ref {
             kind: Kind::Token.into(),
             id: it.accessor_id.clone(),
         };
-        self.acls.tokens.values().filter(over).map(of).collect()
+        self.acls
+            .tokens
+            .values()
+            .filter(over)
+            .map(to_reference)
+            .collect()
     }
 
     /// All items as written, for snapshots and copies.
@@ -353,27 +363,27 @@ impl State {
         self.unlink_acl(&reference(&item));
         let tables = &mut self.acls;
         match item.item {
-            Some(Of::Token(token)) => {
+            Some(AclItem::Token(token)) => {
                 let id = Name::from(token.accessor_id.as_str());
                 if let Some(key) = tables.key(&token) {
                     tables.derived.insert(key, id.clone());
                 }
                 tables.tokens.insert(id, Arc::new(token));
             }
-            Some(Of::Policy(policy)) => {
+            Some(AclItem::Policy(policy)) => {
                 let id = Name::from(policy.id.as_str());
                 tables.policy_names.insert(fold(&policy.name), id.clone());
                 tables.policies.insert(id, Arc::new(policy));
             }
-            Some(Of::Role(role)) => {
+            Some(AclItem::Role(role)) => {
                 let id = Name::from(role.id.as_str());
                 tables.role_names.insert(fold(&role.name), id.clone());
                 tables.roles.insert(id, Arc::new(role));
             }
-            Some(Of::AuthMethod(method)) => {
+            Some(AclItem::AuthMethod(method)) => {
                 tables.methods.insert(fold(&method.name), Arc::new(method));
             }
-            Some(Of::BindingRule(rule)) => {
+            Some(AclItem::BindingRule(rule)) => {
                 tables
                     .rules
                     .insert(Name::from(rule.id.as_str()), Arc::new(rule));
@@ -383,11 +393,11 @@ impl State {
     }
 
     /// Removes an item, and returns whether it existed.
-    pub(super) fn unlink_acl(&mut self, of: &Ref) -> bool {
+    pub(super) fn unlink_acl(&mut self, target: &Ref) -> bool {
         let tables = &mut self.acls;
-        match of.kind() {
+        match target.kind() {
             Kind::Token => {
-                let Some(token) = tables.tokens.remove(of.id.as_str()) else {
+                let Some(token) = tables.tokens.remove(target.id.as_str()) else {
                     return false;
                 };
                 if let Some(key) = tables.key(&token) {
@@ -395,19 +405,19 @@ impl State {
                 }
             }
             Kind::Policy => {
-                let Some(policy) = tables.policies.remove(of.id.as_str()) else {
+                let Some(policy) = tables.policies.remove(target.id.as_str()) else {
                     return false;
                 };
                 tables.policy_names.remove(&fold(&policy.name));
             }
             Kind::Role => {
-                let Some(role) = tables.roles.remove(of.id.as_str()) else {
+                let Some(role) = tables.roles.remove(target.id.as_str()) else {
                     return false;
                 };
                 tables.role_names.remove(&fold(&role.name));
             }
-            Kind::AuthMethod => return tables.methods.remove(&fold(&of.id)).is_some(),
-            Kind::BindingRule => return tables.rules.remove(of.id.as_str()).is_some(),
+            Kind::AuthMethod => return tables.methods.remove(&fold(&target.id)).is_some(),
+            Kind::BindingRule => return tables.rules.remove(target.id.as_str()).is_some(),
             Kind::Unspecified => return false,
         }
         true
@@ -471,10 +481,10 @@ impl Writer<'_> {
     }
 
     fn acl_change(&mut self, change: &Change) -> Result<(), Refusal> {
-        for of in &change.delete {
-            self.acl_delete(of);
-            if of.kind() == Kind::AuthMethod {
-                self.acl_delete_of_method(&of.id);
+        for target in &change.delete {
+            self.acl_delete(target);
+            if target.kind() == Kind::AuthMethod {
+                self.acl_delete_of_method(&target.id);
             }
         }
 
@@ -503,7 +513,7 @@ impl Writer<'_> {
                 .acl_primary()
                 .is_none_or(|old| old.term != record.term)
             {
-                self.record_change(What::Acl(ItemChange {
+                self.record_change(JournalChange::Acl(ItemChange {
                     action: Action::Changed.into(),
                     r#type: "primary".to_owned(),
                     id: String::new(),
@@ -519,12 +529,12 @@ impl Writer<'_> {
         Ok(())
     }
 
-    fn acl_delete(&mut self, of: &Ref) {
-        if let (Some(item), _) = self.state.acl(of.kind(), &of.id, "") {
-            self.record_change(What::Acl(change_of(Action::Removed, &item)));
+    fn acl_delete(&mut self, target: &Ref) {
+        if let (Some(item), _) = self.state.acl(target.kind(), &target.id, "") {
+            self.record_change(JournalChange::Acl(change_of(Action::Removed, &item)));
         }
-        if self.state.unlink_acl(of) {
-            self.acl_touch_item(of.kind(), &of.id);
+        if self.state.unlink_acl(target) {
+            self.acl_touch_item(target.kind(), &target.id);
         }
     }
 
@@ -564,11 +574,11 @@ impl Writer<'_> {
         let copies: Vec<Item> = self.state.acl_items().collect();
         for mut item in copies {
             match &mut item.item {
-                Some(Of::Token(token)) => token.origin.clear(),
-                Some(Of::Policy(policy)) => policy.origin.clear(),
-                Some(Of::Role(role)) => role.origin.clear(),
+                Some(AclItem::Token(token)) => token.origin.clear(),
+                Some(AclItem::Policy(policy)) => policy.origin.clear(),
+                Some(AclItem::Role(role)) => role.origin.clear(),
                 // These always belong to their own datacenter.
-                Some(Of::AuthMethod(_) | Of::BindingRule(_)) | None => {}
+                Some(AclItem::AuthMethod(_) | AclItem::BindingRule(_)) | None => {}
             }
             self.state.link_acl(item);
         }
@@ -578,8 +588,8 @@ impl Writer<'_> {
     }
 
     fn acl_set(&mut self, mut item: Item, copied: bool) -> Result<(), Refusal> {
-        let of = reference(&item);
-        let kind = of.kind();
+        let target = reference(&item);
+        let kind = target.kind();
         let index = self.index;
         let tables = &self.state.acls;
         let known = |link: &Link| tables.policies.contains_key(link.id.as_str());
@@ -587,7 +597,7 @@ impl Writer<'_> {
         let missing = |links: &[Link]| links.iter().find(|link| !copied && !known(link)).cloned();
 
         match &mut item.item {
-            Some(Of::Token(token)) => {
+            Some(AclItem::Token(token)) => {
                 let owner = tables.key(token).and_then(|key| tables.derived.get(&key));
                 if owner.is_some_and(|owner| **owner != *token.accessor_id) {
                     return refused("Invalid Token: SecretID is already in use");
@@ -609,7 +619,7 @@ impl Writer<'_> {
                 (token.create_index, token.modify_index) =
                     (old.map_or(index, |old| old.create_index), index);
             }
-            Some(Of::Policy(policy)) => {
+            Some(AclItem::Policy(policy)) => {
                 let owner = tables.policy_names.get(&fold(&policy.name));
                 if owner.is_some_and(|owner| **owner != *policy.id) {
                     return refused(format!(
@@ -621,7 +631,7 @@ impl Writer<'_> {
                 (policy.create_index, policy.modify_index) =
                     (old.map_or(index, |old| old.create_index), index);
             }
-            Some(Of::Role(role)) => {
+            Some(AclItem::Role(role)) => {
                 let owner = tables.role_names.get(&fold(&role.name));
                 if owner.is_some_and(|owner| **owner != *role.id) {
                     return refused(format!(
@@ -636,12 +646,12 @@ impl Writer<'_> {
                 (role.create_index, role.modify_index) =
                     (old.map_or(index, |old| old.create_index), index);
             }
-            Some(Of::AuthMethod(method)) => {
+            Some(AclItem::AuthMethod(method)) => {
                 let old = tables.methods.get(&fold(&method.name));
                 (method.create_index, method.modify_index) =
                     (old.map_or(index, |old| old.create_index), index);
             }
-            Some(Of::BindingRule(rule)) => {
+            Some(AclItem::BindingRule(rule)) => {
                 if !tables.methods.contains_key(&fold(&rule.auth_method)) {
                     return refused(format!(
                         "cannot find auth method with name {:?}",
@@ -655,13 +665,13 @@ impl Writer<'_> {
             None => return refused("an item is missing"),
         }
 
-        let action = match self.state.acl(kind, &of.id, "").0 {
+        let action = match self.state.acl(kind, &target.id, "").0 {
             Some(_) => Action::Changed,
             None => Action::Added,
         };
-        self.record_change(What::Acl(change_of(action, &item)));
+        self.record_change(JournalChange::Acl(change_of(action, &item)));
         self.state.link_acl(item);
-        self.acl_touch_item(kind, &of.id);
+        self.acl_touch_item(kind, &target.id);
         Ok(())
     }
 
@@ -744,7 +754,7 @@ mod tests {
     }
 
     fn delete(store: &Store, index: u64, kind: Kind, id: &str) -> String {
-        let of = Ref {
+        let target = Ref {
             kind: kind.into(),
             id: id.into(),
         };
@@ -752,7 +762,7 @@ mod tests {
             store,
             index,
             Change {
-                delete: vec![of],
+                delete: vec![target],
                 ..Change::default()
             },
         )
@@ -796,7 +806,7 @@ mod tests {
         set(&store, 6, &[a_policy("p1", "uno")]);
         delete(&store, 7, Kind::Policy, "p2");
         let Some(Item {
-            item: Some(Of::Token(token)),
+            item: Some(AclItem::Token(token)),
         }) = store.state().acl(Kind::Token, "a1", "").0
         else {
             panic!()
@@ -897,7 +907,7 @@ mod tests {
     fn what_has_expired() {
         let store = Store::new();
         let with = |n: &str, at| match a_token(n, n, &[]).item {
-            Some(Of::Token(it)) => token(Token {
+            Some(AclItem::Token(it)) => token(Token {
                 expiration_time_ms: at,
                 ..it
             }),
@@ -912,7 +922,7 @@ mod tests {
             .state()
             .acl_expired(100)
             .into_iter()
-            .map(|of| of.id)
+            .map(|target| target.id)
             .collect();
         assert_eq!(expired, ["soon"]);
     }
@@ -974,7 +984,7 @@ mod tests {
     #[test]
     fn who_takes_the_seat_owns_what_it_copied_and_bootstraps_nothing() {
         let store = Store::new();
-        let Some(Of::Token(it)) = a_token("a1", "s1", &[]).item else {
+        let Some(AclItem::Token(it)) = a_token("a1", "s1", &[]).item else {
             unreachable!()
         };
         set(

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use causeway_proto::catalog::{
     DeregisterRequest, Node, RegisterRequest, Service, ServiceNode, StringList, SummaryReply,
 };
-use causeway_proto::journal::change::Change as What;
+use causeway_proto::journal::change::Change as JournalChange;
 use causeway_proto::journal::{Action, RegistrationChange};
 use imbl::{OrdMap, OrdSet};
 
@@ -482,7 +482,7 @@ impl Writer<'_> {
 
     /// Records in the journal that a service, or a node itself, was registered or deregistered.
     fn note_registration(&mut self, action: Action, node: &str, service: Option<&Service>) {
-        self.record_change(What::Registration(RegistrationChange {
+        self.record_change(JournalChange::Registration(RegistrationChange {
             action: action.into(),
             node: node.to_owned(),
             service_id: service

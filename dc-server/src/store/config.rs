@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use causeway_proto::config::{ApplyRequest, Entry, Verb};
-use causeway_proto::journal::change::Change as What;
+use causeway_proto::journal::change::Change as JournalChange;
 use causeway_proto::journal::{Action, ItemChange};
 
 use super::state::{Name, Refusal, State, Writer, fold};
@@ -97,7 +97,7 @@ impl Writer<'_> {
             }
         }
 
-        self.record_change(What::Config(ItemChange {
+        self.record_change(JournalChange::Config(ItemChange {
             action: action.into(),
             r#type: entry.kind.clone(),
             id: String::new(),

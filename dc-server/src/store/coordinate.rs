@@ -14,8 +14,8 @@ use super::state::{Coordinates, Name, State, Writer, fold};
 fn common<'a>(a: &'a Coordinates, b: &'a Coordinates) -> Option<(&'a Coordinate, &'a Coordinate)> {
     let only = |set: &'a Coordinates| set.keys().next().filter(|_| set.len() == 1);
     let segment = only(a).or_else(|| only(b)).map_or("", |name| &**name);
-    let of = |set: &'a Coordinates| set.get(segment).and_then(|node| node.coord.as_ref());
-    Some((of(a)?, of(b)?))
+    let in_segment = |set: &'a Coordinates| set.get(segment).and_then(|node| node.coord.as_ref());
+    Some((in_segment(a)?, in_segment(b)?))
 }
 
 impl State {

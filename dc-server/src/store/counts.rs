@@ -104,8 +104,8 @@ mod tests {
     use super::*;
     use crate::store::Store;
 
-    fn pick<'a>(rng: &mut StdRng, of: &[&'a str]) -> &'a str {
-        of[rng.random_range(0..of.len())]
+    fn pick<'a>(rng: &mut StdRng, choices: &[&'a str]) -> &'a str {
+        choices[rng.random_range(0..choices.len())]
     }
 
     /// Whatever is registered and removed, cached counts equal new ones.

@@ -2,7 +2,7 @@
 
 use causeway_proto::config::Drain;
 use causeway_proto::drain::MAX_DRAINS;
-use causeway_proto::journal::change::Change as What;
+use causeway_proto::journal::change::Change as JournalChange;
 use causeway_proto::journal::{Action, DrainChange};
 use causeway_proto::operator::SetDrainRequest;
 
@@ -52,7 +52,7 @@ impl Writer<'_> {
             (false, _) => Some(Action::Changed),
         };
         if let Some(action) = action {
-            self.record_change(What::Drain(DrainChange {
+            self.record_change(JournalChange::Drain(DrainChange {
                 action: action.into(),
                 datacenter: new.datacenter,
                 service_name: new.service,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use causeway_proto::catalog::Check;
 use causeway_proto::journal::HealthChange;
-use causeway_proto::journal::change::Change as What;
+use causeway_proto::journal::change::Change as JournalChange;
 
 use super::journal::shorten;
 use super::state::{Instance, Name, Refusal, State, Writer, fold, has_meta};
@@ -158,7 +158,7 @@ impl Writer<'_> {
     /// Records a check's change of status in the journal. An empty status means that the check did
     /// not exist, or no longer does.
     fn note_health(&mut self, check: &Check, was: &str, status: &str) {
-        self.record_change(What::Health(HealthChange {
+        self.record_change(JournalChange::Health(HealthChange {
             node: check.node.clone(),
             check_id: check.id.clone(),
             check_name: shorten(&check.name),

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use causeway_proto::command;
-use causeway_proto::journal::change::Change as What;
+use causeway_proto::journal::change::Change as JournalChange;
 use causeway_proto::journal::{Change, Kind, LeaderChange};
 use causeway_proto::name::is_reserved_key;
 use imbl::OrdMap;
@@ -61,13 +61,13 @@ pub(super) struct Journal {
 
 fn kind_index(change: &Change) -> Option<usize> {
     match change.change {
-        Some(What::Health(_)) => Some(0),
-        Some(What::Registration(_)) => Some(1),
-        Some(What::Key(_)) => Some(2),
-        Some(What::Leader(_)) => Some(LEADERS),
-        Some(What::Acl(_)) => Some(4),
-        Some(What::Config(_)) => Some(5),
-        Some(What::Drain(_)) => Some(6),
+        Some(JournalChange::Health(_)) => Some(0),
+        Some(JournalChange::Registration(_)) => Some(1),
+        Some(JournalChange::Key(_)) => Some(2),
+        Some(JournalChange::Leader(_)) => Some(LEADERS),
+        Some(JournalChange::Acl(_)) => Some(4),
+        Some(JournalChange::Config(_)) => Some(5),
+        Some(JournalChange::Drain(_)) => Some(6),
         None => None,
     }
 }
@@ -75,7 +75,7 @@ fn kind_index(change: &Change) -> Option<usize> {
 /// Whether a change concerns the federation's state. Such changes are recorded as earlier releases
 /// record them, and never shown.
 fn is_hidden(change: &Change) -> bool {
-    matches!(&change.change, Some(What::Key(key)) if is_reserved_key(&key.key))
+    matches!(&change.change, Some(JournalChange::Key(key)) if is_reserved_key(&key.key))
 }
 
 fn includes(kinds: &[i32], place: usize) -> bool {
@@ -102,7 +102,7 @@ impl Journal {
             return;
         }
         let position = (change.index, nth);
-        if let Some(What::Key(key)) = &change.change
+        if let Some(JournalChange::Key(key)) = &change.change
             && let Some(before) = self.keys.insert(key.key.as_str().into(), position)
         {
             kind.by_position.remove(&before);
@@ -114,7 +114,7 @@ impl Journal {
             };
             kind.by_position.remove(&position);
             kind.lost_through = kind.lost_through.max(position.0);
-            if let Some(What::Key(key)) = &oldest.change {
+            if let Some(JournalChange::Key(key)) = &oldest.change {
                 self.keys.remove(key.key.as_str());
             }
         }
@@ -122,7 +122,7 @@ impl Journal {
 
     /// Records a new leader. Its log entry carries no time; [`Journal::date_leader`] adds it.
     pub(super) fn record_leader(&mut self, index: u64, node: &str) {
-        let change = Some(What::Leader(LeaderChange {
+        let change = Some(JournalChange::Leader(LeaderChange {
             node: node.to_owned(),
         }));
         self.record_change(

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use causeway_proto::journal::change::Change as What;
+use causeway_proto::journal::change::Change as JournalChange;
 use causeway_proto::journal::{Action, KeyChange};
 use causeway_proto::kv::{ApplyRequest, Entry, Verb};
 use causeway_proto::name::{IMPORT_PREFIX, is_reserved_key};
@@ -98,11 +98,6 @@ impl State {
             length -= 1;
         }
         requested.get(..length).unwrap_or_default()
-    }
-
-    /// Number of tombstones; the leader reaps them.
-    pub fn tombstones(&self) -> usize {
-        self.tombstones.len() + self.trees.len()
     }
 
     /// The entries that users see in a list of this prefix.
@@ -253,7 +248,7 @@ impl Writer<'_> {
     }
 
     fn note_key(&mut self, action: Action, key: &str) {
-        self.record_change(What::Key(KeyChange {
+        self.record_change(JournalChange::Key(KeyChange {
             action: action.into(),
             key: key.to_owned(),
         }));

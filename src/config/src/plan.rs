@@ -34,7 +34,7 @@ pub use self::advertise::changed_address;
 pub use self::agents::CertificateRequest;
 use self::definitions::Definitions;
 pub use self::dns::EncryptedDns;
-use self::exports::{Job, Policy};
+use self::exports::{Policy, ReplicatedPrefix};
 pub use self::gateway::{GatewayPlan, GatewayProxy};
 use self::identity::Identity;
 use self::network::Network;
@@ -176,7 +176,7 @@ pub struct Plan {
     /// Services of other datacenters that this agent offers at ordinary addresses.
     pub listeners: Vec<listeners::Listener>,
     /// Key prefixes replicated from other datacenters.
-    pub kv_replication: Vec<Job>,
+    pub kv_replication: Vec<ReplicatedPrefix>,
     /// Tokens to create together with the first one.
     pub initial_tokens: Vec<InitialToken>,
     /// Whether SIGTERM makes the node leave.

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use causeway_proto::access::{Access, Authorizer, DerivedToken, HIDDEN, Kind, Permission};
-use causeway_proto::acl::item::Item as Of;
+use causeway_proto::acl::item::Item as AclItem;
 use causeway_proto::acl::{DescribeRequest, ItemReply, ItemsReply};
 use causeway_proto::catalog::{
     Check, DeregisterRequest, InventoryReply, Node, NodeServicesReply, NodesReply, RegisterRequest,
@@ -23,7 +23,7 @@ use causeway_proto::coordinate::{NodeRequest, NodesReply as CoordinatesReply, Up
 use causeway_proto::event::FireRequest;
 use causeway_proto::health::{ChecksReply, ServiceHealthReply};
 use causeway_proto::journal::ChangesReply;
-use causeway_proto::journal::change::Change as What;
+use causeway_proto::journal::change::Change as JournalChange;
 use causeway_proto::keyring::{OperateRequest, Verb as KeyVerb};
 use causeway_proto::kv;
 use causeway_proto::query::{
@@ -515,8 +515,11 @@ pub fn authorize(
         }
         Need::SessionCreate => {
             let decoded: session::CreateRequest = message(request)?;
-            let create = |of: session::Session| {
-                require(authorizer, Permission::Of(Kind::Session, &of.node, Write))
+            let create = |session: session::Session| {
+                require(
+                    authorizer,
+                    Permission::Of(Kind::Session, &session.node, Write),
+                )
             };
             decoded.session.map_or(Ok(AccessDecision::Whole), create)
         }
@@ -835,11 +838,11 @@ pub fn filter_instances(authorizer: &Authorizer, instances: &mut Vec<ServiceHeal
         instance
             .node
             .as_ref()
-            .is_some_and(|of| authorizer.node(&of.name, Access::Read))
+            .is_some_and(|node| authorizer.node(&node.name, Access::Read))
             && instance
                 .service
                 .as_ref()
-                .is_some_and(|of| authorizer.service(&of.name, Access::Read))
+                .is_some_and(|service| authorizer.service(&service.name, Access::Read))
     };
     !authorizer.allows_everything() && retain(instances, sees)
 }
@@ -856,10 +859,11 @@ pub fn filter_reply(
     let check = |check: &Check| {
         node(&check.node) && (check.service_name.is_empty() || service(&check.service_name))
     };
-    let of_node =
-        |of: &Option<causeway_proto::catalog::Node>| of.as_ref().is_some_and(|of| node(&of.name));
-    let of_service = |of: &Option<causeway_proto::catalog::Service>| {
-        of.as_ref().is_some_and(|of| service(&of.name))
+    let of_node = |row: &Option<causeway_proto::catalog::Node>| {
+        row.as_ref().is_some_and(|row| node(&row.name))
+    };
+    let of_service = |row: &Option<causeway_proto::catalog::Service>| {
+        row.as_ref().is_some_and(|row| service(&row.name))
     };
     Ok(match sees {
         ReplyFilter::Nodes => edit(answer, |reply: &mut NodesReply| {
@@ -944,9 +948,9 @@ pub fn filter_reply(
         ReplyFilter::Txn => edit(answer, |reply: &mut TxnReply| {
             retain(&mut reply.results, |Done { result }| match result {
                 Some(result::Result::Kv(entry)) => authorizer.key(&entry.key, Read),
-                Some(result::Result::Node(of)) => node(&of.name),
-                Some(result::Result::Service(of)) => service(&of.name),
-                Some(result::Result::Check(of)) => check(of),
+                Some(result::Result::Node(row)) => node(&row.name),
+                Some(result::Result::Service(row)) => service(&row.name),
+                Some(result::Result::Check(row)) => check(row),
                 None => true,
             })
         })?,
@@ -955,23 +959,27 @@ pub fn filter_reply(
                 hide_authors(reply);
             }
             retain(&mut reply.changes, |change| match &change.change {
-                Some(What::Health(of)) => {
-                    node(&of.node) && (of.service_name.is_empty() || service(&of.service_name))
+                Some(JournalChange::Health(changed)) => {
+                    node(&changed.node)
+                        && (changed.service_name.is_empty() || service(&changed.service_name))
                 }
-                Some(What::Registration(of)) => {
-                    node(&of.node) && (of.service_name.is_empty() || service(&of.service_name))
+                Some(JournalChange::Registration(changed)) => {
+                    node(&changed.node)
+                        && (changed.service_name.is_empty() || service(&changed.service_name))
                 }
-                Some(What::Key(of)) => authorizer.key(&of.key, Read),
-                Some(What::Leader(of)) => node(&of.node),
-                Some(What::Acl(_)) => authorizer.acl(Read),
-                Some(What::Config(of)) => may_config(authorizer, &of.r#type, &of.name, Read),
-                Some(What::Drain(_)) => authorizer.operator(Read),
+                Some(JournalChange::Key(changed)) => authorizer.key(&changed.key, Read),
+                Some(JournalChange::Leader(changed)) => node(&changed.node),
+                Some(JournalChange::Acl(_)) => authorizer.acl(Read),
+                Some(JournalChange::Config(changed)) => {
+                    may_config(authorizer, &changed.r#type, &changed.name, Read)
+                }
+                Some(JournalChange::Drain(_)) => authorizer.operator(Read),
                 None => false,
             })
         })?,
         ReplyFilter::Verdict => edit(answer, |reply: &mut ReportReply| {
-            reply.restrict("ACLs hide a failing service or node", |on, of| {
-                (on.is_empty() || node(on)) && (of.is_empty() || service(of))
+            reply.restrict("ACLs hide a failing service or node", |on, service_name| {
+                (on.is_empty() || node(on)) && (service_name.is_empty() || service(service_name))
             })
         })?,
         // A single event, before which nothing was sent.
@@ -993,11 +1001,11 @@ pub fn filter_reply(
 /// a derived key; whether it includes the secret was decided before.
 fn hide_secret(item: &mut causeway_proto::acl::Item) -> bool {
     match &mut item.item {
-        Some(Of::Token(token)) if token.derived.is_empty() && !token.secret_id.is_empty() => {
+        Some(AclItem::Token(token)) if token.derived.is_empty() && !token.secret_id.is_empty() => {
             HIDDEN.clone_into(&mut token.secret_id);
             true
         }
-        Some(Of::AuthMethod(method)) => hide_credential(&mut method.config),
+        Some(AclItem::AuthMethod(method)) => hide_credential(&mut method.config),
         _ => false,
     }
 }
@@ -1033,18 +1041,18 @@ impl VisibleInstances {
             }
             match &mut event.change {
                 Some(Change::ServiceHealth(change)) => {
-                    let mut credential = |of: &ServiceHealth| {
-                        let (Some(on), Some(of)) = (&of.node, &of.service) else {
+                    let mut is_visible = |health: &ServiceHealth| {
+                        let (Some(on), Some(instance)) = (&health.node, &health.service) else {
                             return false;
                         };
-                        let key = (on.name.clone(), of.id.clone());
-                        let seen = node(&on.name) && service(&of.name);
+                        let key = (on.name.clone(), instance.id.clone());
+                        let seen = node(&on.name) && service(&instance.name);
                         if seen {
                             self.0.insert(key);
                         }
                         seen
                     };
-                    let left = retain(&mut change.upsert, &mut credential);
+                    let left = retain(&mut change.upsert, &mut is_visible);
                     let gone = |key: &InstanceKey| {
                         self.0.remove(&(key.node.clone(), key.service_id.clone()))
                     };
@@ -1055,7 +1063,10 @@ impl VisibleInstances {
                     retain(&mut names.remove, |name| service(name)) | left
                 }
                 Some(Change::Node(change))
-                    if change.node.as_ref().is_some_and(|of| !node(&of.name)) =>
+                    if change
+                        .node
+                        .as_ref()
+                        .is_some_and(|changed| !node(&changed.name)) =>
                 {
                     change.node = None;
                     true

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 
 use causeway_proto::access::{ANONYMOUS, ANONYMOUS_SECRET, DerivedToken};
-use causeway_proto::acl::item::Item as Of;
+use causeway_proto::acl::item::Item as AclItem;
 use causeway_proto::acl::{Item, Ref, Token};
 
 use crate::store::{State, acl_reference, same_acl};
@@ -85,10 +85,10 @@ pub fn changes(
     theirs: &[Item],
 ) -> (Vec<Ref>, Vec<Item>) {
     let key = |item: &Item| {
-        let of = acl_reference(item);
-        (of.kind, of.id)
+        let target = acl_reference(item);
+        (target.kind, target.id)
     };
-    let local = |item: &Item| matches!(&item.item, Some(Of::Token(token)) if token.local);
+    let local = |item: &Item| matches!(&item.item, Some(AclItem::Token(token)) if token.local);
     let ours: BTreeMap<_, _> = ours
         .iter()
         .filter(|item| !local(item))
@@ -98,32 +98,32 @@ pub fn changes(
 
     for item in theirs.iter().filter(|item| !local(item)) {
         let key = key(item);
-        let of = match item.item.clone() {
-            Some(Of::Token(token)) => {
+        let stored = match item.item.clone() {
+            Some(AclItem::Token(token)) => {
                 let old = ours.get(&key).and_then(|item| match &item.item {
-                    Some(Of::Token(old)) => Some(old),
+                    Some(AclItem::Token(old)) => Some(old),
                     _ => None,
                 });
                 let Some(token) = copy_to_store(keep, token, old) else {
                     continue;
                 };
-                Of::Token(Token {
+                AclItem::Token(Token {
                     origin: primary.to_owned(),
                     ..token
                 })
             }
-            Some(Of::Policy(mut policy)) => {
+            Some(AclItem::Policy(mut policy)) => {
                 primary.clone_into(&mut policy.origin);
-                Of::Policy(policy)
+                AclItem::Policy(policy)
             }
-            Some(Of::Role(mut role)) => {
+            Some(AclItem::Role(mut role)) => {
                 primary.clone_into(&mut role.origin);
-                Of::Role(role)
+                AclItem::Role(role)
             }
             // These always belong to their own datacenter.
-            Some(Of::AuthMethod(_) | Of::BindingRule(_)) | None => continue,
+            Some(AclItem::AuthMethod(_) | AclItem::BindingRule(_)) | None => continue,
         };
-        desired.insert(key, Item { item: Some(of) });
+        desired.insert(key, Item { item: Some(stored) });
     }
 
     let gone = ours
@@ -137,8 +137,8 @@ pub fn changes(
     // Policies first, since the other items refer to them.
     let mut set: Vec<Item> = set.map(|(_, item)| item).collect();
     set.sort_by_key(|item| match &item.item {
-        Some(Of::Policy(_)) => 0,
-        Some(Of::Role(_)) => 1,
+        Some(AclItem::Policy(_)) => 0,
+        Some(AclItem::Role(_)) => 1,
         _ => 2,
     });
     (gone, set)
@@ -185,7 +185,7 @@ mod tests {
 
     fn item(token: Token) -> Item {
         Item {
-            item: Some(Of::Token(token)),
+            item: Some(AclItem::Token(token)),
         }
     }
 
@@ -205,7 +205,7 @@ mod tests {
             &store,
             vec![
                 Item {
-                    item: Some(Of::Policy(policy)),
+                    item: Some(AclItem::Policy(policy)),
                 },
                 local,
                 global_management(),
@@ -217,14 +217,14 @@ mod tests {
             management("a".into(), "s".into(), "m", 1),
         ];
         let (gone, set) = changes("dc1", HERE, &all(&store.state()), &theirs);
-        let gone: Vec<_> = gone.iter().map(|of| of.id.as_str()).collect();
+        let gone: Vec<_> = gone.iter().map(|target| target.id.as_str()).collect();
         assert_eq!(
             gone,
             [causeway_proto::access::ANONYMOUS, "p"],
             "not the local token"
         );
         assert_eq!(set.len(), 2, "the policy has another origin now");
-        assert!(matches!(&set[0].item, Some(Of::Policy(policy)) if policy.origin == "dc1"));
+        assert!(matches!(&set[0].item, Some(AclItem::Policy(policy)) if policy.origin == "dc1"));
         let other = Store::of("dc2");
         apply(&other, set);
         assert_eq!(

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use causeway_proto::access::DerivedToken;
-use causeway_proto::acl::item::Item as Of;
+use causeway_proto::acl::item::Item as AclItem;
 use causeway_proto::acl::{Change, Item, Kind, Ref, Token};
 
 use crate::feature;
@@ -38,7 +38,7 @@ impl CopyPlan {
         };
         let mut in_the_way = BTreeSet::new();
         for item in changed {
-            if let Some(Of::Token(token)) = &item.item
+            if let Some(AclItem::Token(token)) = &item.item
                 && let Some(local) = conflicting_local_token(state, token)
             {
                 plan.conflicts
@@ -64,8 +64,8 @@ impl CopyPlan {
         {
             let mut renamed = item.clone();
             match &mut renamed.item {
-                Some(Of::Policy(policy)) => policy.name = temporary_name(&policy.id),
-                Some(Of::Role(role)) => role.name = temporary_name(&role.id),
+                Some(AclItem::Policy(policy)) => policy.name = temporary_name(&policy.id),
+                Some(AclItem::Role(role)) => role.name = temporary_name(&role.id),
                 _ => {
                     plan.delete.push(acl_reference(item));
                     continue;
@@ -123,10 +123,10 @@ impl CopyPlan {
         let deleted = self
             .delete
             .iter()
-            .map(|of| format!("the deletion of {} {}", noun(of.kind()), of.id));
+            .map(|target| format!("the deletion of {} {}", noun(target.kind()), target.id));
         let written = self.set.iter().map(|item| match &item.item {
-            Some(Of::Policy(policy)) => format!("policy {:?}", policy.name),
-            Some(Of::Role(role)) => format!("role {:?}", role.name),
+            Some(AclItem::Policy(policy)) => format!("policy {:?}", policy.name),
+            Some(AclItem::Role(role)) => format!("role {:?}", role.name),
             _ => format!("token {}", acl_reference(item).id),
         });
         list(&deleted.chain(written).collect::<Vec<_>>())
@@ -148,8 +148,8 @@ fn copied(delete: Vec<Ref>, set: Vec<Item>) -> Change {
 }
 
 fn key(item: &Item) -> (Kind, String) {
-    let of = acl_reference(item);
-    (of.kind(), of.id)
+    let target = acl_reference(item);
+    (target.kind(), target.id)
 }
 
 /// A name that no other item has: valid ones contain no spaces.
@@ -161,12 +161,12 @@ fn temporary_name(id: &str) -> String {
 fn holder(state: &State, item: &Item) -> Option<(Kind, String)> {
     let named = |kind, name: &str| state.acl(kind, "", name).0.as_ref().map(key);
     match item.item.as_ref()? {
-        Of::Policy(policy) => named(Kind::Policy, &policy.name),
-        Of::Role(role) => named(Kind::Role, &role.name),
-        Of::Token(token) => {
+        AclItem::Policy(policy) => named(Kind::Policy, &policy.name),
+        AclItem::Role(role) => named(Kind::Role, &role.name),
+        AclItem::Token(token) => {
             with_same_secret(state, token).map(|other| (Kind::Token, other.accessor_id.clone()))
         }
-        Of::AuthMethod(_) | Of::BindingRule(_) => None,
+        AclItem::AuthMethod(_) | AclItem::BindingRule(_) => None,
     }
 }
 

@@ -17,7 +17,7 @@ use causeway_proto::access::{
     ANONYMOUS, Authorizer, DerivedToken, GLOBAL_MANAGEMENT_ID, NOT_FOUND, Ruleset, TokenKind,
 };
 use causeway_proto::acl::acl_client::AclClient;
-use causeway_proto::acl::item::Item as Of;
+use causeway_proto::acl::item::Item as AclItem;
 use causeway_proto::acl::{
     Change, DeleteReply, DeleteRequest, GetRequest, ItemReply, Kind, LogoutReply, LogoutRequest,
     OwnRequest, ResolveRequest, SetRequest, Token,
@@ -145,6 +145,10 @@ struct ReplicationStatus {
 }
 
 /// Access control of a server; clones share its caches.
+///
+/// Every server resolves tokens with it: from its store first, and otherwise at the primary. An
+/// identity from the store is cached for one index of the ACL tables, so a revocation applies with
+/// its log entry. The leader also runs [`Self::copy`] and [`Self::maintain`].
 #[derive(Clone)]
 pub struct Acls(Arc<Inner>);
 
@@ -443,7 +447,10 @@ impl Acls {
         let index = state.acl_index(Kind::Token);
         let accessor = {
             let mut all = all.lock();
-            if all.get(datacenter).is_none_or(|(of, _)| *of != index) {
+            if all
+                .get(datacenter)
+                .is_none_or(|(cached_at, _)| *cached_at != index)
+            {
                 if all.len() >= MAX_DATACENTERS {
                     all.clear();
                 }
@@ -501,7 +508,7 @@ impl Acls {
             };
             let same = answer.index == index;
             if answer.at.elapsed() < holds && (same || answer.identity.is_none()) {
-                let identity = answer.identity.clone().filter(|of| !is_expired(of));
+                let identity = answer.identity.clone().filter(|cached| !is_expired(cached));
                 let identity = identity.ok_or_else(not_found)?;
                 if !copies || answer.asked_at.elapsed() < TOKEN_RECHECK_INTERVAL {
                     return Ok(identity);
@@ -692,7 +699,7 @@ impl Acls {
             .ok()?
             .into_inner();
         match reply.item?.item? {
-            Of::Token(token) => Some(token.secret_id),
+            AclItem::Token(token) => Some(token.secret_id),
             _ => None,
         }
     }

@@ -7,7 +7,7 @@ use causeway_proto::access::{
     ANONYMOUS, GLOBAL_MANAGEMENT, GLOBAL_MANAGEMENT_ID, GLOBAL_READ_ONLY_ID, RuleError, Ruleset,
     Template, TemplateError,
 };
-use causeway_proto::acl::item::Item as Of;
+use causeway_proto::acl::item::Item as AclItem;
 use causeway_proto::acl::{
     AuthMethod, BindingRule, Item, Kind, Link, NodeIdentity, Policy, Role, ServiceIdentity,
     TemplatedPolicy, Token,
@@ -75,28 +75,36 @@ pub fn prepare(
     drawn: ItemSeed,
     again: bool,
 ) -> Result<Item, WriteError> {
-    let of = match item.item {
-        Some(Of::Token(token)) => Of::Token(prepare_token(state, token, create, drawn, again)?),
-        Some(Of::Policy(policy)) => Of::Policy(prepare_policy(state, policy, create, drawn)?),
-        Some(Of::Role(role)) => Of::Role(prepare_role(state, role, create, drawn)?),
-        Some(Of::AuthMethod(method)) => Of::AuthMethod(prepare_method(state, method)?),
-        Some(Of::BindingRule(rule)) => Of::BindingRule(prepare_rule(state, rule, create, drawn)?),
+    let prepared = match item.item {
+        Some(AclItem::Token(token)) => {
+            AclItem::Token(prepare_token(state, token, create, drawn, again)?)
+        }
+        Some(AclItem::Policy(policy)) => {
+            AclItem::Policy(prepare_policy(state, policy, create, drawn)?)
+        }
+        Some(AclItem::Role(role)) => AclItem::Role(prepare_role(state, role, create, drawn)?),
+        Some(AclItem::AuthMethod(method)) => AclItem::AuthMethod(prepare_method(state, method)?),
+        Some(AclItem::BindingRule(rule)) => {
+            AclItem::BindingRule(prepare_rule(state, rule, create, drawn)?)
+        }
         None => return refuse("an item is missing"),
     };
-    Ok(Item { item: Some(of) })
+    Ok(Item {
+        item: Some(prepared),
+    })
 }
 
 fn existing_item<T>(
     state: &State,
     kind: Kind,
     id: &str,
-    of: impl Fn(Of) -> Option<T>,
+    extract: impl Fn(AclItem) -> Option<T>,
 ) -> Option<T> {
     state
         .acl(kind, id, "")
         .0
         .and_then(|item| item.item)
-        .and_then(of)
+        .and_then(extract)
 }
 
 fn prepare_policy(
@@ -109,14 +117,14 @@ fn prepare_policy(
     if create {
         policy.id = drawn.id;
     } else {
-        let of = |item| {
-            if let Of::Policy(policy) = item {
+        let extract = |item| {
+            if let AclItem::Policy(policy) = item {
                 Some(policy)
             } else {
                 None
             }
         };
-        if existing_item(state, Kind::Policy, &policy.id, of).is_none() {
+        if existing_item(state, Kind::Policy, &policy.id, extract).is_none() {
             return refuse(format!("cannot find policy {}", policy.id));
         }
     }
@@ -160,14 +168,14 @@ fn prepare_role(
     if create {
         role.id = drawn.id;
     } else {
-        let of = |item| {
-            if let Of::Role(role) = item {
+        let extract = |item| {
+            if let AclItem::Role(role) = item {
                 Some(role)
             } else {
                 None
             }
         };
-        if existing_item(state, Kind::Role, &role.id, of).is_none() {
+        if existing_item(state, Kind::Role, &role.id, extract).is_none() {
             return refuse(format!("cannot find role {}", role.id));
         }
     }
@@ -255,14 +263,14 @@ fn prepare_rule(
         if !is_uuid(&rule.id) {
             return refuse("Binding Rule ID invalid UUID");
         }
-        let of = |item| {
-            if let Of::BindingRule(rule) = item {
+        let extract = |item| {
+            if let AclItem::BindingRule(rule) = item {
                 Some(rule)
             } else {
                 None
             }
         };
-        let Some(old) = existing_item(state, Kind::BindingRule, &rule.id, of) else {
+        let Some(old) = existing_item(state, Kind::BindingRule, &rule.id, extract) else {
             return refuse(format!("cannot find binding rule {}", rule.id));
         };
         if rule.auth_method.is_empty() {
@@ -359,7 +367,7 @@ fn prepare_token(
         if !provided_secret.is_empty()
             && state
                 .acl_by_secret(&provided_secret)
-                .is_none_or(|of| of.accessor_id != old.accessor_id)
+                .is_none_or(|holder| holder.accessor_id != old.accessor_id)
         {
             return refuse("Changing a tokens SecretID is not permitted");
         }
@@ -404,14 +412,14 @@ fn prepare_token(
     }
 
     templated(&mut token.templated_policies)?;
-    if let Some(of) = token
+    if let Some(templated) = token
         .templated_policies
         .iter()
-        .find(|of| token.local && !of.datacenters.is_empty())
+        .find(|templated| token.local && !templated.datacenters.is_empty())
     {
         return refuse(format!(
             "Templated Policy {:?} cannot specify a list of datacenters on a local token",
-            of.template
+            templated.template
         ));
     }
 
@@ -425,17 +433,24 @@ fn prepare_token(
 
 /// Replaces template IDs by names, and removes duplicates.
 fn templated(all: &mut Vec<TemplatedPolicy>) -> Result<(), WriteError> {
-    for of in all.iter_mut() {
-        Template::find(&of.template)?
+    for templated in all.iter_mut() {
+        Template::find(&templated.template)?
             .name
-            .clone_into(&mut of.template);
-        of.policy()?;
-        of.datacenters
+            .clone_into(&mut templated.template);
+        templated.policy()?;
+        templated
+            .datacenters
             .iter_mut()
             .for_each(|dc| *dc = dc.to_lowercase());
     }
     let mut seen = std::collections::HashSet::new();
-    all.retain(|of| seen.insert((of.template.clone(), of.name.clone(), of.datacenters.clone())));
+    all.retain(|templated| {
+        seen.insert((
+            templated.template.clone(),
+            templated.name.clone(),
+            templated.datacenters.clone(),
+        ))
+    });
     Ok(())
 }
 
@@ -499,12 +514,12 @@ fn links(state: &State, kind: Kind, links: &mut Vec<Link>) -> Result<(), WriteEr
 fn identities(
     services: &mut [ServiceIdentity],
     nodes: &mut [NodeIdentity],
-    of: &str,
+    owner_kind: &str,
 ) -> Result<(), WriteError> {
     for identity in services {
         if identity.service_name.is_empty() {
             return refuse(format!(
-                "Service identity is missing the service name field on this {of}"
+                "Service identity is missing the service name field on this {owner_kind}"
             ));
         }
         if !is_plain_name(&identity.service_name, 256) {
@@ -522,17 +537,17 @@ fn identities(
     for identity in nodes {
         if identity.node_name.is_empty() {
             return refuse(format!(
-                "Node identity is missing the node name field on this {of}"
+                "Node identity is missing the node name field on this {owner_kind}"
             ));
         }
         if identity.datacenter.is_empty() {
             return refuse(format!(
-                "Node identity is missing the datacenter field on this {of}"
+                "Node identity is missing the datacenter field on this {owner_kind}"
             ));
         }
         if !is_plain_name(&identity.node_name, 256) {
             return refuse(format!(
-                "Node identity has an invalid name. Only lowercase alphanumeric characters, '-' and '_' are allowed on this {of}"
+                "Node identity has an invalid name. Only lowercase alphanumeric characters, '-' and '_' are allowed on this {owner_kind}"
             ));
         }
         identity.datacenter = identity.datacenter.to_lowercase();
@@ -595,7 +610,7 @@ fn built_in_policy(id: &str, description: &str) -> Item {
     let name = name.to_owned();
     let description = description.to_owned();
     Item {
-        item: Some(Of::Policy(Policy {
+        item: Some(AclItem::Policy(Policy {
             id,
             name,
             description,
@@ -624,7 +639,7 @@ pub fn global_read_only() -> Item {
 /// The token of callers without one.
 pub fn anonymous(now_ns: u64) -> Item {
     Item {
-        item: Some(Of::Token(Token {
+        item: Some(AclItem::Token(Token {
             accessor_id: ANONYMOUS.to_owned(),
             secret_id: causeway_proto::access::ANONYMOUS_SECRET.to_owned(),
             description: "Anonymous Token".to_owned(),
@@ -637,7 +652,7 @@ pub fn anonymous(now_ns: u64) -> Item {
 /// A token with all permissions.
 pub fn management(accessor: String, secret: String, description: &str, now_ns: u64) -> Item {
     Item {
-        item: Some(Of::Token(Token {
+        item: Some(AclItem::Token(Token {
             accessor_id: accessor,
             secret_id: secret,
             description: description.to_owned(),
@@ -677,7 +692,7 @@ pub fn initial(
         create_time_ns: now_ns,
         ..Token::default()
     };
-    [Of::Policy(policy), Of::Token(token)].map(|item| Item { item: Some(item) })
+    [AclItem::Policy(policy), AclItem::Token(token)].map(|item| Item { item: Some(item) })
 }
 
 #[cfg(test)]
@@ -711,10 +726,10 @@ mod tests {
         };
         let set = vec![
             Item {
-                item: Some(Of::Policy(policy)),
+                item: Some(AclItem::Policy(policy)),
             },
             Item {
-                item: Some(Of::Token(token)),
+                item: Some(AclItem::Token(token)),
             },
             global_management(),
             anonymous(1),
@@ -735,13 +750,13 @@ mod tests {
 
     fn of_token(token: Token, create: bool) -> Result<Token, String> {
         let item = Item {
-            item: Some(Of::Token(token)),
+            item: Some(AclItem::Token(token)),
         };
         match prepare(&store().state(), item, create, drawn(), false)
             .map_err(|e| e.to_string())?
             .item
         {
-            Some(Of::Token(token)) => Ok(token),
+            Some(AclItem::Token(token)) => Ok(token),
             _ => Err("no token".into()),
         }
     }
@@ -938,12 +953,12 @@ mod tests {
     #[test]
     fn policies_and_roles_are_refused_in_consuls_words() {
         let state = store().state();
-        let of = |item, create| {
+        let try_write = |item, create| {
             prepare(&state, Item { item: Some(item) }, create, drawn(), false)
                 .map_err(|e| e.to_string())
         };
         let policy = |id: &str, name: &str, rules: &str| {
-            Of::Policy(Policy {
+            AclItem::Policy(Policy {
                 id: id.into(),
                 name: name.into(),
                 rules: rules.into(),
@@ -969,12 +984,12 @@ mod tests {
                 "Changing the Rules for the builtin global-management policy is not permitted",
             ),
             (
-                Of::Role(Role::default()),
+                AclItem::Role(Role::default()),
                 true,
                 "Invalid Role: no Name is set",
             ),
             (
-                Of::Role(Role {
+                AclItem::Role(Role {
                     name: "r".into(),
                     service_identities: vec![ServiceIdentity::default()],
                     ..Role::default()
@@ -983,7 +998,7 @@ mod tests {
                 "Service identity is missing the service name field on this role",
             ),
             (
-                Of::Role(Role {
+                AclItem::Role(Role {
                     name: "r".into(),
                     service_identities: vec![ServiceIdentity {
                         service_name: "WEB!".into(),
@@ -995,7 +1010,7 @@ mod tests {
                 "Service identity \"WEB!\" has an invalid name. Only alphanumeric characters, '-' and '_' are allowed",
             ),
             (
-                Of::Role(Role {
+                AclItem::Role(Role {
                     name: "r".into(),
                     node_identities: vec![NodeIdentity {
                         node_name: "n1".into(),
@@ -1007,11 +1022,15 @@ mod tests {
                 "Node identity is missing the datacenter field on this role",
             ),
         ] {
-            assert_eq!(of(item.clone(), create), Err(text.to_owned()), "{item:?}");
+            assert_eq!(
+                try_write(item.clone(), create),
+                Err(text.to_owned()),
+                "{item:?}"
+            );
         }
-        assert!(of(policy("", "x", "key \"\" { policy = \"reed\" }"), true).is_err());
+        assert!(try_write(policy("", "x", "key \"\" { policy = \"reed\" }"), true).is_err());
         assert!(
-            of(
+            try_write(
                 policy(GLOBAL_MANAGEMENT_ID, "all", GLOBAL_MANAGEMENT),
                 false
             )
@@ -1046,7 +1065,7 @@ mod tests {
 
     #[test]
     fn whoever_shows_no_token_deletes_none() {
-        let Some(Of::Token(anonymous)) = anonymous(1).item else {
+        let Some(AclItem::Token(anonymous)) = anonymous(1).item else {
             panic!("no token")
         };
         assert!(!may_log_out(&anonymous, false) && !may_log_out(&anonymous, true));

@@ -16,7 +16,7 @@ use causeway_proto::health::{
     ChecksReply, ServiceChecksRequest, ServiceHealthReply, ServiceHealthRequest,
 };
 use causeway_proto::journal::ChangesReply;
-use causeway_proto::journal::change::Change as What;
+use causeway_proto::journal::change::Change as JournalChange;
 use causeway_proto::keyring::{OperateRequest, Verb};
 use causeway_proto::kv;
 use causeway_proto::method::{LIST_DATACENTERS, RENEW};
@@ -547,7 +547,7 @@ fn may_key(rights: &Rights, family: Family, op: Op, key: &str) -> Result<(), Sta
 /// Authorises an operation of a transaction. Operations on the catalog and on sessions do not name
 /// a service, so they need all services.
 fn may_op(rights: &Rights, family: Family, op: &causeway_proto::txn::Op) -> Result<(), Status> {
-    let of = |verb: &str| {
+    let operation_of = |verb: &str| {
         if verb.starts_with("get") || verb.starts_with("check-") {
             Op::Read
         } else {
@@ -555,7 +555,7 @@ fn may_op(rights: &Rights, family: Family, op: &causeway_proto::txn::Op) -> Resu
         }
     };
     let catalog = |verb: &str| {
-        if rights.services(family, of(verb)) {
+        if rights.services(family, operation_of(verb)) {
             Ok(())
         } else {
             Err(denied("the catalog in transactions"))
@@ -565,13 +565,13 @@ fn may_op(rights: &Rights, family: Family, op: &causeway_proto::txn::Op) -> Resu
         Some(op::Op::Kv(op)) => may_key(
             rights,
             family,
-            of(&op.verb),
+            operation_of(&op.verb),
             op.entry.as_ref().map_or("", |entry| entry.key.as_str()),
         ),
         Some(op::Op::Node(op)) => catalog(&op.verb),
         Some(op::Op::Service(op)) => catalog(&op.verb),
         Some(op::Op::Check(op)) => catalog(&op.verb),
-        Some(op::Op::Session(op)) if rights.sessions(family, of(&op.verb)) => Ok(()),
+        Some(op::Op::Session(op)) if rights.sessions(family, operation_of(&op.verb)) => Ok(()),
         Some(op::Op::Session(_)) => Err(denied("sessions in transactions")),
         None => Ok(()),
     }
@@ -724,23 +724,25 @@ pub fn filter_reply(
                 hide_authors(&mut reply);
             }
             reply.changes.retain_mut(|change| match &mut change.change {
-                Some(What::Health(of)) if of.service_name.is_empty() => {
+                Some(JournalChange::Health(changed)) if changed.service_name.is_empty() => {
                     if !all {
-                        of.output.clear();
+                        changed.output.clear();
                     }
-                    sees_node(state, rights, family, &of.node)
+                    sees_node(state, rights, family, &changed.node)
                 }
-                Some(What::Health(of)) => sees(&of.service_name),
-                Some(What::Registration(of)) if of.service_name.is_empty() => all,
-                Some(What::Registration(of)) => sees(&of.service_name),
-                Some(What::Key(of)) => rights.key(Family::Kv, Op::Read, &of.key),
-                Some(What::Leader(_)) => rights.named(Family::Status, Op::Read),
-                Some(What::Acl(_)) => sees_acls,
-                Some(What::Config(of)) => {
+                Some(JournalChange::Health(changed)) => sees(&changed.service_name),
+                Some(JournalChange::Registration(changed)) if changed.service_name.is_empty() => {
+                    all
+                }
+                Some(JournalChange::Registration(changed)) => sees(&changed.service_name),
+                Some(JournalChange::Key(changed)) => rights.key(Family::Kv, Op::Read, &changed.key),
+                Some(JournalChange::Leader(_)) => rights.named(Family::Status, Op::Read),
+                Some(JournalChange::Acl(_)) => sees_acls,
+                Some(JournalChange::Config(changed)) => {
                     rights.named(Family::Config, Op::Read)
-                        || sees_config(rights, &of.r#type, &of.name)
+                        || sees_config(rights, &changed.r#type, &changed.name)
                 }
-                Some(What::Drain(_)) => rights.named(Family::Operator, Op::Read),
+                Some(JournalChange::Drain(_)) => rights.named(Family::Operator, Op::Read),
                 None => false,
             });
             reply.encode_to_vec().into()

@@ -77,7 +77,7 @@ fn policies() -> Vec<(&'static str, Policy)> {
         methods: methods.to_vec(),
         rate: 0,
     };
-    let of = |rule| Policy {
+    let policy_of = |rule| Policy {
         rules: Some(vec![rule]),
         ..Policy::default()
     };
@@ -90,21 +90,33 @@ fn policies() -> Vec<(&'static str, Policy)> {
                 ..Policy::default()
             },
         ),
-        ("web, read", of(rule(&["web"], &[], false, &[]))),
-        ("all services, read", of(rule(&["*"], &[], false, &[]))),
-        ("all services, write", of(rule(&["*"], &[], true, &[]))),
-        ("shared/, read", of(rule(&[], &["shared/"], false, &[]))),
-        ("shared/, write", of(rule(&[], &["shared/"], true, &[]))),
+        ("web, read", policy_of(rule(&["web"], &[], false, &[]))),
+        (
+            "all services, read",
+            policy_of(rule(&["*"], &[], false, &[])),
+        ),
+        (
+            "all services, write",
+            policy_of(rule(&["*"], &[], true, &[])),
+        ),
+        (
+            "shared/, read",
+            policy_of(rule(&[], &["shared/"], false, &[])),
+        ),
+        (
+            "shared/, write",
+            policy_of(rule(&[], &["shared/"], true, &[])),
+        ),
         (
             "sessions, write",
-            of(Rule {
+            policy_of(Rule {
                 sessions: true,
                 ..rule(&[], &[], true, &[])
             }),
         ),
         (
             "all by health",
-            of(rule(&["*"], &["", "shared/"], true, &[Family::Health])),
+            policy_of(rule(&["*"], &["", "shared/"], true, &[Family::Health])),
         ),
     ]
 }
@@ -125,14 +137,14 @@ fn txn_kv(verb: &str, key: &str) -> txn::TxnRequest {
 }
 
 fn txn_service(verb: &str) -> txn::TxnRequest {
-    let of = txn::ServiceOp {
+    let service_op = txn::ServiceOp {
         verb: verb.into(),
         node: "n1".into(),
         service: Some(Service::default()),
     };
     txn::TxnRequest {
         ops: vec![txn::Op {
-            op: Some(op::Op::Service(of)),
+            op: Some(op::Op::Service(service_op)),
         }],
     }
 }
@@ -881,7 +893,7 @@ fn ruling_is_granted_by_name() {
 #[test]
 fn a_promotion_takes_tokens_or_an_export_by_name() {
     let store = store();
-    let of = |methods: &[Family]| Policy {
+    let policy_of = |methods: &[Family]| Policy {
         rules: Some(vec![Rule {
             datacenter: "dc2".into(),
             services: texts(&["*"]),
@@ -900,8 +912,8 @@ fn a_promotion_takes_tokens_or_an_export_by_name() {
         for (policy, tokens, expected) in [
             (Policy::default(), false, 'd'),
             (Policy::default(), true, 'p'),
-            (of(&[]), true, 'd'),
-            (of(&[Family::Acl]), false, 'p'),
+            (policy_of(&[]), true, 'd'),
+            (policy_of(&[Family::Acl]), false, 'p'),
         ] {
             let rights = policy.rights("dc2", "dc1").behind_tokens(tokens);
             assert_eq!(

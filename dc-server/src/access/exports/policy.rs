@@ -494,11 +494,16 @@ mod tests {
 
     #[test]
     fn the_least_rate_of_a_site_holds() {
-        let of = |datacenter, rate| Rule {
+        let limited_to = |datacenter, rate| Rule {
             rate,
             ..rule(datacenter)
         };
-        let rules = vec![of("*", 9), of("dc2", 0), of("DC2", 5), of("dc3", 20)];
+        let rules = vec![
+            limited_to("*", 9),
+            limited_to("dc2", 0),
+            limited_to("DC2", 5),
+            limited_to("dc3", 20),
+        ];
         let policy = Policy {
             rules: Some(rules),
             ..Policy::default()
@@ -508,7 +513,7 @@ mod tests {
             [Some(5), Some(9), Some(9)]
         );
         let unlimited = Policy {
-            rules: Some(vec![of("*", 0)]),
+            rules: Some(vec![limited_to("*", 0)]),
             ..Policy::default()
         };
         assert_eq!(

@@ -204,14 +204,14 @@ pub fn bind<'a>(
         let value = |name: &str| claims.variable(config, name).map(str::to_lowercase);
         if rule.bind_type == TEMPLATED {
             let name = fill(&rule.bind_variable, value).map_err(BindError::Template)?;
-            let of = TemplatedPolicy {
+            let policy = TemplatedPolicy {
                 template: rule.bind_name.clone(),
                 name,
                 datacenters: Vec::new(),
             };
-            of.policy()?;
-            if !bound.templated.contains(&of) {
-                bound.templated.push(of);
+            policy.policy()?;
+            if !bound.templated.contains(&policy) {
+                bound.templated.push(policy);
             }
             continue;
         }

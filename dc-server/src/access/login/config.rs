@@ -399,7 +399,7 @@ fn source(json_fields: &JsonFields<'_>) -> Result<Source, ConfigError> {
     let set = json_fields.text("JWKSURL")?;
     let provider = json_fields.text("OIDCDiscoveryURL")?;
     let place = |url: &str,
-                 of: &'static str,
+                 required: &'static str,
                  key: &'static str|
      -> Result<Option<KeySource>, ConfigError> {
         let authorities = json_fields.text(key)?;
@@ -407,7 +407,7 @@ fn source(json_fields: &JsonFields<'_>) -> Result<Source, ConfigError> {
             return if authorities.is_empty() {
                 Ok(None)
             } else {
-                Err(ConfigError::Without(key, of))
+                Err(ConfigError::Without(key, required))
             };
         }
         if !authorities.is_empty() {
@@ -426,9 +426,9 @@ fn source(json_fields: &JsonFields<'_>) -> Result<Source, ConfigError> {
         return Err(ConfigError::Source);
     }
 
-    let checked = |place: KeySource, of: &'static str| match fetchable(&place.url) {
+    let checked = |place: KeySource, option: &'static str| match fetchable(&place.url) {
         Ok(()) => Ok(place),
-        Err(error) => Err(ConfigError::Url(of, error)),
+        Err(error) => Err(ConfigError::Url(option, error)),
     };
     let set = place(&set, "JWKSURL", "JWKSCACert")?;
     let discovery = place(&provider, "OIDCDiscoveryURL", "OIDCDiscoveryCACert")?;

@@ -140,7 +140,7 @@ fn from_spki(der: &[u8]) -> Result<Public, KeyError> {
             .algorithm
             .parameters
             .as_ref()
-            .and_then(|of| of.as_oid().ok())
+            .and_then(|parameters| parameters.as_oid().ok())
             .ok_or(KeyError::Curve)?;
         let found = match &curve {
             curve if *curve == OID_EC_P256 => point(data, 32).map(Public::P256),
@@ -201,7 +201,7 @@ fn from_jwk(key: &Map<String, Value>) -> Option<Key> {
             .decode(text(name)?.trim_end_matches('='))
             .ok()
     };
-    if text("use").is_some_and(|of| of != "sig") {
+    if text("use").is_some_and(|usage| usage != "sig") {
         return None;
     }
     let public = match (text("kty")?, text("crv")) {

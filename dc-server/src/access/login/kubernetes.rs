@@ -41,10 +41,10 @@ impl Cluster {
     }
 
     /// URL of a service account.
-    pub fn account(&self, of: &Account) -> String {
+    pub fn account(&self, account: &Account) -> String {
         format!(
             "{}/api/v1/namespaces/{}/serviceaccounts/{}",
-            self.url, of.namespace, of.name
+            self.url, account.namespace, account.name
         )
     }
 }
@@ -98,7 +98,7 @@ impl Account {
         let described = json::object(described).ok_or(ReviewError::Unreadable("ServiceAccount"))?;
         let service = described
             .get("metadata")
-            .and_then(|of| of["annotations"][SERVICE_NAME].as_str());
+            .and_then(|metadata| metadata["annotations"][SERVICE_NAME].as_str());
         let name = service.map_or(self.name, str::to_owned);
         let values = [
             ("namespace", self.namespace),

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-use causeway_proto::acl::item::Item as Of;
+use causeway_proto::acl::item::Item as AclItem;
 use causeway_proto::acl::{AuthMethod, BindingRule, Change, Item, Ref, Role, Token};
 use causeway_proto::command::{Command, command};
 use ring::rand::SystemRandom;
@@ -54,11 +54,11 @@ fn ed(seed: u8) -> Signer {
     Signer::Ed(Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).unwrap())
 }
 
-fn length(of: usize) -> Vec<u8> {
-    match of {
-        0..128 => vec![of as u8],
-        128..256 => vec![0x81, of as u8],
-        _ => vec![0x82, (of >> 8) as u8, of as u8],
+fn length(bytes: usize) -> Vec<u8> {
+    match bytes {
+        0..128 => vec![bytes as u8],
+        128..256 => vec![0x81, bytes as u8],
+        _ => vec![0x82, (bytes >> 8) as u8, bytes as u8],
     }
 }
 
@@ -304,9 +304,9 @@ fn what_cannot_be_read_is_refused_before_any_key_is_looked_at() {
     let config = config_of(json!({}), &signer.pem());
     let header = r#"{"alg":"EdDSA"}"#;
     let payload = claims(json!({})).to_string();
-    let of =
+    let verify_parts =
         |header: &str, payload: &str| logged_in(&config, &signer.jwt_of(header, payload, "EdDSA"));
-    assert!(of(header, &payload).is_ok());
+    assert!(verify_parts(header, &payload).is_ok());
     for (bad, text) in [
         ("", "missing jwt"),
         (
@@ -337,7 +337,9 @@ fn what_cannot_be_read_is_refused_before_any_key_is_looked_at() {
         r#"{"alg":"EdDSA","alg":"EdDSA"}"#,
     ] {
         assert!(
-            of(header, &payload).unwrap_err().contains("its header"),
+            verify_parts(header, &payload)
+                .unwrap_err()
+                .contains("its header"),
             "{header}"
         );
     }
@@ -345,11 +347,14 @@ fn what_cannot_be_read_is_refused_before_any_key_is_looked_at() {
         r#"{"alg":"EdDSA","crit":["exp"]}"#,
         r#"{"alg":"EdDSA","b64":false}"#,
     ] {
-        assert_eq!(of(header, &payload), Err(JwsError::Critical.to_string()));
+        assert_eq!(
+            verify_parts(header, &payload),
+            Err(JwsError::Critical.to_string())
+        );
     }
     for payload in ["[]", "nojson", r#"{"aud":"us","aud":"us"}"#, "5"] {
         assert_eq!(
-            of(header, payload),
+            verify_parts(header, payload),
             Err(ClaimError::Unreadable.to_string()),
             "{payload}"
         );
@@ -558,8 +563,8 @@ fn it_must_be_for_us_and_from_whom_we_trust() {
 fn claims_become_texts_and_lists() {
     let signer = ed(1);
     let config = config_of(json!({}), &signer.pem());
-    let of = |changed: Value| logged_in(&config, &signer.jwt("EdDSA", &claims(changed)));
-    let found = of(json!({ "deep": { "x": true }, "n": 1.5 })).unwrap();
+    let log_in_with = |changed: Value| logged_in(&config, &signer.jwt("EdDSA", &claims(changed)));
+    let found = log_in_with(json!({ "deep": { "x": true }, "n": 1.5 })).unwrap();
     let texts = [("deep", "true"), ("n", "1"), ("name", "Bob")];
     assert_eq!(
         found.values,
@@ -567,20 +572,22 @@ fn claims_become_texts_and_lists() {
     );
     assert_eq!(found.lists["groups"], ["g1", "g2"]);
     assert_eq!(
-        of(json!({ "groups": "one" })).unwrap().lists["groups"],
+        log_in_with(json!({ "groups": "one" })).unwrap().lists["groups"],
         ["one"]
     );
     assert_eq!(
-        of(json!({ "groups": ["a", 1, false] })).unwrap().lists["groups"],
+        log_in_with(json!({ "groups": ["a", 1, false] }))
+            .unwrap()
+            .lists["groups"],
         ["a", "1", "false"]
     );
     assert!(
-        of(json!({ "groups": null, "deep": 5 }))
+        log_in_with(json!({ "groups": null, "deep": 5 }))
             .unwrap()
             .lists
             .is_empty()
     );
-    assert_eq!(of(json!({ "n": -0.1 })).unwrap().values["n"], "0");
+    assert_eq!(log_in_with(json!({ "n": -0.1 })).unwrap().values["n"], "0");
 
     for (changed, text) in [
         (
@@ -608,7 +615,7 @@ fn claims_become_texts_and_lists() {
             "a value in \"groups\" list claim could not be parsed as string",
         ),
     ] {
-        assert_eq!(of(changed), Err(text.to_owned()));
+        assert_eq!(log_in_with(changed), Err(text.to_owned()));
     }
 }
 
@@ -722,7 +729,7 @@ fn a_key_of_a_set_is_the_one_that_is_named() {
     );
 
     let config = config_of(json!({}), &two.pem());
-    let of = |signer: &Signer, alg: &str, kid: Option<&str>, keys: &[Key]| {
+    let verify_with = |signer: &Signer, alg: &str, kid: Option<&str>, keys: &[Key]| {
         let header = json!({ "alg": alg, "kid": kid }).to_string();
         let token = signer.jwt_of(&header, &claims(json!({})).to_string(), alg);
         verify(&config, &Jws::parse(&token).unwrap(), keys, NOW)
@@ -731,10 +738,10 @@ fn a_key_of_a_set_is_the_one_that_is_named() {
     };
     let no_key = Err(JwsError::NoKey.to_string());
     for (signer, alg, own, other) in [(&one, "ES256", "k1", "k2"), (&two, "EdDSA", "k2", "k1")] {
-        assert_eq!(of(signer, alg, Some(own), &keys), Ok(()));
-        assert_eq!(of(signer, alg, None, &keys), Ok(()));
-        assert_eq!(of(signer, alg, Some(other), &keys), no_key);
-        assert_eq!(of(signer, alg, Some("k9"), &keys), no_key);
+        assert_eq!(verify_with(signer, alg, Some(own), &keys), Ok(()));
+        assert_eq!(verify_with(signer, alg, None, &keys), Ok(()));
+        assert_eq!(verify_with(signer, alg, Some(other), &keys), no_key);
+        assert_eq!(verify_with(signer, alg, Some("k9"), &keys), no_key);
     }
 
     for wrong in [
@@ -750,7 +757,11 @@ fn a_key_of_a_set_is_the_one_that_is_named() {
             .iter()
             .for_each(|(name, value)| key[name] = value.clone());
         let keys = key::from_jwks(json!({ "keys": [key] }).to_string().as_bytes()).unwrap();
-        assert_eq!(of(&one, "ES256", Some("k1"), &keys), no_key, "{wrong}");
+        assert_eq!(
+            verify_with(&one, "ES256", Some("k1"), &keys),
+            no_key,
+            "{wrong}"
+        );
     }
 
     for bad in ["", "{}", "[]", r#"{"keys":{}}"#, r#"{"keys":[],"keys":[]}"#] {
@@ -776,11 +787,13 @@ fn names() -> Config {
     )
 }
 
-fn item(of: Of) -> Item {
-    Item { item: Some(of) }
+fn item(content: AclItem) -> Item {
+    Item {
+        item: Some(content),
+    }
 }
 
-fn set(store: &Store, index: u64, items: Vec<Of>) -> String {
+fn set(store: &Store, index: u64, items: Vec<AclItem>) -> String {
     let change = Change {
         set: items.into_iter().map(item).collect(),
         ..Change::default()
@@ -819,23 +832,23 @@ fn a_login_gives_what_the_rules_of_its_method_give() {
         ..rule("service", "other", "")
     };
     let rules = vec![
-        Of::BindingRule(rule("role", "ops", "")),
-        Of::BindingRule(rule("role", "gone", "")),
-        Of::BindingRule(other),
+        AclItem::BindingRule(rule("role", "ops", "")),
+        AclItem::BindingRule(rule("role", "gone", "")),
+        AclItem::BindingRule(other),
     ];
     set(
         &store,
         5,
         vec![
-            Of::AuthMethod(method("m")),
-            Of::AuthMethod(method("other")),
-            Of::Role(role),
+            AclItem::AuthMethod(method("m")),
+            AclItem::AuthMethod(method("other")),
+            AclItem::Role(role),
         ],
     );
     assert_eq!(set(&store, 6, rules), "");
 
     let config = config_of(json!({}), &ed(1).pem());
-    let of = |method: &AuthMethod, meta: &BTreeMap<String, String>| {
+    let token_for = |method: &AuthMethod, meta: &BTreeMap<String, String>| {
         token(
             &store.state(),
             method,
@@ -845,7 +858,7 @@ fn a_login_gives_what_the_rules_of_its_method_give() {
             "dc1",
         )
     };
-    let made = of(&method("m"), &BTreeMap::new()).unwrap();
+    let made = token_for(&method("m"), &BTreeMap::new()).unwrap();
     assert_eq!(
         (made.roles[0].id.as_str(), made.roles.len(), made.local),
         ("r1", 1, true)
@@ -869,7 +882,7 @@ fn a_login_gives_what_the_rules_of_its_method_give() {
         ("b".to_owned(), "<2>".to_owned()),
         ("a".to_owned(), "1".to_owned()),
     ]);
-    let made = of(&global, &meta).unwrap();
+    let made = token_for(&global, &meta).unwrap();
     assert_eq!(
         (made.local, made.expiration_ttl_ns),
         (false, 300_000_000_000)
@@ -879,8 +892,8 @@ fn a_login_gives_what_the_rules_of_its_method_give() {
         r#"token created via login: {"a":"1","b":"\u003c2\u003e"}"#
     );
     let long = BTreeMap::from([("a".to_owned(), "x".repeat(5000))]);
-    assert_eq!(of(&global, &long), Err(LoginError::Meta));
-    assert_eq!(of(&method("none"), &meta), Err(LoginError::Nothing));
+    assert_eq!(token_for(&global, &long), Err(LoginError::Meta));
+    assert_eq!(token_for(&method("none"), &meta), Err(LoginError::Nothing));
 }
 
 #[test]
@@ -889,7 +902,7 @@ fn what_a_method_made_goes_with_it() {
     let token = |id: &str, method: &str, origin: &str| {
         let accessor_id = id.to_owned();
         let secret_id = format!("secret {id}");
-        Of::Token(Token {
+        AclItem::Token(Token {
             accessor_id,
             secret_id,
             auth_method: method.into(),
@@ -902,8 +915,8 @@ fn what_a_method_made_goes_with_it() {
         &store,
         5,
         vec![
-            Of::AuthMethod(method("Mine")),
-            Of::AuthMethod(method("other")),
+            AclItem::AuthMethod(method("Mine")),
+            AclItem::AuthMethod(method("other")),
         ],
     );
     let mine = BindingRule {
@@ -917,7 +930,7 @@ fn what_a_method_made_goes_with_it() {
     set(
         &store,
         6,
-        vec![Of::BindingRule(mine), Of::BindingRule(others)],
+        vec![AclItem::BindingRule(mine), AclItem::BindingRule(others)],
     );
     let tokens = vec![
         token("1", "Mine", ""),
@@ -927,12 +940,12 @@ fn what_a_method_made_goes_with_it() {
     ];
     assert_eq!(set(&store, 7, tokens), "");
 
-    let of = Ref {
+    let target = Ref {
         kind: Kind::AuthMethod.into(),
         id: "mine".into(),
     };
     let change = Change {
-        delete: vec![of],
+        delete: vec![target],
         ..Change::default()
     };
     store.apply(
@@ -972,7 +985,7 @@ fn what_a_method_made_goes_with_it() {
         ..rule("service", "c", "")
     };
     assert_eq!(
-        set(&store, 10, vec![Of::BindingRule(late)]),
+        set(&store, 10, vec![AclItem::BindingRule(late)]),
         "cannot find auth method with name \"Mine\""
     );
 }
@@ -980,8 +993,12 @@ fn what_a_method_made_goes_with_it() {
 #[test]
 fn snapshots_hold_methods_and_rules() {
     let store = Store::new();
-    set(&store, 5, vec![Of::AuthMethod(method("m"))]);
-    set(&store, 6, vec![Of::BindingRule(rule("service", "a", ""))]);
+    set(&store, 5, vec![AclItem::AuthMethod(method("m"))]);
+    set(
+        &store,
+        6,
+        vec![AclItem::BindingRule(rule("service", "a", ""))],
+    );
     let mut bytes = Vec::new();
     Store::write_snapshot(&store.state(), &mut bytes).unwrap();
     let other = Store::new();

@@ -62,7 +62,7 @@ impl Default for Options {
 }
 
 /// Work for the writer's thread.
-enum Job {
+enum WriterRequest {
     Append {
         entries: Vec<(LogId, Vec<u8>)>,
         done: IOFlushed<Types>,
@@ -86,7 +86,7 @@ enum Job {
 struct Shared {
     memory: Mutex<Memory>,
     files: Mutex<Vec<Segment>>,
-    jobs: mpsc::Sender<Job>,
+    jobs: mpsc::Sender<WriterRequest>,
     /// Limits the append jobs in the queue.
     append_slots: Arc<Semaphore>,
     /// Whether the writer is idle and only looks at the commit index when a job wakes it.
@@ -192,7 +192,7 @@ impl Log {
 
     /// Writes and syncs the queued jobs and ends the thread.
     pub async fn close(&self) {
-        let _ = self.0.jobs.send(Job::Stop);
+        let _ = self.0.jobs.send(WriterRequest::Stop);
         let thread = self.0.thread.lock().take();
         if let Some(thread) = thread {
             let _ = tokio::task::spawn_blocking(move || thread.join()).await;
@@ -201,7 +201,7 @@ impl Log {
 
     async fn record(&self, kind: Kind, payload: Vec<u8>) -> io::Result<()> {
         let (done, finished) = oneshot::channel();
-        self.send(Job::Record {
+        self.send(WriterRequest::Record {
             kind,
             payload,
             done: Some(done),
@@ -209,7 +209,7 @@ impl Log {
         finished.await.map_err(|_| closed())?
     }
 
-    fn send(&self, job: Job) -> io::Result<()> {
+    fn send(&self, job: WriterRequest) -> io::Result<()> {
         self.0.jobs.send(job).map_err(|_| closed())
     }
 
@@ -355,7 +355,7 @@ impl RaftLogStorage<Types> for Log {
         // Written with the next job; waking the thread each time would cost more than the rest of a
         // write.
         if self.0.is_idle.swap(false, Ordering::SeqCst) {
-            self.send(Job::Committed)
+            self.send(WriterRequest::Committed)
         } else {
             Ok(())
         }
@@ -398,7 +398,7 @@ impl RaftLogStorage<Types> for Log {
                 memory.push(entry, None).map_err(io::Error::other)?;
             }
         }
-        self.send(Job::Append {
+        self.send(WriterRequest::Append {
             entries: encoded,
             done: callback,
             _permit: permit,
@@ -413,7 +413,7 @@ impl RaftLogStorage<Types> for Log {
 
     async fn purge(&mut self, id: LogId) -> io::Result<()> {
         self.0.memory.lock().purge(id);
-        self.send(Job::Purge(id))
+        self.send(WriterRequest::Purge(id))
     }
 }
 
@@ -462,9 +462,9 @@ impl Batch {
         self.records.push((kind, id, payload));
     }
 
-    fn add(&mut self, job: Job) {
+    fn add(&mut self, job: WriterRequest) {
         match job {
-            Job::Append {
+            WriterRequest::Append {
                 entries,
                 done,
                 _permit,
@@ -475,7 +475,7 @@ impl Batch {
                 self.done.push(Completion::Appended(done));
                 self.permits.push(_permit);
             }
-            Job::Record {
+            WriterRequest::Record {
                 kind,
                 payload,
                 done,
@@ -483,19 +483,23 @@ impl Batch {
                 self.push(kind, None, payload);
                 self.done.extend(done.map(Completion::Synced));
             }
-            Job::Committed => {}
-            Job::Purge(id) => {
+            WriterRequest::Committed => {}
+            WriterRequest::Purge(id) => {
                 self.push(Kind::Purge, None, encode_position(Some(&id)));
                 self.purge = Some(id);
             }
-            Job::Stop => self.stop = true,
+            WriterRequest::Stop => self.stop = true,
         }
     }
 }
 
 impl Writer {
     /// Writes batches of jobs until the log is closed or dropped.
-    fn run(mut self, queue: &mpsc::Receiver<Job>, shared: impl Fn() -> Option<Arc<Shared>>) {
+    fn run(
+        mut self,
+        queue: &mpsc::Receiver<WriterRequest>,
+        shared: impl Fn() -> Option<Arc<Shared>>,
+    ) {
         let mut failed: Option<String> = None;
         let mut idle = false;
         loop {

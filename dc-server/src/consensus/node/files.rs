@@ -115,21 +115,24 @@ fn encode_owner(id: u64, uuid: &str) -> String {
 fn read_owner(dir: &Path, text: &str, uuid: &str) -> Result<u64, OpenError> {
     let mut words = text.split_whitespace();
     let id = words.next().and_then(|id| id.parse().ok());
-    let of = words.next();
+    let owner_uuid = words.next();
     if words.next().is_some()
-        && text != encode_owner(id.unwrap_or_default(), of.unwrap_or_default())
+        && text != encode_owner(id.unwrap_or_default(), owner_uuid.unwrap_or_default())
     {
         return Err(OpenError::NotWhole {
             dir: dir.to_owned(),
             missing: "a sound name of its owner (owner)",
         });
     }
-    let ours = of.map_or_else(|| id.is_some() && id == raft_id(uuid), |of| of == uuid);
+    let ours = owner_uuid.map_or_else(
+        || id.is_some() && id == raft_id(uuid),
+        |owner_uuid| owner_uuid == uuid,
+    );
     match id.filter(|_| ours) {
         Some(id) => Ok(id),
         None => Err(OpenError::Identity {
             dir: dir.to_owned(),
-            found: of.unwrap_or_else(|| text.trim()).to_owned(),
+            found: owner_uuid.unwrap_or_else(|| text.trim()).to_owned(),
             own: uuid.to_owned(),
         }),
     }

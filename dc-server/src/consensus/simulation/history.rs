@@ -248,7 +248,7 @@ impl History {
         let other = applied
             .into_iter()
             .chain([metrics.vote.leader_id])
-            .find(|of| of.node_id != member.consensus.id());
+            .find(|writer| writer.node_id != member.consensus.id());
         other.map(|other| format!("leads in term {term} with a vote or an entry of {other}"))
     }
 

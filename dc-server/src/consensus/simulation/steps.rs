@@ -214,7 +214,7 @@ impl Recorded {
         let matched = self
             .acknowledged
             .get(&before.term)
-            .and_then(|of| of.get(&id))
+            .and_then(|by_server| by_server.get(&id))
             .copied()
             .unwrap_or_default();
         let known = Known {
@@ -318,7 +318,8 @@ impl Recorded {
         let purged = consensus.membership();
         let (since, membership) =
             in_log.unwrap_or_else(|| (*purged.log_id(), purged.membership().clone()));
-        let (since, (index, of)) = (position_of(since), position_of(log.positions().committed));
+        let (since, (index, committed_term)) =
+            (position_of(since), position_of(log.positions().committed));
         if leader.term != term {
             return;
         }
@@ -344,7 +345,7 @@ impl Recorded {
                     granted,
                 });
             }
-            if seen != Some(index) && of == term && since.0 <= index {
+            if seen != Some(index) && committed_term == term && since.0 <= index {
                 self.steps.push(Step::Committed {
                     id,
                     voters: voters.clone(),

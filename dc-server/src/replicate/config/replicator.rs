@@ -36,7 +36,7 @@ impl ConfigReplica {
         let confirmed = self.confirmed.lock();
         let at = confirmed
             .as_ref()
-            .filter(|(of, _)| of == primary)
+            .filter(|(source, _)| source == primary)
             .map(|(_, at)| at);
         let age_ms = at.map_or(0, |at| {
             u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)

@@ -8,7 +8,7 @@ use causeway_proto::kv::Entry;
 use causeway_proto::name::is_reserved_key;
 use causeway_proto::txn::{KvOp, Op, TxnRequest, op};
 
-use super::Job;
+use super::ReplicatedPrefix;
 use crate::store::{MAX_KEY_BYTES, MAX_TXN_OPS};
 
 /// Bytes of values in one transaction, unless a single value is larger.
@@ -45,7 +45,7 @@ impl Changes {
 /// Computes the changes from the local entries below the target to those of the source. Equal
 /// values are not written again, and keys missing at the source are deleted. Locks belong to one
 /// datacenter and are not copied.
-pub fn changes(job: &Job, source: &[Entry], local: &[Arc<Entry>]) -> Changes {
+pub fn changes(prefix: &ReplicatedPrefix, source: &[Entry], local: &[Arc<Entry>]) -> Changes {
     let mut gone: BTreeMap<&str, &Entry> =
         local.iter().map(|e| (e.key.as_str(), e.as_ref())).collect();
     let mut out = Changes::default();
@@ -72,10 +72,10 @@ pub fn changes(job: &Job, source: &[Entry], local: &[Arc<Entry>]) -> Changes {
 
     for entry in source {
         // Ignores keys outside of the requested prefix.
-        let Some(rest) = entry.key.strip_prefix(job.source.as_str()) else {
+        let Some(rest) = entry.key.strip_prefix(prefix.source.as_str()) else {
             continue;
         };
-        let key = format!("{}{rest}", job.target);
+        let key = format!("{}{rest}", prefix.target);
         if key.is_empty() || key.len() > MAX_KEY_BYTES || is_reserved_key(&key) {
             out.skipped += 1;
             continue;
@@ -122,12 +122,12 @@ mod tests {
 
     use super::*;
 
-    fn job() -> Job {
-        Job {
+    fn prefix() -> ReplicatedPrefix {
+        ReplicatedPrefix {
             from: "dc2".into(),
             source: "shared/".into(),
             target: "copy/".into(),
-            ..Job::default()
+            ..ReplicatedPrefix::default()
         }
     }
 
@@ -165,7 +165,7 @@ mod tests {
             entry("copy/c", "3"),
         ]
         .map(Arc::new);
-        let changes = changes(&job(), &source, &local);
+        let changes = changes(&prefix(), &source, &local);
         assert_eq!(verbs(&changes), ["set copy/b", "delete copy/c"]);
         assert_eq!((changes.set, changes.deleted, changes.skipped), (1, 1, 0));
     }
@@ -175,7 +175,7 @@ mod tests {
         let source: Vec<_> = (0..200)
             .map(|i| entry(&format!("shared/{i:03}"), "v"))
             .collect();
-        let got = changes(&job(), &source, &[]);
+        let got = changes(&prefix(), &source, &[]);
         assert_eq!(
             got.batches.iter().map(|b| b.ops.len()).collect::<Vec<_>>(),
             [128, 72]
@@ -183,10 +183,10 @@ mod tests {
         let large: Vec<_> = (0..3)
             .map(|i| entry(&format!("shared/{i}"), &"v".repeat(200 << 10)))
             .collect();
-        assert_eq!(changes(&job(), &large, &[]).batches.len(), 3);
+        assert_eq!(changes(&prefix(), &large, &[]).batches.len(), 3);
         let long = [entry(&format!("shared/{}", "k".repeat(MAX_KEY_BYTES)), "v")];
         assert_eq!(
-            changes(&job(), &long, &[]),
+            changes(&prefix(), &long, &[]),
             Changes {
                 skipped: 1,
                 ..Changes::default()
@@ -199,11 +199,11 @@ mod tests {
         let small: Vec<_> = (0..64)
             .map(|i| entry(&format!("shared/{i}"), "v"))
             .collect();
-        assert!(changes(&job(), &small, &[]).throttle() < Duration::from_millis(20));
+        assert!(changes(&prefix(), &small, &[]).throttle() < Duration::from_millis(20));
         let large: Vec<_> = (0..32)
             .map(|i| entry(&format!("shared/{i}"), &"v".repeat(512 << 10)))
             .collect();
-        let first = changes(&job(), &large, &[]);
+        let first = changes(&prefix(), &large, &[]);
         assert!(
             (4000..4100).contains(&first.throttle().as_millis()),
             "{:?}",
@@ -213,14 +213,14 @@ mod tests {
             .map(|i| entry(&format!("shared/{i}"), ""))
             .collect();
         assert_eq!(
-            changes(&job(), &many, &[]).throttle(),
+            changes(&prefix(), &many, &[]).throttle(),
             Duration::from_secs(4)
         );
         let same: Vec<_> = small
             .iter()
             .map(|e| Arc::new(entry(&e.key.replace("shared/", "copy/"), "v")))
             .collect();
-        assert_eq!(changes(&job(), &small, &same).throttle(), Duration::ZERO);
+        assert_eq!(changes(&prefix(), &small, &same).throttle(), Duration::ZERO);
     }
 
     /// Whatever both sides contain, the changes make them equal; after that there are no changes.
@@ -247,7 +247,7 @@ mod tests {
             let arcs = |local: &BTreeMap<String, Entry>| {
                 local.values().cloned().map(Arc::new).collect::<Vec<_>>()
             };
-            for op in changes(&job(), &source, &arcs(&local))
+            for op in changes(&prefix(), &source, &arcs(&local))
                 .batches
                 .into_iter()
                 .flat_map(|b| b.ops)
@@ -278,7 +278,10 @@ mod tests {
                 want.iter().all(|w| got.contains(w)) && want.len() == got.len(),
                 "seed {seed} round {round}"
             );
-            assert_eq!(changes(&job(), &source, &arcs(&local)), Changes::default());
+            assert_eq!(
+                changes(&prefix(), &source, &arcs(&local)),
+                Changes::default()
+            );
         }
     }
 }

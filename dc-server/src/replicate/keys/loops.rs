@@ -1,12 +1,12 @@
 //! Detects replication loops. Pure.
 //!
-//! Each datacenter publishes its replications. The search follows them backwards from a job's
+//! Each datacenter publishes its replications. The search follows them backwards from a prefix's
 //! source, over any number of datacenters: what feeds this prefix there, and what feeds that. If it
-//! returns to the job itself, every change would circulate forever.
+//! returns to the prefix itself, every change would circulate forever.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Job;
+use super::ReplicatedPrefix;
 
 /// Result of a search.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,36 +24,36 @@ pub fn overlap(a: &str, b: &str) -> bool {
     a.starts_with(b) || b.starts_with(a)
 }
 
-/// Searches for a loop behind `job` of the datacenter `own`. `jobs`: its replications; `known`:
+/// Searches for a loop behind `prefix` of the datacenter `own`. `prefixes`: its replications; `known`:
 /// those of the others.
-pub fn trace(own: &str, job: &Job, jobs: &[Job], known: &BTreeMap<String, Vec<Job>>) -> Trace {
+pub fn trace(
+    own: &str,
+    prefix: &ReplicatedPrefix,
+    prefixes: &[ReplicatedPrefix],
+    known: &BTreeMap<String, Vec<ReplicatedPrefix>>,
+) -> Trace {
     let mut seen = BTreeSet::new();
     let mut open = vec![(
-        job.from.clone(),
-        job.source.clone(),
-        vec![own.to_owned(), job.from.clone()],
+        prefix.from.clone(),
+        prefix.source.clone(),
+        vec![own.to_owned(), prefix.from.clone()],
     )];
-    while let Some((dc, prefix, path)) = open.pop() {
+    while let Some((dc, fed, path)) = open.pop() {
         let there = if dc == own {
-            jobs
+            prefixes
         } else {
             match known.get(&dc) {
-                Some(jobs) => jobs,
+                Some(prefixes) => prefixes,
                 None => return Trace::Query(dc),
             }
         };
 
-        for feeder in there
-            .iter()
-            .filter(|feeder| overlap(&feeder.target, &prefix))
-        {
-            if dc == own && feeder == job {
+        for feeder in there.iter().filter(|feeder| overlap(&feeder.target, &fed)) {
+            if dc == own && feeder == prefix {
                 return Trace::Loop(path);
             }
             // The narrower of the two prefixes, as it is named at the feeder's source.
-            let rest = prefix
-                .strip_prefix(feeder.target.as_str())
-                .unwrap_or_default();
+            let rest = fed.strip_prefix(feeder.target.as_str()).unwrap_or_default();
             let next = format!("{}{rest}", feeder.source);
             if seen.insert((dc.clone(), feeder.clone(), next.clone())) && seen.len() < 1024 {
                 let mut path = path.clone();
@@ -69,69 +69,75 @@ pub fn trace(own: &str, job: &Job, jobs: &[Job], known: &BTreeMap<String, Vec<Jo
 mod tests {
     use super::*;
 
-    fn job(from: &str, source: &str, target: &str) -> Job {
-        Job {
+    fn prefix(from: &str, source: &str, target: &str) -> ReplicatedPrefix {
+        ReplicatedPrefix {
             from: from.into(),
             source: source.into(),
             target: target.into(),
-            ..Job::default()
+            ..ReplicatedPrefix::default()
         }
     }
 
-    fn known(all: &[(&str, &[Job])]) -> BTreeMap<String, Vec<Job>> {
+    fn known(all: &[(&str, &[ReplicatedPrefix])]) -> BTreeMap<String, Vec<ReplicatedPrefix>> {
         all.iter()
-            .map(|(dc, jobs)| ((*dc).to_owned(), jobs.to_vec()))
+            .map(|(dc, prefixes)| ((*dc).to_owned(), prefixes.to_vec()))
             .collect()
     }
 
-    fn of(mine: &Job, others: &[(&str, &[Job])]) -> Trace {
+    fn trace_among(mine: &ReplicatedPrefix, others: &[(&str, &[ReplicatedPrefix])]) -> Trace {
         trace("dc1", mine, std::slice::from_ref(mine), &known(others))
     }
 
     #[test]
     fn there_and_back_is_a_loop_overlapping_or_not() {
-        let mine = job("dc2", "p/", "p/");
+        let mine = prefix("dc2", "p/", "p/");
         let path = Trace::Loop(vec!["dc1".into(), "dc2".into(), "dc1".into()]);
-        assert_eq!(of(&mine, &[("dc2", &[job("dc1", "p/", "p/")])]), path);
         assert_eq!(
-            of(&mine, &[("dc2", &[job("dc1", "p/a/", "p/a/")])]),
+            trace_among(&mine, &[("dc2", &[prefix("dc1", "p/", "p/")])]),
+            path
+        );
+        assert_eq!(
+            trace_among(&mine, &[("dc2", &[prefix("dc1", "p/a/", "p/a/")])]),
             path,
             "a part of it"
         );
         assert_eq!(
-            of(&mine, &[("dc2", &[job("dc1", "", "")])]),
+            trace_among(&mine, &[("dc2", &[prefix("dc1", "", "")])]),
             path,
             "the whole that holds it"
         );
         assert_eq!(
-            of(&mine, &[("dc2", &[job("dc1", "q/", "q/")])]),
+            trace_among(&mine, &[("dc2", &[prefix("dc1", "q/", "q/")])]),
             Trace::Clear
         );
         assert_eq!(
-            of(&mine, &[("dc2", &[job("dc1", "other/", "p/x/")])]),
+            trace_among(&mine, &[("dc2", &[prefix("dc1", "other/", "p/x/")])]),
             Trace::Clear,
             "from another prefix of ours"
         );
         assert_eq!(
-            of(&mine, &[("dc2", &[job("dc3", "p/", "p/")]), ("dc3", &[])]),
+            trace_among(
+                &mine,
+                &[("dc2", &[prefix("dc3", "p/", "p/")]), ("dc3", &[])]
+            ),
             Trace::Clear,
             "a chain"
         );
-        assert_eq!(of(&mine, &[]), Trace::Query("dc2".into()));
+        assert_eq!(trace_among(&mine, &[]), Trace::Query("dc2".into()));
     }
 
     #[test]
     fn loops_over_many_sites_and_other_names_are_found() {
-        let mine = job("dc2", "a/", "b/");
-        let others: &[(&str, &[Job])] = &[
-            ("dc2", &[job("dc3", "c/", "a/")]),
-            ("dc3", &[job("dc1", "b/", "c/")]),
+        let mine = prefix("dc2", "a/", "b/");
+        let others: &[(&str, &[ReplicatedPrefix])] = &[
+            ("dc2", &[prefix("dc3", "c/", "a/")]),
+            ("dc3", &[prefix("dc1", "b/", "c/")]),
         ];
-        assert!(matches!(of(&mine, others), Trace::Loop(path) if path.len() == 4));
-        assert_eq!(of(&mine, &others[..1]), Trace::Query("dc3".into()));
+        assert!(matches!(trace_among(&mine, others), Trace::Loop(path) if path.len() == 4));
+        assert_eq!(trace_among(&mine, &others[..1]), Trace::Query("dc3".into()));
         // dc3 copies something else from us than we copy from it.
         assert_eq!(
-            of(&mine, &[others[0], ("dc3", &[job("dc1", "x/", "c/")])]),
+            trace_among(&mine, &[others[0], ("dc3", &[prefix("dc1", "x/", "c/")])]),
             Trace::Clear
         );
     }
@@ -140,10 +146,13 @@ mod tests {
     fn narrow_ways_through_wide_jobs_are_followed_by_name() {
         // We copy p/x/ from dc2, which copies all of p/ from our q/: they overlap only if we write
         // below q/x/.
-        let wide: &[(&str, &[Job])] = &[("dc2", &[job("dc1", "q/", "p/")])];
-        assert_eq!(of(&job("dc2", "p/x/", "q/y/"), wide), Trace::Clear);
+        let wide: &[(&str, &[ReplicatedPrefix])] = &[("dc2", &[prefix("dc1", "q/", "p/")])];
+        assert_eq!(
+            trace_among(&prefix("dc2", "p/x/", "q/y/"), wide),
+            Trace::Clear
+        );
         assert!(matches!(
-            of(&job("dc2", "p/x/", "q/x/"), wide),
+            trace_among(&prefix("dc2", "p/x/", "q/x/"), wide),
             Trace::Loop(_)
         ));
     }
@@ -151,16 +160,16 @@ mod tests {
     /// The search ends even if there is a loop among other datacenters, which is not reported here.
     #[test]
     fn a_loop_elsewhere_ends() {
-        let mine = job("dc2", "p/", "p/");
-        let others: &[(&str, &[Job])] = &[
-            ("dc2", &[job("dc3", "p/", "p/")]),
-            ("dc3", &[job("dc2", "p/", "p/")]),
+        let mine = prefix("dc2", "p/", "p/");
+        let others: &[(&str, &[ReplicatedPrefix])] = &[
+            ("dc2", &[prefix("dc3", "p/", "p/")]),
+            ("dc3", &[prefix("dc2", "p/", "p/")]),
         ];
-        assert_eq!(of(&mine, others), Trace::Clear);
-        let growing: &[(&str, &[Job])] = &[
-            ("dc2", &[job("dc3", "p/p/", "p/")]),
-            ("dc3", &[job("dc2", "p/", "p/")]),
+        assert_eq!(trace_among(&mine, others), Trace::Clear);
+        let growing: &[(&str, &[ReplicatedPrefix])] = &[
+            ("dc2", &[prefix("dc3", "p/p/", "p/")]),
+            ("dc3", &[prefix("dc2", "p/", "p/")]),
         ];
-        assert_eq!(of(&mine, growing), Trace::Clear);
+        assert_eq!(trace_among(&mine, growing), Trace::Clear);
     }
 }

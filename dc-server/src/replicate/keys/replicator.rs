@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_proto::command::{Command, Outcome, command};
-use causeway_proto::jobs;
+use causeway_proto::jobs::Job;
 use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::kv::{Entry, ListRequest};
 use causeway_proto::meta::{Meta, ResponseMeta};
@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::Status;
 
-use super::Job;
+use super::ReplicatedPrefix;
 use super::changes::changes;
 use super::loops::{Trace, overlap, trace};
 use crate::continuity::{Continuity, is_hold};
@@ -56,8 +56,8 @@ struct Report {
 
 #[derive(Debug)]
 struct Inner {
-    jobs: watch::Sender<Arc<Vec<Job>>>,
-    reports: Mutex<BTreeMap<Job, Report>>,
+    prefixes: watch::Sender<Arc<Vec<ReplicatedPrefix>>>,
+    reports: Mutex<BTreeMap<ReplicatedPrefix, Report>>,
 }
 
 /// The replicated prefixes, shared by the leader's task, the services and configuration reloads.
@@ -66,54 +66,54 @@ pub struct ReplicatedPrefixes(Arc<Inner>);
 
 impl ReplicatedPrefixes {
     /// Replicates these prefixes.
-    pub fn new(jobs: Vec<Job>) -> Self {
+    pub fn new(prefixes: Vec<ReplicatedPrefix>) -> Self {
         Self(Arc::new(Inner {
-            jobs: watch::Sender::new(Arc::new(jobs)),
+            prefixes: watch::Sender::new(Arc::new(prefixes)),
             reports: Mutex::default(),
         }))
     }
 
     /// Replaces the prefixes. Keys that were copied below a removed one stay, as keys of this
     /// datacenter.
-    pub fn set(&self, jobs: Vec<Job>) {
-        self.0.jobs.send_if_modified(|current| {
-            let changed = **current != jobs;
+    pub fn set(&self, prefixes: Vec<ReplicatedPrefix>) {
+        self.0.prefixes.send_if_modified(|current| {
+            let changed = **current != prefixes;
             if changed {
-                *current = Arc::new(jobs);
+                *current = Arc::new(prefixes);
             }
             changed
         });
     }
 
-    fn reports(&self) -> MutexGuard<'_, BTreeMap<Job, Report>> {
+    fn reports(&self) -> MutexGuard<'_, BTreeMap<ReplicatedPrefix, Report>> {
         self.0.reports.lock()
     }
 
     /// The replication to whose target a write of this datacenter belongs. `tree`: the write
     /// affects all keys with this prefix.
-    pub fn find(&self, key: &str, tree: bool) -> Option<Job> {
-        let jobs = self.0.jobs.borrow();
-        let job = jobs
-            .iter()
-            .find(|job| key.starts_with(&job.target) || (tree && overlap(key, &job.target)))?;
+    pub fn find(&self, key: &str, tree: bool) -> Option<ReplicatedPrefix> {
+        let prefixes = self.0.prefixes.borrow();
+        let prefix = prefixes.iter().find(|prefix| {
+            key.starts_with(&prefix.target) || (tree && overlap(key, &prefix.target))
+        })?;
         // A refused replication writes nothing, so it does not block writes.
         let idle = self
             .reports()
-            .get(job)
+            .get(prefix)
             .is_some_and(|report| report.state == "loop");
-        (!idle).then(|| job.clone())
+        (!idle).then(|| prefix.clone())
     }
 
     /// State of each replication; beyond the configuration, only the leader knows it.
     pub fn status(&self, datacenter: &str) -> ReplicationReply {
-        let jobs = self.0.jobs.borrow().clone();
+        let prefixes = self.0.prefixes.borrow().clone();
         let reports = self.reports();
-        let shown = |job: &Job| {
-            let report = reports.get(job).cloned().unwrap_or_default();
+        let shown = |prefix: &ReplicatedPrefix| {
+            let report = reports.get(prefix).cloned().unwrap_or_default();
             Replication {
-                from: job.from.clone(),
-                source: job.source.clone(),
-                target: job.target.clone(),
+                from: prefix.from.clone(),
+                source: prefix.source.clone(),
+                target: prefix.target.clone(),
                 state: report.state.to_owned(),
                 error: report.error,
                 index: report.index,
@@ -127,7 +127,7 @@ impl ReplicatedPrefixes {
         };
         ReplicationReply {
             datacenter: datacenter.to_owned(),
-            copies: jobs.iter().map(shown).collect(),
+            copies: prefixes.iter().map(shown).collect(),
         }
     }
 }
@@ -145,49 +145,49 @@ pub struct Replicator {
     pub gateways: Gateways,
     /// Own datacenter.
     pub datacenter: String,
-    /// Whether calls to a datacenter get a token if the job has none; `None`: access control is
+    /// Whether calls to a datacenter get a token if the prefix has none; `None`: access control is
     /// off.
     pub has_token_for: Option<HasToken>,
 }
 
-fn secret(job: &Job) -> Option<String> {
-    job.token.get().map(str::to_owned)
+fn secret(prefix: &ReplicatedPrefix) -> Option<String> {
+    prefix.token.get().map(str::to_owned)
 }
 
 impl Replicator {
-    /// Whether calls of this job carry no token at all.
-    fn lacks_token(&self, job: &Job) -> bool {
-        job.token.get().is_none()
+    /// Whether calls of this prefix carry no token at all.
+    fn lacks_token(&self, prefix: &ReplicatedPrefix) -> bool {
+        prefix.token.get().is_none()
             && self
                 .has_token_for
                 .as_ref()
-                .is_some_and(|has| !has(&job.from))
+                .is_some_and(|has| !has(&prefix.from))
     }
 
     /// Runs while this server leads, until dropped. `propose` writes a command to the log. Reports
     /// each try to `duty`.
-    pub async fn run<F>(&self, duty: &jobs::Job, propose: impl Fn(Command) -> F)
+    pub async fn run<F>(&self, duty: &Job, propose: impl Fn(Command) -> F)
     where
         F: Future<Output = Result<Outcome, Status>>,
     {
-        let mut jobs = self.copies.0.jobs.subscribe();
+        let mut prefixes = self.copies.0.prefixes.subscribe();
         loop {
-            let current = jobs.borrow_and_update().clone();
+            let current = prefixes.borrow_and_update().clone();
             self.copies.reports().clear();
             let follow = current
                 .iter()
-                .map(|job| self.follow(job, &current, duty, &propose));
+                .map(|prefix| self.follow(prefix, &current, duty, &propose));
             let follow = futures::future::join_all(follow);
             tokio::select! {
-                _ = follow => if jobs.changed().await.is_err() { return },
-                changed = jobs.changed() => if changed.is_err() { return },
+                _ = follow => if prefixes.changed().await.is_err() { return },
+                changed = prefixes.changed() => if changed.is_err() { return },
             }
         }
     }
 
-    fn update_report(&self, job: &Job, change: impl FnOnce(&mut Report)) {
+    fn update_report(&self, prefix: &ReplicatedPrefix, change: impl FnOnce(&mut Report)) {
         let mut reports = self.copies.reports();
-        let report = reports.entry(job.clone()).or_insert_with(|| Report {
+        let report = reports.entry(prefix.clone()).or_insert_with(|| Report {
             state: "starting",
             ..Report::default()
         });
@@ -196,37 +196,38 @@ impl Replicator {
             .synced
             .map_or(f64::NAN, |at| at.elapsed().as_secs_f64());
         let label = |name: &'static str, value: &str| metrics::Label::new(name, value.to_owned());
-        let labels = vec![label("from", &job.from), label("prefix", &job.target)];
+        let labels = vec![label("from", &prefix.from), label("prefix", &prefix.target)];
         metrics::gauge!("causeway_replication_lag_seconds", labels.clone()).set(lag);
         metrics::gauge!("causeway_replication_index", labels).set(report.index as f64);
     }
 
     async fn follow<F>(
         &self,
-        job: &Job,
-        jobs: &[Job],
-        duty: &jobs::Job,
+        prefix: &ReplicatedPrefix,
+        prefixes: &[ReplicatedPrefix],
+        duty: &Job,
         propose: &impl Fn(Command) -> F,
     ) where
         F: Future<Output = Result<Outcome, Status>>,
     {
-        // The checksum tells jobs apart without showing the source the prefix that is used here.
-        let checksum =
-            crc32fast::hash(format!("{:?}", (&job.from, &job.source, &job.target)).as_bytes());
-        let list = format!("keys {:.100} ({checksum:08x})", job.source);
-        let follower = &Follower::new(&self.continuity, &self.gateways, &list, &job.from, None);
+        // The checksum tells prefixes apart without showing the source the prefix that is used here.
+        let checksum = crc32fast::hash(
+            format!("{:?}", (&prefix.from, &prefix.source, &prefix.target)).as_bytes(),
+        );
+        let list = format!("keys {:.100} ({checksum:08x})", prefix.source);
+        let follower = &Follower::new(&self.continuity, &self.gateways, &list, &prefix.from, None);
         let propose = &|command| async move {
             let late = || Reason::Deadline.status("writing the replicated keys timed out");
             timeout(RESPONSE_TIMEOUT, propose(command))
                 .await
                 .map_err(|_| late())?
         };
-        self.update_report(job, |_| {});
-        let lacks_token = self.lacks_token(job);
+        self.update_report(prefix, |_| {});
+        let lacks_token = self.lacks_token(prefix);
         if lacks_token {
             tracing::warn!(
-                from = job.from,
-                prefix = job.source,
+                from = prefix.from,
+                prefix = prefix.source,
                 advice = TOKEN_HINT,
                 "kv_replication has no token"
             );
@@ -239,14 +240,14 @@ impl Replicator {
                 .lock()
                 .is_none_or(|at| at.elapsed() >= LOOP_SEARCH_INTERVAL)
             {
-                let found = self.find_loop(job, jobs).await;
+                let found = self.find_loop(prefix, prefixes).await;
                 *searched.lock() = found.is_none().then(Instant::now);
                 if let Some(path) = found {
                     return Err(Reason::Refused.status(format!(
-                        "replication loop for {} ({}): nothing is copied; remove one of the blocks from kv_replication", job.target, path.join(" <- "))));
+                        "replication loop for {} ({}): nothing is copied; remove one of the blocks from kv_replication", prefix.target, path.join(" <- "))));
                 }
             }
-            let result = self.replicate_once(follower, job, after, propose).await;
+            let result = self.replicate_once(follower, prefix, after, propose).await;
             result.map_err(|status| match Reason::from_status(&status) {
                 Reason::Denied if lacks_token => {
                     Reason::Denied.status(format!("{} ({TOKEN_HINT})", status.message()))
@@ -262,7 +263,7 @@ impl Replicator {
                 Reason::Denied => "refused",
                 _ => "behind",
             };
-            self.update_report(job, |report| {
+            self.update_report(prefix, |report| {
                 (report.state, report.error) = (state, status.message().to_owned())
             });
         };
@@ -273,7 +274,7 @@ impl Replicator {
     async fn replicate_once<F>(
         &self,
         follower: &Follower<'_>,
-        job: &Job,
+        prefix: &ReplicatedPrefix,
         after: u64,
         propose: &impl Fn(Command) -> F,
     ) -> Result<Round, Status>
@@ -281,11 +282,11 @@ impl Replicator {
         F: Future<Output = Result<Outcome, Status>>,
     {
         let meta = Meta {
-            token: secret(job),
-            ..blocking_read(&job.from, after, BLOCKING_QUERY_WAIT)
+            token: secret(prefix),
+            ..blocking_read(&prefix.from, after, BLOCKING_QUERY_WAIT)
         };
         let list = ListRequest {
-            prefix: job.source.clone(),
+            prefix: prefix.source.clone(),
         };
         let answer = follower
             .gateways
@@ -302,11 +303,11 @@ impl Replicator {
         source.retain(|entry| !is_reserved_key(&entry.key));
 
         let received_at = Instant::now();
-        let local = follower.store().state().kv_list(&job.target).0;
-        let changes = changes(job, &source, &local);
+        let local = follower.store().state().kv_list(&prefix.target).0;
+        let changes = changes(prefix, &source, &local);
         let rest = changes.throttle();
         if !changes.batches.is_empty() && after > 0 {
-            self.update_report(job, |report| report.state = "behind");
+            self.update_report(prefix, |report| report.state = "behind");
         }
 
         for batch in changes.batches {
@@ -329,15 +330,15 @@ impl Replicator {
             }
         }
 
-        metrics::counter!("causeway_replication_writes_total", "from" => job.from.clone(), "prefix" => job.target.clone())
+        metrics::counter!("causeway_replication_writes_total", "from" => prefix.from.clone(), "prefix" => prefix.target.clone())
             .increment(changes.set + changes.deleted);
-        self.update_report(job, |report| {
+        self.update_report(prefix, |report| {
             report.state = "in-sync";
             report.error = match changes.skipped {
                 0 => String::new(),
                 n => format!(
                     "skipped {n} keys that are too long or reserved under {:?}",
-                    job.target
+                    prefix.target
                 ),
             };
             report.index = at;
@@ -353,15 +354,19 @@ impl Replicator {
         })
     }
 
-    /// The datacenters of the loop that this job would close.
-    async fn find_loop(&self, job: &Job, jobs: &[Job]) -> Option<Vec<String>> {
+    /// The datacenters of the loop that this prefix would close.
+    async fn find_loop(
+        &self,
+        prefix: &ReplicatedPrefix,
+        prefixes: &[ReplicatedPrefix],
+    ) -> Option<Vec<String>> {
         let mut known = BTreeMap::new();
         loop {
-            match trace(&self.datacenter, job, jobs, &known) {
+            match trace(&self.datacenter, prefix, prefixes, &known) {
                 Trace::Clear => return None,
                 Trace::Loop(path) => return Some(path),
                 Trace::Query(dc) if known.len() < MAX_SEARCHED_DATACENTERS => {
-                    let there = self.jobs_of(&dc, jobs).await;
+                    let there = self.prefixes_of(&dc, prefixes).await;
                     known.insert(dc, there);
                 }
                 Trace::Query(_) => return None,
@@ -370,9 +375,12 @@ impl Replicator {
     }
 
     /// The replications of another datacenter; empty if it does not answer, since it is asked again
-    /// soon. `jobs`: ours, which may have a token for it.
-    async fn jobs_of(&self, dc: &str, jobs: &[Job]) -> Vec<Job> {
-        let token = jobs.iter().filter(|job| job.from == dc).find_map(secret);
+    /// soon. `prefixes`: ours, which may have a token for it.
+    async fn prefixes_of(&self, dc: &str, prefixes: &[ReplicatedPrefix]) -> Vec<ReplicatedPrefix> {
+        let token = prefixes
+            .iter()
+            .filter(|prefix| prefix.from == dc)
+            .find_map(secret);
         let meta = Meta {
             datacenter: Some(dc.to_owned()),
             token,
@@ -391,13 +399,13 @@ impl Replicator {
             .await
         {
             Ok(answer) => {
-                let job = |r: Replication| Job {
+                let prefix = |r: Replication| ReplicatedPrefix {
                     from: r.from,
                     source: r.source,
                     target: r.target,
-                    ..Job::default()
+                    ..ReplicatedPrefix::default()
                 };
-                answer.into_inner().copies.into_iter().map(job).collect()
+                answer.into_inner().copies.into_iter().map(prefix).collect()
             }
             Err(_) => Vec::new(),
         }

@@ -41,7 +41,7 @@ fn key(drain: &Drain) -> Key {
 }
 
 /// An order that is not in the log yet. Once its time is over, it ends the stored drain.
-struct Held {
+struct HeldOrder {
     drain: Drain,
     stamp: u64,
     end: Instant,
@@ -53,7 +53,7 @@ struct Held {
 pub(super) struct Ledger {
     /// The end of each stored drain, fixed when this server first saw its Unix time.
     ends: BTreeMap<(Key, u64), Instant>,
-    held: BTreeMap<Key, Held>,
+    held: BTreeMap<Key, HeldOrder>,
     /// The stamps of the last orders that were written. They keep late copies from applying again.
     settled: BTreeMap<Key, u64>,
 }
@@ -129,7 +129,7 @@ impl Ledger {
     pub(super) fn hold(&mut self, drain: &Drain, stamp: u64, headers: HeaderMap, now: Now) -> bool {
         let has_room = self.held.len() < MAX_DRAINS || self.held.contains_key(&key(drain));
         if has_room && self.stamp(drain, Some(stamp), true, now).is_some() {
-            let held = Held {
+            let held = HeldOrder {
                 drain: drain.clone(),
                 stamp,
                 end: now.after(drain.remaining_ms),
@@ -155,7 +155,7 @@ impl Ledger {
 
     /// The calls that pass the held orders on.
     pub(super) fn held(&self, now: Now) -> Vec<(SetDrainRequest, HeaderMap)> {
-        let call = |held: &Held| {
+        let call = |held: &HeldOrder| {
             let drain = Some(now.left_of(held.drain.clone(), held.end));
             (
                 SetDrainRequest {

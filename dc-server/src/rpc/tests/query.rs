@@ -111,16 +111,19 @@ async fn a_query_goes_to_other_datacenters() {
 #[tokio::test]
 async fn a_copied_query_shows_each_datacenter_what_was_lent_for_it() {
     let bench = bench();
-    let of = |dc: &str| DerivedToken::new("secret", dc);
+    let derived_for = |dc: &str| DerivedToken::new("secret", dc);
     let copy = PreparedQuery {
         id: "11111111-1111-1111-1111-111111111111".into(),
         origin: "dc5".into(),
-        token: of("dc1").to_text(),
+        token: derived_for("dc1").to_text(),
         lent: ["dc3", "dc4"]
             .map(|dc| {
                 (
                     dc.to_owned(),
-                    of(dc).for_prepared_queries_of("dc1").as_bytes().to_vec(),
+                    derived_for(dc)
+                        .for_prepared_queries_of("dc1")
+                        .as_bytes()
+                        .to_vec(),
                 )
             })
             .into(),
@@ -157,7 +160,7 @@ async fn a_copied_query_shows_each_datacenter_what_was_lent_for_it() {
     let lent = |dc: &str| {
         (
             dc.to_owned(),
-            of(dc).for_prepared_queries_of("dc1").to_text(),
+            derived_for(dc).for_prepared_queries_of("dc1").to_text(),
         )
     };
     assert_eq!(

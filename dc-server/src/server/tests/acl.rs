@@ -61,7 +61,7 @@ async fn memory_answers_tokens_that_see_some_nodes() {
         server.store().state().acl_by_secret(READER).map(drop)
     })
     .await;
-    let of = |token: &str| Meta {
+    let with_token = |token: &str| Meta {
         token: Some(token.to_owned()),
         ..Meta::default()
     };
@@ -82,7 +82,7 @@ async fn memory_answers_tokens_that_see_some_nodes() {
             ..RegisterRequest::default()
         };
         CatalogClient::new(server.channel())
-            .register(of(ROOT).request(request))
+            .register(with_token(ROOT).request(request))
             .await
             .unwrap();
     }
@@ -93,7 +93,7 @@ async fn memory_answers_tokens_that_see_some_nodes() {
     let memory = server.in_process();
     for (token, seen) in [(ROOT, vec!["n1", "n2"]), (READER, vec!["n1"])] {
         let (reply, answer) = memory
-            .service_health(&of(token), &web)
+            .service_health(&with_token(token), &web)
             .await
             .expect("it leads, and has the token");
         let nodes = reply
@@ -119,7 +119,7 @@ async fn memory_answers_tokens_that_see_some_nodes() {
                 Meta {
                     min_index,
                     wait,
-                    ..of(ROOT)
+                    ..with_token(ROOT)
                 }
                 .request(list_request),
             )

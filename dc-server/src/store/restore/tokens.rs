@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use causeway_proto::access::GLOBAL_MANAGEMENT_ID;
-use causeway_proto::acl::item::Item as Of;
+use causeway_proto::acl::item::Item as AclItem;
 use causeway_proto::acl::{Item, Link, Policy, Role, Token};
 use causeway_util::uuid::v4_from_bits;
 
@@ -40,9 +40,9 @@ pub(super) fn generated(state: &State) -> Vec<Arc<Token>> {
 fn shared(state: &State, origin: &str) -> Vec<Item> {
     let with_origin = |mut item: Item| {
         origin.clone_into(match item.item.as_mut()? {
-            Of::Token(token) if !token.local => &mut token.origin,
-            Of::Policy(policy) => &mut policy.origin,
-            Of::Role(role) => &mut role.origin,
+            AclItem::Token(token) if !token.local => &mut token.origin,
+            AclItem::Policy(policy) => &mut policy.origin,
+            AclItem::Role(role) => &mut role.origin,
             _ => return None,
         });
         Some(item)
@@ -61,7 +61,7 @@ pub(super) fn merge_replicas(new: &mut State, live: &State, primary: &str) {
     }
     for item in items {
         match item.item {
-            Some(Of::Token(token)) => insert(new, token),
+            Some(AclItem::Token(token)) => insert(new, token),
             _ => new.link_acl(item),
         }
     }
@@ -72,7 +72,7 @@ pub(super) fn merge_originals(new: &mut State, live: &State, rules: &Rules<'_>) 
     let saved = new.clone();
     for item in shared(&saved, "") {
         match item.item {
-            Some(Of::Token(token)) => insert(new, with_secret(token, live)),
+            Some(AclItem::Token(token)) => insert(new, with_secret(token, live)),
             _ => new.link_acl(item),
         }
     }

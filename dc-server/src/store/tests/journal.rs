@@ -1,6 +1,6 @@
 use causeway_proto::acl;
 use causeway_proto::command::Stamp;
-use causeway_proto::journal::change::Change as What;
+use causeway_proto::journal::change::Change as JournalChange;
 use causeway_proto::journal::{Action, Author, Change, Kind};
 
 use super::*;
@@ -44,17 +44,29 @@ fn shown(changes: &[Change]) -> Vec<String> {
             .to_lowercase()
     };
     let text = |change: &Change| match change.change.as_ref().unwrap() {
-        What::Health(of) => format!(
+        JournalChange::Health(changed) => format!(
             "{} {}: {} to {} ({})",
-            of.node, of.check_id, of.was, of.status, of.output
+            changed.node, changed.check_id, changed.was, changed.status, changed.output
         ),
-        What::Registration(of) => format!("{} {}/{}", action(of.action), of.node, of.service_name),
-        What::Key(of) => format!("{} {}", action(of.action), of.key),
-        What::Leader(of) => format!("{} leads", of.node),
-        What::Acl(of) | What::Config(of) => {
-            format!("{} {} {}", action(of.action), of.r#type, of.name)
+        JournalChange::Registration(changed) => format!(
+            "{} {}/{}",
+            action(changed.action),
+            changed.node,
+            changed.service_name
+        ),
+        JournalChange::Key(changed) => format!("{} {}", action(changed.action), changed.key),
+        JournalChange::Leader(changed) => format!("{} leads", changed.node),
+        JournalChange::Acl(changed) | JournalChange::Config(changed) => {
+            format!(
+                "{} {} {}",
+                action(changed.action),
+                changed.r#type,
+                changed.name
+            )
         }
-        What::Drain(of) => format!("{} drain {}", action(of.action), of.datacenter),
+        JournalChange::Drain(changed) => {
+            format!("{} drain {}", action(changed.action), changed.datacenter)
+        }
     };
     changes
         .iter()

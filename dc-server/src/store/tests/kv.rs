@@ -80,15 +80,15 @@ fn the_index_of_a_prefix_moves_on_deletion() {
         ),
         (6, 6, 6, 3)
     );
-    assert_eq!(log.state().tombstones(), 2);
+    assert_eq!(log.state().tombstone_count(), 2);
     log.ok(command::Command::ReapTombstones(ReapTombstones {
         through_index: 5,
     }));
-    assert_eq!(log.state().tombstones(), 1);
+    assert_eq!(log.state().tombstone_count(), 1);
     log.ok(command::Command::ReapTombstones(ReapTombstones {
         through_index: 6,
     }));
-    assert_eq!(log.state().tombstones(), 0);
+    assert_eq!(log.state().tombstone_count(), 0);
     assert_eq!(
         index(&log, "d/"),
         6,
@@ -191,5 +191,11 @@ fn locks() {
         (kv(Verb::Unspecified, "l", ""), "Invalid KVS operation"),
     ] {
         assert_eq!(log.refused(command::Command::Kv(request)), text);
+    }
+}
+
+impl crate::store::State {
+    fn tombstone_count(&self) -> usize {
+        self.tombstones.len() + self.trees.len()
     }
 }

@@ -5,7 +5,7 @@ use causeway_proto::config::{Import, Imports};
 use causeway_proto::name;
 use causeway_proto::tunnel::CONNECT;
 pub use causeway_server::access::exports::{Connect, Family, Policy, Rule};
-pub use causeway_server::replicate::keys::Job;
+pub use causeway_server::replicate::keys::ReplicatedPrefix;
 use causeway_server::replicate::keys::loops::overlap;
 use causeway_util::network;
 
@@ -273,8 +273,11 @@ pub fn imports(s: &Settings, datacenter: &str) -> Result<Option<Imports>, Config
 }
 
 /// Key prefixes to replicate from other datacenters.
-pub fn kv_replication(s: &Settings, datacenter: &str) -> Result<Vec<Job>, ConfigError> {
-    let mut jobs: Vec<Job> = Vec::new();
+pub fn kv_replication(
+    s: &Settings,
+    datacenter: &str,
+) -> Result<Vec<ReplicatedPrefix>, ConfigError> {
+    let mut jobs: Vec<ReplicatedPrefix> = Vec::new();
     for (v, origin) in s.raw(&t::KV_REPLICATION) {
         for_each_object(v, origin, t::KV_REPLICATION.key, &mut |object| {
             let reader = Reader::new(origin, t::KV_REPLICATION.key, object);
@@ -316,7 +319,7 @@ pub fn kv_replication(s: &Settings, datacenter: &str) -> Result<Vec<Job>, Config
             if !Secret::is_valid(&token) {
                 return Err(reader.error("token", "holds characters that a token cannot have"));
             }
-            jobs.push(Job {
+            jobs.push(ReplicatedPrefix {
                 from,
                 source,
                 target,

@@ -172,21 +172,24 @@ fn without_rules_nothing_is_written_and_nothing_seen_whole() {
 #[test]
 fn readers_of_a_service_are_seen_by_who_reads_it() {
     let exports = "/causeway.status.v1.Status/Exports";
-    let of = |name: &str| ExportsRequest {
+    let readers_of = |name: &str| ExportsRequest {
         readers_of: name.into(),
         alone: true,
     };
-    assert_eq!(need_of(exports, &body(&of(""))), Some(Need::Open));
-    assert_eq!(need_of(exports, &body(&of("web"))), Some(Need::Readers));
+    assert_eq!(need_of(exports, &body(&readers_of(""))), Some(Need::Open));
     assert_eq!(
-        enter_with(Need::Readers, "", &of("web")),
+        need_of(exports, &body(&readers_of("web"))),
+        Some(Need::Readers)
+    );
+    assert_eq!(
+        enter_with(Need::Readers, "", &readers_of("web")),
         Err(lacking("'service:read' on \"web\""))
     );
     assert_eq!(
         enter_with(
             Need::Readers,
             "service \"web\" { policy = \"read\" }",
-            &of("web")
+            &readers_of("web")
         ),
         Ok(AccessDecision::Whole)
     );
@@ -271,9 +274,9 @@ fn keys() {
 /// In-process responses contain what the filter would let through.
 #[test]
 fn instances_are_left_out_where_their_node_or_service_is_not_seen() {
-    let instance = |on: &str, of: &str| ServiceHealth {
+    let instance = |on: &str, service_name: &str| ServiceHealth {
         node: Some(node(on)),
-        service: Some(service("w", of)),
+        service: Some(service("w", service_name)),
         ..ServiceHealth::default()
     };
     let all = vec![instance("n", "web"), instance("o", "web")];
@@ -314,7 +317,7 @@ fn instances_are_left_out_where_their_node_or_service_is_not_seen() {
 
 #[test]
 fn registrations() {
-    let of = |n: Node, s: Option<Service>, checks: Vec<Check>| RegisterRequest {
+    let registration = |n: Node, s: Option<Service>, checks: Vec<Check>| RegisterRequest {
         node: Some(n),
         service: s,
         checks,
@@ -341,61 +344,85 @@ fn registrations() {
     };
 
     for (request, rules, allowed) in [
-        (of(node("n"), Some(service("w", "web")), vec![]), web, true),
         (
-            of(node("new"), Some(service("w", "web")), vec![]),
-            web,
-            false,
-        ),
-        (
-            of(moved.clone(), Some(service("w", "web")), vec![]),
-            web,
-            false,
-        ),
-        (of(moved, Some(service("w", "web")), vec![]), both, true),
-        (
-            of(elsewhere.clone(), Some(service("w", "web")), vec![]),
-            web,
-            false,
-        ),
-        (of(elsewhere, Some(service("w", "web")), vec![]), both, true),
-        (of(node("n"), Some(service("w2", "db")), vec![]), web, false),
-        // A registration cannot take over another service's ID.
-        (
-            of(node("n"), Some(service("w", "db")), vec![]),
-            "service \"db\" { policy = \"write\" }",
-            false,
-        ),
-        (
-            of(node("n"), Some(service("w", "web")), vec![check("x", "w")]),
+            registration(node("n"), Some(service("w", "web")), vec![]),
             web,
             true,
         ),
         (
-            of(node("n"), Some(service("w", "web")), vec![check("x", "")]),
+            registration(node("new"), Some(service("w", "web")), vec![]),
             web,
             false,
         ),
-        (of(node("n"), None, vec![check("x", "w")]), web, true),
-        (of(node("n"), None, vec![check("x", "gone")]), both, false),
         (
-            of(node("n"), None, vec![check("x", "")]),
+            registration(moved.clone(), Some(service("w", "web")), vec![]),
+            web,
+            false,
+        ),
+        (
+            registration(moved, Some(service("w", "web")), vec![]),
+            both,
+            true,
+        ),
+        (
+            registration(elsewhere.clone(), Some(service("w", "web")), vec![]),
+            web,
+            false,
+        ),
+        (
+            registration(elsewhere, Some(service("w", "web")), vec![]),
+            both,
+            true,
+        ),
+        (
+            registration(node("n"), Some(service("w2", "db")), vec![]),
+            web,
+            false,
+        ),
+        // A registration cannot take over another service's ID.
+        (
+            registration(node("n"), Some(service("w", "db")), vec![]),
+            "service \"db\" { policy = \"write\" }",
+            false,
+        ),
+        (
+            registration(node("n"), Some(service("w", "web")), vec![check("x", "w")]),
+            web,
+            true,
+        ),
+        (
+            registration(node("n"), Some(service("w", "web")), vec![check("x", "")]),
+            web,
+            false,
+        ),
+        (
+            registration(node("n"), None, vec![check("x", "w")]),
+            web,
+            true,
+        ),
+        (
+            registration(node("n"), None, vec![check("x", "gone")]),
+            both,
+            false,
+        ),
+        (
+            registration(node("n"), None, vec![check("x", "")]),
             "node \"n\" { policy = \"write\" }",
             true,
         ),
         // A service cannot take over a check of the node by its ID, nor the reverse.
         (
-            of(node("n"), Some(service("w", "web")), vec![check("c", "w")]),
+            registration(node("n"), Some(service("w", "web")), vec![check("c", "w")]),
             web,
             false,
         ),
         (
-            of(node("n"), Some(service("w", "web")), vec![check("c", "w")]),
+            registration(node("n"), Some(service("w", "web")), vec![check("c", "w")]),
             both,
             true,
         ),
         (
-            of(
+            registration(
                 Node {
                     id: "11".into(),
                     ..node("new")
@@ -407,7 +434,7 @@ fn registrations() {
             false,
         ),
         (
-            of(
+            registration(
                 Node {
                     id: "11".into(),
                     ..node("new")
@@ -730,7 +757,7 @@ fn journal_tells_of_what_may_be_read() {
         self, HealthChange, KeyChange, LeaderChange, RegistrationChange,
     };
     let health = |node: &str, service: &str| {
-        What::Health(HealthChange {
+        JournalChange::Health(HealthChange {
             node: node.into(),
             service_name: service.into(),
             ..HealthChange::default()
@@ -739,20 +766,20 @@ fn journal_tells_of_what_may_be_read() {
     let registration = |node: &str, service: &str| {
         let node = node.into();
         let service_name = service.into();
-        What::Registration(RegistrationChange {
+        JournalChange::Registration(RegistrationChange {
             node,
             service_name,
             ..RegistrationChange::default()
         })
     };
     let key = |key: &str| {
-        What::Key(KeyChange {
+        JournalChange::Key(KeyChange {
             key: key.into(),
             ..KeyChange::default()
         })
     };
-    let leader = |node: &str| What::Leader(LeaderChange { node: node.into() });
-    let reply = |all: Vec<What>| {
+    let leader = |node: &str| JournalChange::Leader(LeaderChange { node: node.into() });
+    let reply = |all: Vec<JournalChange>| {
         let changes = all.into_iter().map(|what| journal::Change {
             change: Some(what),
             ..journal::Change::default()
@@ -801,7 +828,7 @@ fn secrets_are_for_who_may_write() {
     };
     let all = ItemsReply {
         items: vec![Item {
-            item: Some(Of::Token(token)),
+            item: Some(AclItem::Token(token)),
         }],
         ..ItemsReply::default()
     };
@@ -819,7 +846,8 @@ fn secrets_are_for_who_may_write() {
     .unwrap();
     let seen = ItemsReply::decode(seen).unwrap();
     assert!(
-        seen.redacted && matches!(&seen.items[0].item, Some(Of::Token(t)) if t.secret_id == HIDDEN)
+        seen.redacted
+            && matches!(&seen.items[0].item, Some(AclItem::Token(t)) if t.secret_id == HIDDEN)
     );
     assert!(
         enter_with(
@@ -854,7 +882,7 @@ fn the_going_of_what_was_not_seen_is_not_told() {
         .encode_to_vec()
         .into()
     };
-    let of = |id: &str, name: &str| ServiceHealth {
+    let instance_of = |id: &str, name: &str| ServiceHealth {
         node: Some(node("n")),
         service: Some(service(id, name)),
         ..ServiceHealth::default()
@@ -879,7 +907,7 @@ fn the_going_of_what_was_not_seen_is_not_told() {
         (seen.upsert.len(), ids, less)
     };
     let all = ServiceHealthChange {
-        upsert: vec![of("w", "web"), of("d", "db")],
+        upsert: vec![instance_of("w", "web"), instance_of("d", "db")],
         remove: vec![],
     };
     assert_eq!(next_event(event(true, all.clone())), (1, vec![], true));

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use causeway_proto::access::{ANONYMOUS_SECRET, GLOBAL_MANAGEMENT_ID};
 use causeway_proto::acl::acl_client::AclClient;
-use causeway_proto::acl::item::Item as Of;
+use causeway_proto::acl::item::Item as AclItem;
 use causeway_proto::acl::{
     Bootstrap, Change, Item, Kind, ListRequest, PrimaryRecord, ReplicationReply,
 };
@@ -65,14 +65,16 @@ impl Acls {
     /// State of the replication from the primary, as the leader knows it.
     pub(crate) fn replication(&self) -> ReplicationReply {
         let state = self.0.store.state();
-        let of = self.primary_of(&state);
+        let source = self.primary_of(&state);
         let own = &self.0.datacenter;
         let standing = ReplicationReply {
-            primary: of.clone().unwrap_or_else(|| own.clone()),
+            primary: source.clone().unwrap_or_else(|| own.clone()),
             term: state.primary_term(),
             ..ReplicationReply::default()
         };
-        let Some(primary) = of else { return standing };
+        let Some(primary) = source else {
+            return standing;
+        };
         let copied = self.0.copied.lock().clone();
         let lag = copied.equal.map_or(Duration::ZERO, |at| at.elapsed());
         ReplicationReply {
@@ -250,7 +252,10 @@ impl Acls {
                 .iter()
                 .filter(|item| feature::needs_feature_level_3(item))
                 .count();
-            reply.items.iter_mut().for_each(feature::as_first);
+            reply
+                .items
+                .iter_mut()
+                .for_each(feature::reduce_to_first_level);
         }
 
         let own = &self.0.datacenter;
@@ -535,5 +540,8 @@ impl Acls {
 /// Whether the primary's items of this kind apply everywhere. Auth methods and binding rules belong
 /// to their own datacenter.
 fn is_copied(item: &Item) -> bool {
-    matches!(&item.item, Some(Of::Token(_) | Of::Policy(_) | Of::Role(_)))
+    matches!(
+        &item.item,
+        Some(AclItem::Token(_) | AclItem::Policy(_) | AclItem::Role(_))
+    )
 }

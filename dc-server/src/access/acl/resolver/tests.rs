@@ -86,7 +86,7 @@ async fn copies_keep_their_secrets_until_that_is_ended() {
                 token
             };
             let items = vec![Item {
-                item: Some(Of::Token(token)),
+                item: Some(AclItem::Token(token)),
             }];
             Ok(answer(frame::body(&ItemsReply {
                 items,
@@ -112,7 +112,7 @@ async fn copies_keep_their_secrets_until_that_is_ended() {
         ..Token::default()
     };
     let set = vec![Item {
-        item: Some(Of::Token(before)),
+        item: Some(AclItem::Token(before)),
     }];
     let change = Change {
         set,
@@ -176,7 +176,7 @@ async fn an_earlier_release_among_the_members_takes_no_policies_away() {
             ..token
         };
         let items = vec![Item {
-            item: Some(Of::Token(token)),
+            item: Some(AclItem::Token(token)),
         }];
         Ok(answer(frame::body(&ItemsReply {
             items,
@@ -234,7 +234,7 @@ async fn only_an_operator_ends_the_way_back_of_an_upgraded_datacenter() {
                 token
             };
             let items = vec![Item {
-                item: Some(Of::Token(token)),
+                item: Some(AclItem::Token(token)),
             }];
             Ok(answer(frame::body(&ItemsReply {
                 items,
@@ -259,7 +259,7 @@ async fn only_an_operator_ends_the_way_back_of_an_upgraded_datacenter() {
     };
     let name = || store.state().acl_by_secret(SECRET).unwrap().name.clone();
     let set = vec![Item {
-        item: Some(Of::Token(Token {
+        item: Some(AclItem::Token(Token {
             origin: "dc1".into(),
             ..token()
         })),
@@ -319,7 +319,7 @@ async fn tokens_in_bodies_are_sent_to_the_primary_datacenter_alone() {
         for (token, copied) in [(copy, true), (local, false)] {
             let change = Change {
                 set: vec![Item {
-                    item: Some(Of::Token(token)),
+                    item: Some(AclItem::Token(token)),
                 }],
                 copied,
                 ..Change::default()
@@ -347,7 +347,7 @@ async fn tokens_in_bodies_are_sent_to_the_primary_datacenter_alone() {
                 query: Some(query),
             });
             let item = Item {
-                item: Some(Of::Token(Token {
+                item: Some(AclItem::Token(Token {
                     secret_id: token.to_owned(),
                     ..Token::default()
                 })),
@@ -409,7 +409,7 @@ async fn copies_that_lack_something_are_not_sent_again_while_nothing_changes() {
                     token
                 };
                 let items = vec![Item {
-                    item: Some(Of::Token(token)),
+                    item: Some(AclItem::Token(token)),
                 }];
                 Ok(answer(frame::body(&ItemsReply {
                     items,
@@ -426,7 +426,7 @@ async fn copies_that_lack_something_are_not_sent_again_while_nothing_changes() {
         ..Token::default()
     };
     let set = vec![Item {
-        item: Some(Of::Token(before)),
+        item: Some(AclItem::Token(before)),
     }];
     propose(Command {
         call: None,
@@ -487,7 +487,7 @@ async fn what_was_lent_of_a_token_is_taken_from_its_borrower() {
         ..Token::default()
     };
     let set = vec![Item {
-        item: Some(Of::Token(copy)),
+        item: Some(AclItem::Token(copy)),
     }];
     let change = Change {
         set,

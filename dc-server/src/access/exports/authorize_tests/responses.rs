@@ -32,12 +32,13 @@ fn answers_lose_what_is_not_exported() {
             })
             .collect(),
     };
-    let of: NodeServicesReply =
+    let visible: NodeServicesReply =
         left(Filter::NodeServices, Family::Catalog, &on(&["db", "web"])).unwrap();
-    assert_eq!((of.node.is_some(), of.services.len()), (true, 1));
-    let of: NodeServicesReply = left(Filter::NodeServices, Family::Catalog, &on(&["db"])).unwrap();
+    assert_eq!((visible.node.is_some(), visible.services.len()), (true, 1));
+    let visible: NodeServicesReply =
+        left(Filter::NodeServices, Family::Catalog, &on(&["db"])).unwrap();
     assert_eq!(
-        of,
+        visible,
         NodeServicesReply::default(),
         "as if there were no such node"
     );
@@ -160,7 +161,7 @@ fn answers_lose_what_is_not_exported() {
 
 #[test]
 fn journal_tells_of_what_is_exported() {
-    use causeway_proto::journal::change::Change as What;
+    use causeway_proto::journal::change::Change as JournalChange;
     use causeway_proto::journal::{
         ChangesReply, HealthChange, KeyChange, LeaderChange, RegistrationChange,
     };
@@ -168,7 +169,7 @@ fn journal_tells_of_what_is_exported() {
         let node = node.into();
         let service_name = service.into();
         let output = output.into();
-        What::Health(HealthChange {
+        JournalChange::Health(HealthChange {
             node,
             service_name,
             output,
@@ -178,13 +179,13 @@ fn journal_tells_of_what_is_exported() {
     let registration = |service: &str| {
         let node = "n1".into();
         let service_name = service.into();
-        What::Registration(RegistrationChange {
+        JournalChange::Registration(RegistrationChange {
             node,
             service_name,
             ..RegistrationChange::default()
         })
     };
-    let reply = |all: Vec<What>| {
+    let reply = |all: Vec<JournalChange>| {
         let changes = all.into_iter().map(|what| journal::Change {
             change: Some(what),
             ..journal::Change::default()
@@ -203,17 +204,17 @@ fn journal_tells_of_what_is_exported() {
         registration(""),
         registration("web"),
         registration("db"),
-        What::Key(KeyChange {
+        JournalChange::Key(KeyChange {
             key: "k".into(),
             ..KeyChange::default()
         }),
-        What::Leader(LeaderChange { node: "n1".into() }),
-        What::Acl(journal::ItemChange::default()),
-        What::Config(journal::ItemChange {
+        JournalChange::Leader(LeaderChange { node: "n1".into() }),
+        JournalChange::Acl(journal::ItemChange::default()),
+        JournalChange::Config(journal::ItemChange {
             name: "db".into(),
             ..Default::default()
         }),
-        What::Drain(journal::DrainChange::default()),
+        JournalChange::Drain(journal::DrainChange::default()),
     ];
     let seen: ChangesReply = left(Filter::Journal, Family::Catalog, &reply(all)).unwrap();
     assert_eq!(

@@ -6,7 +6,7 @@ use super::*;
 #[test]
 fn rules_are_refused_in_consuls_words() {
     let config = names();
-    let of = |kind: &str, name: &str, selector: &str| {
+    let check_rule = |kind: &str, name: &str, selector: &str| {
         bind::check(&rule(kind, name, selector), &config).map_err(|e| e.to_string())
     };
 
@@ -24,7 +24,11 @@ fn rules_are_refused_in_consuls_words() {
         ),
         ("service", "web", "value is empty"),
     ] {
-        assert_eq!(of(kind, name, selector), Ok(()), "{kind} {name} {selector}");
+        assert_eq!(
+            check_rule(kind, name, selector),
+            Ok(()),
+            "{kind} {name} {selector}"
+        );
     }
 
     for (kind, name, selector, text) in [
@@ -134,7 +138,7 @@ fn rules_are_refused_in_consuls_words() {
         ),
     ] {
         assert_eq!(
-            of(kind, name, selector),
+            check_rule(kind, name, selector),
             Err(text.to_owned()),
             "{kind} {name} {selector}"
         );
@@ -148,7 +152,7 @@ fn rules_are_refused_in_consuls_words() {
         }))
     );
     assert_eq!(
-        of("service", &"${value.name}".repeat(700), ""),
+        check_rule("service", &"${value.name}".repeat(700), ""),
         Err("Invalid Binding Rule: invalid BindName".into())
     );
 }
@@ -229,7 +233,7 @@ fn rules_give_what_they_say_and_nothing_else() {
             .unwrap()
             .templated
             .iter()
-            .map(|of| &of.name)
+            .map(|identity| &identity.name)
             .collect::<Vec<_>>(),
         ["x-bob"]
     );
@@ -303,7 +307,7 @@ fn rules_of_clusters_are_about_service_accounts() {
     let whole = json!({
         "Host": "192.0.2.1:6443", "CACert": certificate, "ServiceAccountJWT": p256().jwt("ES256", &claims(json!({}))),
     });
-    let of = |config: &Value| {
+    let parse_config = |config: &Value| {
         Config::of(&AuthMethod {
             r#type: "kubernetes".into(),
             config: config.to_string(),
@@ -337,11 +341,11 @@ fn rules_of_clusters_are_about_service_accounts() {
     ] {
         let mut bad = whole.clone();
         bad[key] = value;
-        let error = of(&bad).unwrap_err().to_string();
+        let error = parse_config(&bad).unwrap_err().to_string();
         assert!(error.contains(reason), "{error}");
     }
 
-    let config = of(&whole).unwrap();
+    let config = parse_config(&whole).unwrap();
     let web = rule(
         "service",
         "${serviceaccount.name}",

@@ -24,7 +24,7 @@ impl Pair {
         let channel = Channel::from_fn(move |_: Request| {
             let mut items = credential(&source);
             for item in &mut items {
-                if let Some(Of::Token(token)) = &mut item.item {
+                if let Some(AclItem::Token(token)) = &mut item.item {
                     *token = copy_for_datacenter(std::mem::take(token), "dc2", false);
                 }
             }
@@ -118,7 +118,7 @@ impl Pair {
         let change = match rng.random_range(0..8) {
             0..=2 => policy(&id, &name, &rng.random_range(0..100_u32).to_string()),
             3 | 4 => Item {
-                item: Some(Of::Role(Role {
+                item: Some(AclItem::Role(Role {
                     id,
                     name,
                     policies,
@@ -188,12 +188,12 @@ fn credential(store: &Store) -> Vec<Item> {
 /// The items without what differs between an original and its copy.
 fn content(store: &Store) -> Vec<String> {
     let describe = |item: Item| match item.item.unwrap() {
-        Of::Policy(policy) => format!(
+        AclItem::Policy(policy) => format!(
             "policy {} {} {}",
             policy.id, policy.name, policy.description
         ),
-        Of::Role(role) => format!("role {} {} {:?}", role.id, role.name, role.policies),
-        Of::Token(token) => format!("token {} {:?}", token.accessor_id, token.policies),
+        AclItem::Role(role) => format!("role {} {} {:?}", role.id, role.name, role.policies),
+        AclItem::Token(token) => format!("token {} {:?}", token.accessor_id, token.policies),
         other => panic!("{other:?}"),
     };
     credential(store).into_iter().map(describe).collect()
@@ -207,7 +207,7 @@ fn policy(id: &str, name: &str, description: &str) -> Item {
         ..Policy::default()
     };
     Item {
-        item: Some(Of::Policy(policy)),
+        item: Some(AclItem::Policy(policy)),
     }
 }
 
@@ -221,7 +221,7 @@ fn token(accessor: &str, secret: &str) -> Token {
 
 fn item(token: Token) -> Item {
     Item {
-        item: Some(Of::Token(token)),
+        item: Some(AclItem::Token(token)),
     }
 }
 
