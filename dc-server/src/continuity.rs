@@ -12,16 +12,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
+use causeway_proto::channel::Response;
 use causeway_proto::command::Command;
 use causeway_proto::rejection::Reason;
 use causeway_util::clock::unix_ms;
 use http::HeaderMap;
 use parking_lot::Mutex;
 use prost::Message;
+use tokio::time::Instant;
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
@@ -83,6 +85,23 @@ fn hold(text: String) -> Status {
     status
 }
 
+/// The wall clock and the jitter of replication. The default is the system's.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Environment {
+    pub(crate) unix_ms: fn() -> u64,
+    /// Draws a number between 0 and 1.
+    pub(crate) jitter: fn() -> f64,
+}
+
+impl Default for Environment {
+    fn default() -> Self {
+        Self {
+            unix_ms: || unix_ms(SystemTime::now()),
+            jitter: rand::random,
+        }
+    }
+}
+
 /// The epoch of this server's leadership.
 #[derive(Debug, Clone, Copy)]
 struct Leadership {
@@ -108,11 +127,12 @@ type RefusedReads = BTreeMap<String, (Progress, Instant)>;
 /// A server's knowledge of holds in both directions. Only the leader's is meaningful, and a new
 /// leader rebuilds it from the next reads.
 ///
-/// For each read of a replica, the router calls [`Self::admit`] before it answers, and
-/// [`Self::keep_epoch`] and [`Self::admit`] afterwards, since a blocking query may span a restore.
+/// As a source, the router passes each read of a replica through [`Self::answer`]. As a replica,
+/// each follower reports with [`Self::set_hold`]. [`Self::problem`] describes both to operators.
 #[derive(Debug)]
 pub struct Continuity {
     store: Arc<Store>,
+    pub(crate) environment: Environment,
     leadership: Mutex<Option<Leadership>>,
     /// By datacenter.
     refused: Mutex<BTreeMap<String, RefusedReads>>,
@@ -121,9 +141,10 @@ pub struct Continuity {
 }
 
 impl Continuity {
-    pub(crate) fn new(store: Arc<Store>) -> Self {
+    pub(crate) fn new(store: Arc<Store>, environment: Environment) -> Self {
         Self {
             store,
+            environment,
             leadership: Mutex::default(),
             refused: Mutex::default(),
             holds: Mutex::default(),
@@ -168,9 +189,56 @@ impl Continuity {
         })
     }
 
+    /// Answers a replica's call of the method `path` with `read`, unless the replica must hold. The
+    /// store must be current. `has_epoch` runs [`Self::keep_epoch`], and says whether that worked.
+    /// `None`, also from `read`, means that the leadership has changed and the call must be retried.
+    pub(crate) async fn answer<E: Future<Output = bool>>(
+        &self,
+        from: &str,
+        path: &str,
+        progress: &Progress,
+        has_epoch: impl Fn() -> E,
+        read: impl Future<Output = Result<Option<Response>, Status>>,
+    ) -> Result<Option<Response>, Status> {
+        let is_list = match path {
+            "/causeway.acl.v1.Acl/List"
+            | "/causeway.config.v1.Config/List"
+            | "/causeway.query.v1.Queries/List" => true,
+            path => path == "/causeway.kv.v1.Kv/List" && progress.term.is_none(),
+        };
+        if !is_list {
+            self.may_vouch(progress)?;
+            return read.await;
+        }
+
+        // This comes before the token is checked, which an empty datacenter may not know.
+        if let Err(hold) = self.admit(from, progress) {
+            // The refusal may have ended the current epoch.
+            if self.store.state().history().epoch().is_some() && !has_epoch().await {
+                return Ok(None);
+            }
+            return Err(hold);
+        }
+
+        let is_ok = |response: &Response| {
+            Status::from_header_map(response.headers())
+                .is_none_or(|status| status.code() == tonic::Code::Ok)
+        };
+        let mut response = match read.await? {
+            Some(response) if is_ok(&response) => response,
+            other => return Ok(other),
+        };
+        if !has_epoch().await {
+            return Ok(None);
+        }
+        // A blocking query may have spanned a restore.
+        write_header(response.headers_mut(), &self.admit(from, progress)?);
+        Ok(Some(response))
+    }
+
     /// Decides whether a replica in the datacenter `from` may follow, and returns the position that
     /// it reaches. The store must be current.
-    pub(crate) fn admit(&self, from: &str, progress: &Progress) -> Result<Position, Status> {
+    fn admit(&self, from: &str, progress: &Progress) -> Result<Position, Status> {
         let state = self.store.state();
         let (own, history, index) = (
             state.datacenter(),
@@ -240,7 +308,7 @@ impl Continuity {
 
     /// Decides whether a replica may rely on this datacenter's word about a token. Every linked
     /// datacenter may ask that, so the refusal leaves no trace.
-    pub(crate) fn may_vouch(&self, progress: &Progress) -> Result<(), Status> {
+    fn may_vouch(&self, progress: &Progress) -> Result<(), Status> {
         let state = self.store.state();
         let check = |position| {
             state
@@ -305,13 +373,13 @@ impl Continuity {
         let history = state.history();
         let age_ms = state
             .founded_ms()
-            .map_or(0, |at| unix_ms(SystemTime::now()).saturating_sub(at));
+            .map_or(0, |at| (self.environment.unix_ms)().saturating_sub(at));
         age_ms < MAX_EMPTY_AGE_MS && history.epoch().is_none() && history.accepted == 0
     }
 
     /// The time for a new generation, which is later than those of all known replicas.
     pub(crate) fn next_generation(&self) -> u64 {
-        let now = unix_ms(SystemTime::now());
+        let now = (self.environment.unix_ms)();
         let known = self
             .holders()
             .into_iter()
@@ -359,7 +427,7 @@ mod tests {
     use super::*;
 
     fn empty() -> Continuity {
-        Continuity::new(Arc::new(Store::of("dc1")))
+        Continuity::new(Arc::new(Store::of("dc1")), Environment::default())
     }
 
     fn apply(source: &Continuity, command: &Command) {
@@ -383,7 +451,6 @@ mod tests {
         );
     }
 
-    /// Makes the calls that the router makes.
     async fn read(
         source: &Continuity,
         from: &str,
@@ -394,13 +461,19 @@ mod tests {
             position: position.cloned(),
             ..Progress::default()
         };
-        let admitted = source.admit(from, &progress);
-        if admitted.is_ok() || source.store.state().history().epoch().is_some() {
-            source
-                .keep_epoch(1, |command| async move { apply(source, &command) })
-                .await?;
-        }
-        admitted.and_then(|_| source.admit(from, &progress))
+        let propose = |command| async move { apply(source, &command) };
+        let has_epoch = || async { source.keep_epoch(1, propose).await.is_ok() };
+        let list = async { Ok(Some(Response::default())) };
+        let response = source
+            .answer(
+                from,
+                "/causeway.acl.v1.Acl/List",
+                &progress,
+                has_epoch,
+                list,
+            )
+            .await?;
+        Ok(read_header(response.unwrap().headers()).unwrap())
     }
 
     #[tokio::test]

@@ -18,6 +18,8 @@ pub mod restore;
 pub mod route;
 pub mod rpc;
 pub mod server;
+#[cfg(test)]
+mod simulation;
 pub mod store;
 pub mod verdict;
 

@@ -32,16 +32,17 @@ mod takeover;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
 
 use causeway_proto::acl::{PrimaryRecord, Standing};
+use causeway_proto::channel::Channel;
 use causeway_proto::config::Source;
 use causeway_proto::member::{MemberStatus, tag};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
-use crate::access::acl::Acls;
 use crate::access::acl::primary::{primary, published};
-use crate::continuity::Continuity;
+use crate::access::acl::{self, Acls};
+use crate::continuity::{Continuity, Environment};
 use crate::feature;
 use crate::gateways::Gateways;
 use crate::replicate::config::replicator::ConfigReplica;
@@ -62,6 +63,42 @@ pub(crate) struct Parts {
     pub(crate) gateways: Gateways,
     /// For calls with the replication token.
     pub(crate) replication: Gateways,
+}
+
+impl Parts {
+    /// Creates access control if it has settings, and wraps the gateways in its rules for tokens.
+    pub(crate) fn new(
+        store: Arc<Store>,
+        primary_datacenter: Option<String>,
+        copies_queries: bool,
+        acl: Option<acl::Settings>,
+        gateways: Gateways,
+    ) -> Self {
+        let datacenter = store.state().datacenter().to_owned();
+        let configured = primary_datacenter.filter(|name| *name != datacenter);
+        let acls = acl.map(|settings| {
+            Acls::new(
+                settings,
+                datacenter.clone(),
+                configured.clone(),
+                Arc::clone(&store),
+                gateways.clone(),
+            )
+        });
+        let wrapped = |wrap: fn(&Acls, Channel) -> Channel| match acls.clone() {
+            Some(acls) => gateways.with(move |channel| wrap(&acls, channel)),
+            None => gateways.clone(),
+        };
+        Self {
+            replication: wrapped(Acls::for_replication).with(acl::outbound::require_complete),
+            gateways: wrapped(Acls::for_clients),
+            datacenter,
+            configured,
+            copies_queries,
+            store,
+            acls,
+        }
+    }
 }
 
 /// This server's part in the role of the primary datacenter.
@@ -95,9 +132,9 @@ impl std::fmt::Debug for Primary {
 }
 
 impl Primary {
-    pub(crate) fn new(parts: Parts) -> Self {
+    pub(crate) fn new(parts: Parts, environment: Environment) -> Self {
         Self {
-            continuity: Arc::new(Continuity::new(Arc::clone(&parts.store))),
+            continuity: Arc::new(Continuity::new(Arc::clone(&parts.store), environment)),
             rival: Mutex::default(),
             parts,
             configs: ConfigReplica::default(),

@@ -12,14 +12,12 @@ pub mod startup;
 pub(crate) mod upload;
 
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use causeway_proto::command::Outcome;
 use causeway_proto::command::command::Command;
 use causeway_proto::operator::SetDrainRequest;
 use causeway_proto::rejection::Reason;
 use causeway_proto::snapshot::{RestoreReply, RestoreRequest};
-use causeway_util::clock::unix_ms;
 use tonic::Status;
 
 use crate::primary::Primary;
@@ -49,7 +47,7 @@ pub(crate) fn circumstances(primary: &Primary) -> Circumstances {
         awaited: holders
             .filter_map(|holder| Some(holder.progress.position?.identity))
             .collect(),
-        now_ms: unix_ms(SystemTime::now()),
+        now_ms: (primary.continuity.environment.unix_ms)(),
         generation: primary.continuity.next_generation(),
         ..Circumstances::default()
     }

@@ -34,21 +34,19 @@ use self::node::Node;
 use self::settings::Agent;
 pub use self::settings::{Dependencies, ServerConfig};
 use self::status::StatusService;
-use crate::access::acl::Acls;
 use crate::access::exports::enforcer::Exports;
-use crate::access::signing::ProofCheck;
-use crate::access::{acl, signing};
+use crate::access::signing::{self, ProofCheck};
 use crate::consensus::network::{Addresses, Channels, MAX_MESSAGE};
 use crate::consensus::types::{Peer, raft_id};
 use crate::consensus::{Consensus, Leadership, OpenError, Settings};
+use crate::continuity::Environment;
 use crate::gateways::Gateways;
 use crate::leader::autopilot::monitor::Pilot;
 use crate::leader::coordinates::PendingCoordinates;
 use crate::leader::{Duties, Leader, Timers};
 use crate::moving::Mover;
 use crate::primary::{self, Primary};
-use crate::replicate::keys::replicator::HasToken;
-use crate::replicate::keys::{ReplicatedPrefixes, Replicator};
+use crate::replicate::keys::ReplicatedPrefixes;
 use crate::restore::startup::{StartupSnapshot, StartupSnapshotError};
 use crate::route::Router;
 use crate::rpc::events::Events;
@@ -171,32 +169,15 @@ impl Server {
         let consensus = Arc::new(
             Consensus::open(settings, store.clone(), channels, addresses.clone(), hook).await?,
         );
-        let primary = config
-            .primary_datacenter
-            .filter(|dc| *dc != config.datacenter);
-        let acls = config.acl.map(|settings| {
-            Acls::new(
-                settings,
-                config.datacenter.clone(),
-                primary.clone(),
-                store.clone(),
-                gateways.clone(),
-            )
-        });
-        // The gateways for calls of clients, and those for the server's own replications.
-        let (gateways, copying) = match &acls {
-            None => (gateways.clone(), gateways),
-            Some(acls) => {
-                let out = acls.clone();
-                let own = acls.clone();
-                (
-                    gateways.with(move |channel| out.for_clients(channel)),
-                    gateways.with(move |channel| own.for_replication(channel)),
-                )
-            }
-        };
-
-        let copying = copying.with(acl::outbound::require_complete);
+        let parts = primary::Parts::new(
+            store.clone(),
+            config.primary_datacenter,
+            config.replicate_prepared_queries,
+            config.acl,
+            gateways,
+        );
+        let (acls, gateways) = (parts.acls.clone(), parts.gateways.clone());
+        let primary = Arc::new(Primary::new(parts, Environment::default()));
         let pilot = Arc::new(Pilot::new(
             consensus.clone(),
             members.clone(),
@@ -224,15 +205,6 @@ impl Server {
         handlers.limits = config.write_limits;
         handlers.acls = acls.clone();
         handlers.autopilot = config.autopilot.clone();
-        let primary = Arc::new(Primary::new(primary::Parts {
-            datacenter: config.datacenter.clone(),
-            configured: primary,
-            copies_queries: config.replicate_prepared_queries,
-            store: store.clone(),
-            acls: acls.clone(),
-            gateways: gateways.clone(),
-            replication: copying.clone(),
-        }));
         handlers.primary = Some(primary.clone());
         let mover = Arc::new(Mover::new(config.consul, members.clone()));
         handlers.mover = mover.clone();
@@ -287,7 +259,7 @@ impl Server {
             draining.subscribe(),
             exports.clone(),
             primary.continuity.clone(),
-            acls.clone(),
+            acls,
             agent.large_reads,
         );
 
@@ -297,21 +269,11 @@ impl Server {
             handlers.clone(),
             router.clone(),
         ));
-        let replicator = Replicator {
-            copies: copies.clone(),
-            continuity: primary.continuity.clone(),
-            gateways: copying.clone(),
-            datacenter: config.datacenter.clone(),
-            has_token_for: acls
-                .clone()
-                .map(|acls| -> HasToken { Arc::new(move |to| acls.is_primary(to)) }),
-        };
-
         let signs = config
             .sign_agents
             .map(|lifetime| (config.datacenter.clone(), config.domain.clone(), lifetime));
         let leader = Leader {
-            replicator,
+            replicator: primary.key_replicator(copies.clone()),
             consensus,
             store,
             timers,
@@ -325,7 +287,6 @@ impl Server {
             },
             bootstrap: config.bootstrap,
             expect: config.bootstrap_expect,
-            gateways: copying,
             primary,
             config_entries: config.config_entries,
             session_ttl_only: config.write_limits.session_ttl_only,
@@ -333,7 +294,6 @@ impl Server {
             autopilot: config.autopilot,
             coordinates,
             coordinate_period: config.coordinate_period,
-            acls,
             signs: signs.is_some(),
             mover,
             duties: Duties::default(),

@@ -158,6 +158,14 @@ impl Store {
         }
     }
 
+    /// A store that starts from this state, as if it had read it from a disk.
+    #[cfg(test)]
+    pub(crate) fn with_state(state: Arc<State>) -> Self {
+        let store = Self::new();
+        store.state.store(state);
+        store
+    }
+
     /// The newest state. Lock-free; holding it never blocks the writer.
     pub fn state(&self) -> Arc<State> {
         self.state.load_full()

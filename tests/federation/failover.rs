@@ -1,6 +1,8 @@
 //! An agent's choice of the datacenter that answers for a service: the product's rules and state
 //! machine, fed with its views, and judged by what the datacenters had registered at the index of
 //! each view.
+//!
+//! A model stands in for the resolver's tasks, and resolves again at every step.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,8 @@
 //! Join tokens of the first datacenter: the records that its servers store, and the gateway's
 //! responses.
+//!
+//! The records and the decision are the product's code. The handler around them and the
+//! certificates are models.
 
 use causeway_gateway::federation::join::token_record::{JoinDecision, TokenRecord};
 use causeway_gateway::federation::join::{DEFAULT_LIFETIME, Refusal};

@@ -1,8 +1,11 @@
 //! Deterministic simulation of a whole federation: datacenters whose machines gossip, whose servers
 //! apply a replicated log, and whose gateways, one or two each, link them. It runs the product's
-//! own code, except for networks, disks and Raft, which is a model (`raft_model`) that is held to
-//! openraft's recorded steps. One clock and one seed decide all that happens. With some seeds
-//! datacenters start with the first release and are upgraded server by server.
+//! state machines. Networks, disks, Raft (`raft_model`, which is held to openraft's recorded steps)
+//! and the tasks of servers and agents are models, and each module names its own. Restores,
+//! promotions and the other actions of operators are simulated in `dc-server/src/simulation.rs`.
+//!
+//! One clock and one seed decide all that happens. With some seeds datacenters start with the first
+//! release and are upgraded server by server.
 //!
 //! Invariants, at every moment:
 //! - A term has one leader, and servers agree on every applied entry and on the keys after it.

@@ -1,6 +1,8 @@
 //! A datacenter that joins a running federation. Its operator gets a join token, which it presents
 //! to the gateway of the first datacenter until it has its certificates. An attacker with a copy of
 //! the token tries as well.
+//!
+//! This is a model of the command `federation join`, without TLS.
 
 use std::time::Duration;
 

@@ -1,5 +1,8 @@
 //! The path of a connection from an agent to a machine of any datacenter, through the gateways as
 //! their tables lead.
+//!
+//! This is a model of the forwarding by servers and gateways. Only the choice of each link is the
+//! product's.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Tokens of the first datacenter, and their replication to the others.
+//! Tokens of the first datacenter, and a model of the two ends of their replication. It builds the
+//! lists and the log entries itself; the form of a copy and the comparison are the product's code.
 
 use causeway_proto::acl::item::Item as Of;
 use causeway_proto::acl::{Change, Item, Kind as Table, Ref, Token};

@@ -1,6 +1,8 @@
 //! Connections of a program to one in another datacenter, one after the other: the product's two
 //! ends of a flow, over the links of the simulated gateways. A flow resumes on any path; no fault
 //! lasts until an agent would give it up.
+//!
+//! The agents' listeners and tasks, and the gateways' admission and forwarding, are models.
 
 use std::collections::VecDeque;
 use std::time::Duration;

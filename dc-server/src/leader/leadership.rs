@@ -37,14 +37,12 @@ use super::moving;
 use super::peers::membership::configuration;
 use super::peers::{self, Bootstrap, Candidate, Probe, Rules, Tracker};
 use super::reconcile::{self, CatalogNode, SERF_HEALTH};
-use crate::access::acl::Acls;
 use crate::access::signing;
 use crate::consensus::network::Addresses;
 use crate::consensus::node::{MembershipError, leadership};
 use crate::consensus::types::Peer;
 use crate::consensus::{Consensus, Leadership};
 use crate::feature;
-use crate::gateways::Gateways;
 use crate::moving::Mover;
 use crate::primary::Primary;
 use crate::replicate::keys::Replicator;
@@ -128,8 +126,6 @@ pub struct Leader {
     pub bootstrap: bool,
     /// Number of servers with which to bootstrap a cluster; 0: never.
     pub expect: usize,
-    /// Gateways to other datacenters.
-    pub gateways: Gateways,
     /// The role of the primary datacenter.
     pub primary: Arc<Primary>,
     /// Config entries from the configuration files.
@@ -144,8 +140,6 @@ pub struct Leader {
     pub(crate) coordinates: Arc<PendingCoordinates>,
     /// Interval at which coordinates are written.
     pub coordinate_period: Duration,
-    /// Access control; `None`: it is off.
-    pub acls: Option<Acls>,
     /// Whether agents get certificates, which needs an authority.
     pub signs: bool,
     /// The move from Consul.
@@ -353,7 +347,7 @@ impl Leader {
             self.keep_autopilot(),
             self.keep_authority(),
             d.coordinates.run(self.write_coordinates()),
-            d.acls.run(self.keep_acls()),
+            d.acls.run(self.primary.keep_acls(&d.acls, propose)),
             d.primary.run(self.primary.keep_announcing(&d.primary)),
         );
         let queries = d
@@ -688,19 +682,6 @@ impl Leader {
                 .await;
             self.duties.sessions.record_success(Instant::now());
         }
-    }
-
-    /// Replicates the primary's tokens, policies and roles, and deletes expired tokens.
-    async fn keep_acls(&self) {
-        let Some(acls) = &self.acls else { return };
-        let propose = |command| self.propose(command);
-        let copy = acls.copy(
-            &self.primary.continuity,
-            &self.gateways,
-            &self.duties.acls,
-            |command| self.primary.write_replicated(command, propose),
-        );
-        futures::future::join(copy, acls.maintain(propose)).await;
     }
 
     /// Removes tombstones that are older than [`TOMBSTONE_TTL`].

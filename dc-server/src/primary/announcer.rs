@@ -5,12 +5,13 @@
 )]
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use causeway_proto::acl::PrimaryRecord;
 use causeway_proto::jobs::Job;
 use causeway_proto::rejection::Reason;
 use futures::StreamExt as _;
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::Primary;
@@ -157,8 +158,8 @@ impl Primary {
                 .first_key_value()
                 .map(|(datacenter, error)| format!("{datacenter}: {error}"));
             match failure.or(refusal) {
-                Some(reason) => job.record_failure(Instant::now(), &reason),
-                None => job.record_success(Instant::now()),
+                Some(reason) => job.record_failure(Instant::now().into_std(), &reason),
+                None => job.record_success(Instant::now().into_std()),
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }

@@ -1,7 +1,7 @@
-//! Replicates config entries and prepared queries from whichever datacenter is the primary, on the
-//! leader.
+//! Replicates from whichever datacenter is the primary, on the leader.
 #![allow(clippy::disallowed_methods, reason = "this file reads the clock")]
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use causeway_proto::acl::PrimaryRecord;
@@ -11,6 +11,8 @@ use causeway_proto::jobs::Job;
 
 use super::{Parts, Primary};
 use crate::replicate::follower::Follower;
+use crate::replicate::keys::replicator::HasToken;
+use crate::replicate::keys::{ReplicatedPrefixes, Replicator};
 use crate::replicate::{config, queries};
 use crate::store::history::Progress;
 
@@ -30,6 +32,31 @@ impl Primary {
             primary,
             Some(term),
         )
+    }
+
+    /// The replicator of keys, which sends the replication token only to the current primary.
+    pub(crate) fn key_replicator(&self, copies: ReplicatedPrefixes) -> Replicator {
+        let acls = self.parts.acls.clone();
+        Replicator {
+            copies,
+            continuity: Arc::clone(&self.continuity),
+            gateways: self.parts.replication.clone(),
+            datacenter: self.parts.datacenter.clone(),
+            has_token_for: acls.map(|acls| -> HasToken { Arc::new(move |to| acls.is_primary(to)) }),
+        }
+    }
+
+    /// Replicates the primary's tokens, policies and roles, and deletes expired tokens. With access
+    /// control, it runs until dropped.
+    pub(crate) async fn keep_acls<F: Future<Output = ()>>(
+        &self,
+        job: &Job,
+        propose: impl Fn(Command) -> F + Copy,
+    ) {
+        let Some(acls) = &self.parts.acls else { return };
+        let write = |command| self.write_replicated(command, propose);
+        let copy = acls.copy(&self.continuity, &self.parts.replication, job, write);
+        futures::future::join(copy, acls.maintain(propose)).await;
     }
 
     /// Replicates the primary's config entries or, if this is the primary, writes those of the

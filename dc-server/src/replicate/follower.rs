@@ -13,10 +13,7 @@
 //!
 //! Only a complete response deletes anything. Nothing but the data and the position is stored, so a
 //! new leader starts with a full comparison, which also completes a round that was cut short.
-#![allow(
-    clippy::disallowed_methods,
-    reason = "reads the clock, and draws jitter for retries"
-)]
+#![allow(clippy::disallowed_methods, reason = "reads the clock")]
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -232,7 +229,8 @@ impl<'a> Follower<'a> {
                     }
                     job.record_failure(Instant::now(), error);
                     (after, failures, last_reason) = (0, failures.saturating_add(1), reason);
-                    backoff::delay(MIN_RETRY_DELAY, MAX_RETRY_DELAY, failures, rand::random())
+                    let jitter = (self.continuity.environment.jitter)();
+                    backoff::delay(MIN_RETRY_DELAY, MAX_RETRY_DELAY, failures, jitter)
                 }
             };
             tokio::time::sleep(delay).await;

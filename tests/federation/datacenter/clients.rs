@@ -1,4 +1,7 @@
 //! Clients of a simulated datacenter: their requests, and the guarantees once they were answered.
+//!
+//! A model stands in for the router and the services: it proposes commands and reads the store
+//! directly. The timers of sessions and the clock of tokens are the product's code.
 
 use std::time::Duration;
 

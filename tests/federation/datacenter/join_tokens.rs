@@ -1,5 +1,7 @@
 //! Join tokens at the first datacenter: an operator creates them, and each is exchanged for one
 //! response.
+//!
+//! This is a model of the gateway's reads and writes at its servers.
 
 use causeway_gateway::federation::join::Refusal;
 use causeway_proto::command::Command;

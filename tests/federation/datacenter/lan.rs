@@ -1,5 +1,7 @@
 //! The LAN of a simulated datacenter, which loses, delays and duplicates messages, and the gossip
 //! that runs over it.
+//!
+//! The state machine of gossip is the product's code. Its tasks and sockets are models.
 
 use std::net::SocketAddr;
 

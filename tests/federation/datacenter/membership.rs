@@ -1,5 +1,7 @@
 //! Servers of a simulated datacenter: how they bootstrap a cluster, and how its leader keeps Raft's
 //! membership and the catalog in line with gossip. The decisions are the product's code.
+//!
+//! The leader's loops that gather the facts and carry the decisions out are models.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;

@@ -1,5 +1,7 @@
 //! Replication in a simulated datacenter: executes the effects of each server's Raft, and checks
 //! the invariants of the log and the stores.
+//!
+//! Raft, its disk and the loop that applies entries are models. The store is the product's.
 
 use std::time::Duration;
 

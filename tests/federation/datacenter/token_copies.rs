@@ -1,5 +1,9 @@
 //! Replication of tokens: the requests of a secondary datacenter's leader, the primary's responses,
 //! and which tokens the servers know.
+//!
+//! This is a model of the follower, without positions, holds or blocking queries. It shows what
+//! elections and upgrades do to the copies. The real follower needs an asynchronous runtime, and runs
+//! in `dc-server/src/simulation.rs`.
 
 use std::sync::Arc;
 

@@ -11,7 +11,7 @@ mod replication;
 use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use causeway_proto::access::{
     ANONYMOUS, Authorizer, DerivedToken, GLOBAL_MANAGEMENT_ID, NOT_FOUND, Ruleset, TokenKind,
@@ -27,6 +27,7 @@ use causeway_proto::meta::Meta;
 use causeway_proto::rejection::{Reason, acl_not_bootstrapped};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::clock::Clock;
@@ -67,7 +68,7 @@ pub(crate) fn now_ns() -> u64 {
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
     let wall = u64::try_from(since.as_nanos()).unwrap_or(u64::MAX);
-    let now = Instant::now();
+    let now = std::time::Instant::now();
     CLOCK
         .lock()
         .get_or_insert_with(|| Clock::new(wall, now))

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use causeway_proto::command::{Command, Outcome, command};
 use causeway_proto::jobs::Job;
@@ -20,7 +20,7 @@ use causeway_proto::status::status_client::StatusClient;
 use causeway_proto::status::{Replication, ReplicationReply, ReplicationRequest};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tonic::Status;
 
 use super::ReplicatedPrefix;

@@ -180,7 +180,7 @@ mod tests {
             copied.notify_one();
             std::future::ready(())
         };
-        let continuity = Continuity::new(Arc::clone(&store));
+        let continuity = Continuity::new(Arc::clone(&store), Default::default());
         let follower = Follower::new(&continuity, &gateways, "queries", "dc1", Some(0));
         let mut following = pin!(follow(follower, &job, &propose));
 

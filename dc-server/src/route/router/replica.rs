@@ -6,8 +6,8 @@ use tokio::time::timeout_at;
 use tonic::Status;
 
 use super::Router;
-use super::call::{Attempt, Call, refusal, timed_out};
-use crate::continuity::{read_header, write_header};
+use super::call::{Attempt, Call, timed_out};
+use crate::continuity::read_header;
 use crate::route::decide::Proof;
 use crate::store::history::Progress;
 
@@ -31,16 +31,6 @@ impl Router {
         if current.map_err(|_| timed_out())?.is_err() {
             return Ok(Attempt::Retry);
         }
-        let is_list = match call.method.path {
-            "/causeway.acl.v1.Acl/List"
-            | "/causeway.config.v1.Config/List"
-            | "/causeway.query.v1.Queries/List" => true,
-            path => path == "/causeway.kv.v1.Kv/List" && progress.term.is_none(),
-        };
-        if !is_list {
-            self.continuity.may_vouch(&progress)?;
-            return Box::pin(self.with_token(call, proof)).await;
-        }
 
         let has_epoch = || async {
             let propose = |command| async move { self.consensus.propose(&command).await };
@@ -55,26 +45,17 @@ impl Router {
                 )
         };
 
-        // This comes before the token is checked, which an empty datacenter may not know.
-        if let Err(hold) = self.continuity.admit(&from, &progress) {
-            // The refusal may have ended the current epoch.
-            if self.store.state().history().epoch().is_some() && !has_epoch().await {
-                return Ok(Attempt::Retry);
-            }
-            return Err(hold);
-        }
-
-        let mut response = match Box::pin(self.with_token(call, proof)).await? {
-            Attempt::Answer(response) if refusal(&response).is_none() => response,
-            other => return Ok(other),
+        let read = async {
+            Ok(match Box::pin(self.with_token(call, proof)).await? {
+                Attempt::Answer(response) => Some(response),
+                Attempt::Retry | Attempt::InDoubt(_) => None,
+            })
         };
-        if !has_epoch().await {
-            return Ok(Attempt::Retry);
-        }
-        write_header(
-            response.headers_mut(),
-            &self.continuity.admit(&from, &progress)?,
-        );
-        Ok(Attempt::Answer(response))
+        let answer = self
+            .continuity
+            .answer(&from, call.method.path, &progress, has_epoch, read);
+        Ok(Box::pin(answer)
+            .await?
+            .map_or(Attempt::Retry, Attempt::Answer))
     }
 }

@@ -78,15 +78,18 @@ async fn server(has_acls: bool) -> super::super::Service<AtOnce> {
             gateways.clone(),
         )
     });
-    handlers.primary = Some(Arc::new(Primary::new(Parts {
-        datacenter: "dc3".into(),
-        configured: Some("dc1".into()),
-        copies_queries: true,
-        store,
-        acls: handlers.acls.clone(),
-        gateways: gateways.clone(),
-        replication: gateways,
-    })));
+    handlers.primary = Some(Arc::new(Primary::new(
+        Parts {
+            datacenter: "dc3".into(),
+            configured: Some("dc1".into()),
+            copies_queries: true,
+            store,
+            acls: handlers.acls.clone(),
+            gateways: gateways.clone(),
+            replication: gateways,
+        },
+        Default::default(),
+    )));
     super::super::Service(Arc::new(handlers))
 }
 

@@ -1,6 +1,6 @@
 //! Replicates tokens, policies and roles from the primary datacenter, and deletes expired tokens.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use causeway_proto::access::{ANONYMOUS_SECRET, GLOBAL_MANAGEMENT_ID};
 use causeway_proto::acl::acl_client::AclClient;
@@ -15,6 +15,7 @@ use causeway_proto::meta::ResponseMeta;
 use causeway_proto::rejection::Reason;
 use causeway_util::uuid::v4_from_bits;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::super::copies::{TokenCopy, changes, have_legacy_secrets};

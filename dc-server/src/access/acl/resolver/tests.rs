@@ -598,7 +598,8 @@ async fn a_replication_that_is_refused_is_a_failed_job() {
             gateways.clone(),
         );
         let job = jobs::job(reason.as_str(), "tested", 0);
-        let continuity = crate::continuity::Continuity::new(Arc::clone(&acls.0.store));
+        let continuity =
+            crate::continuity::Continuity::new(Arc::clone(&acls.0.store), Default::default());
         let notified = async {
             while acls.replication().error.is_empty() {
                 tokio::task::yield_now().await;
@@ -616,7 +617,7 @@ async fn a_replication_that_is_refused_is_a_failed_job() {
 
         let says = acls.replication();
         assert_eq!(says.refused, refused, "{says:?}");
-        let credential = jobs::list(Instant::now())
+        let credential = jobs::list(std::time::Instant::now())
             .into_iter()
             .find(|job| job.name == reason.as_str())
             .unwrap();
