@@ -295,9 +295,22 @@ impl Continuity {
         if state
             .promoted()
             .is_some_and(|record| record.datacenter == from && term < record.term)
-            && state.has_followed_promotion()
+            && state.is_promotion_complete()
         {
             return Err(forgot(from));
+        }
+        // A promotion has voided this replica's position, so nothing shows that a deposed primary
+        // still has its data. The list of ACLs carries a later record, and is then not copied.
+        if let Some(record) = state.promoted()
+            && term > 0
+            && progress.position.is_none()
+            && ![own, from].contains(&record.datacenter.as_str())
+            && (progress.list != Progress::ACLS || term == record.term)
+        {
+            return Err(Reason::Refused.status(format!(
+                "{own} is no longer the primary datacenter, and follows {}. If this lasts, `causeway federation primary` says what to do",
+                record.datacenter
+            )));
         }
         // A new replica would adopt the empty history, and then hold after the restore.
         if self.awaits_restore() {

@@ -91,6 +91,7 @@ pub(crate) async fn restore<F: Future<Output = Result<Outcome, Status>>>(
         .zip(bytes.chunks(MAX_CHUNK_BYTES))
     {
         let last = offset + chunk.len() == bytes.len();
+        let _turn = store.facts_turn.write().await;
         if last && !still_holds(&before, &store.state()) {
             return Err(refused(
                 "the federation's primary, members or tokens changed meanwhile; start again",

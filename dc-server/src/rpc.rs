@@ -47,6 +47,7 @@ use causeway_proto::coordinate::{Datacenter, NodeCoordinate};
 use causeway_proto::health::health_server::HealthServer;
 use causeway_proto::kv::kv_server::KvServer;
 use causeway_proto::meta::{IdempotencyKey, Meta, ResponseMeta, grpc_timeout};
+use causeway_proto::name::FEDERATION_PREFIX;
 use causeway_proto::operator::operator_server::OperatorServer;
 use causeway_proto::operator::{Autopilot, HealthReply, RemovePeerRequest};
 use causeway_proto::query::queries_server::QueriesServer;
@@ -350,6 +351,16 @@ impl<L: Log> Handlers<L> {
                 command::command::Command::Acl(acls.with_term(change)?)
             }
             (command, _) => command,
+        };
+        let may_change_facts = match &command {
+            command::command::Command::Acl(_) => true,
+            command::command::Command::Kv(request) => request.key.starts_with(FEDERATION_PREFIX),
+            _ => false,
+        };
+        let _turn = if may_change_facts {
+            Some(self.store.facts_turn.read().await)
+        } else {
+            None
         };
         let call = call.map(|call| command::Call {
             id: call.id.to_be_bytes().to_vec(),

@@ -31,6 +31,7 @@ mod operator;
 mod plan;
 mod process;
 mod promises;
+mod races;
 mod repair;
 mod world;
 

@@ -55,7 +55,7 @@ pub use snapshot::RestoreError;
 pub(crate) use state::fold;
 use state::{ChangeSet, Writer};
 pub use state::{Instance, NameConflict, NodeRow, Refusal, ServiceRow, State};
-use tokio::sync::oneshot;
+use tokio::sync::{RwLock, oneshot};
 pub use txn::MAX_TXN_OPS;
 pub(crate) use txn::{has_writes, index_is_stale, lock_is_held};
 use watch::Watches;
@@ -135,6 +135,10 @@ pub struct Store {
     /// Held while a new state is built: one writer at a time. It has the index that
     /// [`Store::state_at`] waits for.
     writer: Mutex<Option<AwaitedState>>,
+    /// Orders the leader's proposals. One that may change a fact of the federation holds this for
+    /// reading until it is applied. A restore holds it for writing from its last look at the facts
+    /// until it is applied, so that it overwrites none that was still on its way through the log.
+    pub(crate) facts_turn: RwLock<()>,
 }
 
 impl Default for Store {
@@ -155,6 +159,7 @@ impl Store {
             state: ArcSwap::from_pointee(State::of(datacenter.into())),
             watches: Arc::new(Watches::default()),
             writer: Mutex::new(None),
+            facts_turn: RwLock::default(),
         }
     }
 

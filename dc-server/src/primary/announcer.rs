@@ -27,8 +27,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(20);
 
 impl Primary {
-    /// Runs until dropped. The primary tells all others; these tell only the primary, which starts
-    /// its takeover.
+    /// Runs until dropped. The primary tells all others; during a handover, these tell only the new
+    /// primary, which starts its takeover.
     pub(crate) async fn keep_announcing(&self, job: &Job) {
         let store = &self.parts.store;
         loop {
@@ -100,7 +100,7 @@ impl Primary {
             answered.retain(|_, at| at.elapsed() < RECHECK_INTERVAL);
             let listed = match self.source() {
                 // A primary that has lost its data must not take over a second time.
-                Some(_) if self.parts.store.state().has_followed_promotion() => Ok(Vec::new()),
+                Some(_) if self.parts.store.state().is_promotion_complete() => Ok(Vec::new()),
                 Some(primary) => Ok(vec![primary]),
                 None => self.others().await,
             };

@@ -75,6 +75,16 @@ impl Primary {
         }
     }
 
+    /// Writes a command that a restore in progress must not overwrite.
+    async fn write_fact<F: Future<Output = ()>>(
+        &self,
+        command: Command,
+        propose: impl Fn(Command) -> F,
+    ) {
+        let _turn = self.parts.store.facts_turn.read().await;
+        propose(command).await;
+    }
+
     /// Completes a handover: catches up with the config entries and prepared queries of the old
     /// primary, which accepts no more writes, and then records the move.
     pub(crate) async fn take_over<F: Future<Output = ()>>(
@@ -104,7 +114,8 @@ impl Primary {
                 queries::replicator::catch_up(follower(Progress::QUERIES), &propose).await?;
             }
         }
-        propose(to_command(self.change_for(record, false))).await;
+        self.write_fact(to_command(self.change_for(record, false)), propose)
+            .await;
         if store.state().is_superseded_by(record) {
             return Err(Reason::Internal
                 .status("cannot record the primary datacenter; the leader's log has the reason"));
@@ -125,10 +136,11 @@ impl Primary {
                 taken,
                 ..
             })) if record.governs_all => (record, *taken),
-            _ => return propose(command).await,
+            _ => return self.write_fact(command, propose).await,
         };
         if !taken {
-            propose(to_command(self.change_for(record, true))).await;
+            self.write_fact(to_command(self.change_for(record, true)), propose)
+                .await;
         } else if let Err(status) = Box::pin(self.take_over(record, propose)).await {
             tracing::warn!(
                 error = status.message(),

@@ -223,6 +223,12 @@ impl State {
         self.write_fact(&format!("{POSITIONS}{}", progress.list), progress)
     }
 
+    /// Whether the promoted primary is known to have taken over once. It does so before anybody else
+    /// records a promotion by force.
+    pub(crate) fn is_promotion_complete(&self) -> bool {
+        self.promoted().is_some_and(|record| record.forced) || self.has_followed_promotion()
+    }
+
     /// Whether this datacenter has replicated from the promoted primary, which therefore has taken
     /// over once.
     pub(crate) fn has_followed_promotion(&self) -> bool {
