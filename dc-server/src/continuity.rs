@@ -434,6 +434,7 @@ impl Continuity {
 
 #[cfg(test)]
 mod tests {
+    use causeway_proto::acl::{Change, PrimaryRecord};
     use causeway_proto::command::command;
     use causeway_proto::kv::{ApplyRequest, Verb};
 
@@ -487,6 +488,49 @@ mod tests {
             )
             .await?;
         Ok(read_header(response.unwrap().headers()).unwrap())
+    }
+
+    #[test]
+    fn a_deposed_primary_gives_a_replica_without_a_position_only_the_later_record() {
+        let deposed = empty();
+        let record = PrimaryRecord {
+            term: 2,
+            datacenter: "dc2".into(),
+            governs_all: true,
+            ..PrimaryRecord::default()
+        };
+        let change = Change {
+            primary_record: Some(record),
+            yields: true,
+            ..Change::default()
+        };
+        apply(
+            &deposed,
+            &Command {
+                call: None,
+                command: Some(command::Command::Acl(change)),
+            },
+        );
+
+        for (from, list, term, is_admitted) in [
+            ("dc3", Progress::CONFIG_ENTRIES, 1, false),
+            ("dc3", Progress::ACLS, 2, false),
+            ("dc3", Progress::ACLS, 1, true),
+            // The successor catches up, and a new datacenter has nothing to lose.
+            ("dc2", Progress::CONFIG_ENTRIES, 1, true),
+            ("dc3", Progress::CONFIG_ENTRIES, 0, true),
+        ] {
+            let progress = Progress {
+                list: list.into(),
+                term: Some(term),
+                ..Progress::default()
+            };
+            assert_eq!(
+                deposed.admit(from, &progress).is_ok(),
+                is_admitted,
+                "{from} {list} {term}"
+            );
+        }
     }
 
     #[tokio::test]

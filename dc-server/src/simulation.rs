@@ -16,8 +16,8 @@
 //! Joins, removals and the CA belong to the gateways, and are left out. [`promises`] has the
 //! invariants of every log entry, and [`repair`] those of the time after the last action.
 //!
-//! A seed decides the actions, the delays and the jitter. It does not decide generated IDs, nor which
-//! of two ready branches `select!` takes, so a failing seed may need a few runs to fail again.
+//! A seed decides the actions, the delays and the jitter. It does not decide generated IDs, nor the
+//! order in which tokio wakes tasks, so a failing seed may need a few runs to fail again.
 //! `SEED=7` runs one seed, and `SEEDS=10000` that many on all cores, from `SEED` on. The test prints
 //! the fewest actions that still fail, and their trace. `KEEP_GOING=1` does so for every failing seed.
 #![allow(
@@ -31,8 +31,8 @@ mod operator;
 mod plan;
 mod process;
 mod promises;
-mod races;
 mod repair;
+mod scenarios;
 mod world;
 
 use std::sync::LazyLock;

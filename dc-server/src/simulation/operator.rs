@@ -68,9 +68,9 @@ pub(super) async fn perform(world: &World, action: Action) {
 
 async fn attempt(world: &World, action: Action) -> Result<(), Status> {
     let backup = |dc: Dc| world.backups.lock()[dc].clone();
-    let replace_disk = |disk: Disk, snapshot| {
+    let replace_disk = |disk: Disk| {
         world.judge.lock().damaged.insert(disk.dc);
-        world.start(disk, snapshot);
+        world.start(disk);
     };
     match action {
         Action::Write(dc) => write(world, &world.server(dc)).await?,
@@ -93,10 +93,10 @@ async fn attempt(world: &World, action: Action) -> Result<(), Status> {
         Action::RestoreForeign(dc) => {
             restore(&world.server(dc), &backup((dc + 1) % ALL.len())).await?
         }
-        Action::Rebuild(dc) => replace_disk(Disk::empty(dc), Some(backup(dc).snapshot())),
-        Action::Restart(dc) => world.start(world.server(dc).disk(), None),
-        Action::Wipe(dc) => replace_disk(Disk::empty(dc), None),
-        Action::RollBack(dc) => replace_disk(backup(dc), None),
+        Action::Rebuild(dc) => replace_disk(backup(dc).rebuilt()),
+        Action::Restart(dc) => world.start(world.server(dc).disk()),
+        Action::Wipe(dc) => replace_disk(Disk::empty(dc)),
+        Action::RollBack(dc) => replace_disk(backup(dc)),
         Action::Duplicate { original, misled } => duplicate(world, original, misled).await?,
         Action::HandOver { at, to } => promote(world, at, to, false).await?,
         Action::Force { at, to } => promote(world, at, to, true).await?,
@@ -232,7 +232,7 @@ async fn restore(server: &Arc<Process>, backup: &Disk) -> Result<(), Status> {
 /// Both sides are written to, so that their data differs although their indexes are alike.
 async fn duplicate(world: &World, original: Dc, misled: Dc) -> Result<(), Status> {
     let original = world.server(original);
-    let clone = Process::start(world, original.disk(), None, true);
+    let clone = Process::start(world, original.disk(), true);
     let mut written = Ok(());
     for server in [&original, &clone] {
         written = written.and(set_rule(server, &format!("s{:.8}", uuid())).await);

@@ -51,6 +51,8 @@ pub(super) struct Disk {
     pub(super) state: Arc<State>,
     last_index: u64,
     raft_term: u64,
+    /// The snapshot from which an empty server starts.
+    startup: Option<Vec<u8>>,
     pub(super) past: Past,
 }
 
@@ -61,7 +63,16 @@ impl Disk {
             state: Store::of(NAMES[dc]).state(),
             last_index: 0,
             raft_term: 0,
+            startup: None,
             past: Past::default(),
+        }
+    }
+
+    /// An empty disk after `snapshot restore -data-dir` with the snapshot of this one.
+    pub(super) fn rebuilt(&self) -> Self {
+        Self {
+            startup: Some(self.snapshot()),
+            ..Self::empty(self.dc)
         }
     }
 
@@ -169,13 +180,7 @@ fn unkeyed(command: command::Command) -> Command {
 }
 
 impl Process {
-    /// `snapshot`: the one in its data directory.
-    pub(super) fn start(
-        world: &World,
-        mut disk: Disk,
-        snapshot: Option<Vec<u8>>,
-        is_clone: bool,
-    ) -> Arc<Self> {
+    pub(super) fn start(world: &World, mut disk: Disk, is_clone: bool) -> Arc<Self> {
         let dc = disk.dc;
         disk.raft_term += 1;
         let member = Member {
@@ -249,7 +254,7 @@ impl Process {
             services,
             killed: CancellationToken::new(),
         });
-        process.spawn(|process| process.lead(snapshot, copies));
+        process.spawn(|process| process.lead(copies));
         process
     }
 
@@ -275,8 +280,9 @@ impl Process {
         }
     }
 
-    async fn lead(self: Arc<Self>, snapshot: Option<Vec<u8>>, copies: ReplicatedPrefixes) {
-        if let Some(saved) = snapshot {
+    async fn lead(self: Arc<Self>, copies: ReplicatedPrefixes) {
+        let startup = self.disk().startup;
+        if let Some(saved) = startup.filter(|_| self.state().restored_at() == 0) {
             let mut with = circumstances(&self.primary);
             with.is_startup = true;
             let write = |command| self.log.propose(unkeyed(command));

@@ -121,7 +121,7 @@ impl World {
             };
             world.judge.lock().in_use = ALL.map(|dc| world.replication_secret(dc));
             for disk in disks {
-                world.start(disk, None);
+                world.start(disk);
             }
 
             let result = Box::pin(script(&world)).await;
@@ -136,9 +136,8 @@ impl World {
     }
 
     /// Kills the server of the disk's datacenter, and starts one from this disk.
-    pub(super) fn start(&self, disk: Disk, snapshot: Option<Vec<u8>>) {
-        self.network
-            .replace(Process::start(self, disk, snapshot, false));
+    pub(super) fn start(&self, disk: Disk) {
+        self.network.replace(Process::start(self, disk, false));
     }
 
     pub(super) fn replication_secret(&self, dc: Dc) -> String {

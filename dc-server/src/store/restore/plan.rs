@@ -153,7 +153,11 @@ pub(crate) fn plan(live: &State, saved: &Saved, with: &Circumstances) -> Result<
     } else {
         relation(live, saved, &with.awaited)
     };
-    let is_replicated = live.history().epoch().is_some() || !with.awaited.is_empty();
+    // A promoted primary has replicas even before the first of them reads.
+    let is_promoted = live
+        .promoted()
+        .is_some_and(|record| record.datacenter == own);
+    let is_replicated = is_promoted || live.history().epoch().is_some() || !with.awaited.is_empty();
     if relation == Relation::Foreign && is_replicated && !with.force {
         let other = if saved.datacenter == own {
             "another cluster that was also named "

@@ -1,8 +1,11 @@
-//! Races with so short a window that few seeds hit them.
+//! Chosen runs of the simulation, most of them with so short a window that few seeds hit it.
 
 use std::ops::Range;
 
-use super::plan::Action::{self, Force, Partition, Restore, RollBack, Rotate, Wipe, Write};
+use super::plan::Action::{
+    self, Duplicate, Force, HandOver, Partition, Restore, RestoreForeign, Revoke, RollBack, Rotate,
+    Wipe, Write,
+};
 use super::plan::Step;
 use super::{BRANCH, FOUNDER, STANDBY, run};
 
@@ -53,17 +56,33 @@ fn a_primary_that_forgot_its_promotion_by_force_does_not_take_over_again() {
 }
 
 #[test]
-fn a_replica_without_a_position_does_not_copy_from_a_deposed_primary() {
-    sweep(4316, 317..323, |time| {
+fn a_new_primary_refuses_a_foreign_snapshot_before_its_first_replica_reads() {
+    sweep(7740, 632..635, |time| {
         [
+            (283, Revoke(FOUNDER)),
             (
-                277,
-                Force {
-                    at: STANDBY,
-                    to: FOUNDER,
+                476,
+                HandOver {
+                    at: BRANCH,
+                    to: STANDBY,
                 },
             ),
-            (time, Wipe(FOUNDER)),
+            (time, RestoreForeign(STANDBY)),
         ]
     });
+}
+
+#[test]
+fn a_clone_of_the_primary_removes_nothing() {
+    for seed in 0..5 {
+        sweep(seed, 100..101, |time| {
+            [(
+                time,
+                Duplicate {
+                    original: FOUNDER,
+                    misled: BRANCH,
+                },
+            )]
+        });
+    }
 }
