@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use causeway_gateway_testkit::station::Plan;
-use causeway_gateway_testkit::world::World;
+use causeway_gateway_testkit::world::{Plan, World};
 use causeway_testkit::raft_model::Flaw;
 use rand::RngExt;
 
@@ -104,6 +103,7 @@ impl Federation {
                     .map(|peer| peer.to_string())
                     .collect(),
                 addresses: addresses(gateway),
+                rebuilds: 0,
             }
         };
         let all = if has_two {
@@ -169,17 +169,14 @@ impl Federation {
                         self.wan.replace(gateway, machine);
                     }
                     self.wan.revive(gateway);
-                    self.wan.settle(gateway);
                 } else {
                     self.wan.kill(gateway, None);
                 }
             }
             if self.wan.runs(gateway)
-                && let Some((servers, gateways)) = self.datacenters[i].take_member_update(at)
+                && let Some(members) = self.datacenters[i].take_member_update(at)
             {
-                let now = self.wan.now;
-                self.wan.gateways[gateway].set_members(now, servers, gateways);
-                self.wan.settle(gateway);
+                self.wan.set_members(gateway, members);
             }
         }
     }
@@ -351,7 +348,7 @@ impl Federation {
             FaultKind::Clock(host, ahead) => {
                 datacenter.set_clock(host, ahead);
                 if let Some(gateway) = on(host) {
-                    self.wan.gateways[gateway].clock = ahead;
+                    self.wan.gateways[gateway].set_clock(ahead);
                 }
             }
             FaultKind::Unlinked(other, direction) => {
@@ -436,11 +433,11 @@ impl Federation {
             let short = wan
                 .gateways
                 .iter()
-                .find(|gateway| gateway.directory.own().servers.len() != SERVER_COUNT)?;
+                .find(|gateway| gateway.directory().own().servers.len() != SERVER_COUNT)?;
             let name = &short.plan.datacenter;
             Some(format!(
                 "the gateway of {name} tells of {} servers",
-                short.directory.own().servers.len()
+                short.directory().own().servers.len()
             ))
         };
         let now = self.wan.start + self.now;

@@ -19,6 +19,7 @@ const STATE_MACHINES: &[&str] = &[
     "dc-server/src/store",
     "wan-gateway/src/calls/relay/selection",
     "wan-gateway/src/directory/merge",
+    "wan-gateway/src/gateway/control/event_loop",
     "wan-gateway/src/link",
     "wan-gateway/src/transport/congestion/model",
 ];

@@ -1,7 +1,6 @@
 //! A gateway as a whole: its dependencies and its interface.
 
-#[doc(hidden)]
-pub mod control;
+pub(crate) mod control;
 mod handshakes;
 mod runtime;
 

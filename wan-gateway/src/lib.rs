@@ -8,6 +8,7 @@
 //! A module may import those below it, and no others; `tests/tidy.rs` holds that.
 //!
 //! ```text
+//! simulation    gateways in virtual time, with the feature of that name
 //! gateway       starts and stops; connections that come in; the loop that owns the state machines
 //! calls         forwarded, accepted and relayed calls; shared streams; the tunnel
 //! federation    joining, removal, signed records, state that a datacenter's gateways share
@@ -28,6 +29,8 @@ pub mod federation;
 pub mod fuzz;
 pub mod gateway;
 pub mod link;
+#[cfg(feature = "simulation")]
+pub mod simulation;
 pub mod transport;
 
 pub use config::{Access, Config, Limits};

@@ -7,10 +7,13 @@ pub(crate) mod congestion;
 pub(crate) mod connection;
 pub(crate) mod fault;
 pub(crate) mod happy_eyeballs;
+pub(crate) mod pki;
 pub(crate) mod proxy;
 pub(crate) mod qlog;
 pub(crate) mod quic;
 pub(crate) mod settings;
+#[cfg_attr(not(feature = "simulation"), allow(dead_code))]
+pub(crate) mod simulated;
 pub(crate) mod tcp;
 pub(crate) mod tls;
 pub(crate) mod traffic;

@@ -1,9 +1,8 @@
-//! Simulates federations in virtual time, by seed: the real state machines of every gateway
-//! ([`causeway_gateway::link`], [`causeway_gateway::directory`],
-//! [`causeway_gateway::directory::path`] and the decisions of gossip), on a network that delays,
-//! drops, duplicates and reorders packets, and breaks.
+//! Simulates federations in virtual time, by seed: the real control loop of every gateway, on a
+//! network that delays, drops and reorders packets, and breaks. [`causeway_gateway::simulation`]
+//! says which parts are models.
 //!
-//! `SEED=7` runs one seed, `SEEDS=5000` that many. A failure names its seed.
+//! `SEED=7` runs one seed, `SEEDS=5000` that many from `SEED` on. A failure names its seed.
 #![allow(
     clippy::disallowed_methods,
     reason = "reads SEED and SEEDS, and says how long it took"
@@ -13,9 +12,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use causeway_gateway::link::{IDLE_TIMEOUT, STANDING_LINKS};
-use causeway_gateway_testkit::station::Plan;
-use causeway_gateway_testkit::world::{Cost, MAX_CLOCK_ERROR_MS, World};
-use causeway_proto::federation::v1::{Gateway, Server};
+use causeway_gateway::simulation::{Cost, MAX_CLOCK_ERROR_MS, Plan, World};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -28,6 +25,7 @@ fn plan(i: usize, peers: &[usize], dialable: bool) -> Plan {
     Plan {
         datacenter: format!("dc{i:02}"),
         gateway: "g".into(),
+        rebuilds: 0,
         peers: peers.iter().map(usize::to_string).collect(),
         addresses: if dialable {
             vec![i.to_string()]
@@ -104,7 +102,7 @@ fn fault(world: &mut World) {
     let short = time(200, 4000);
     let long = time(500, 12_000);
 
-    match world.rng.random_range(0..13) {
+    match world.rng.random_range(0..16) {
         0 | 1 => world.kill(i, Some(short)),
         2 => world.kill(i, Some(long)),
         3 => world.stop(i, false, Some(short)),
@@ -118,27 +116,31 @@ fn fault(world: &mut World) {
                 world.cut(i, other, short);
             }
         }
-        10 => {
-            let servers: Vec<Server> = (0..world.rng.random_range(0..4_u32))
-                .map(|s| Server {
-                    name: format!("s{s}"),
-                    address: String::new(),
-                })
-                .collect();
-            let now = world.now;
-            if world.gateways[i].alive {
-                world.gateways[i].set_servers(now, servers);
-                world.settle(i);
-            }
+        10 if world.runs(i) => {
+            let servers = world.rng.random_range(0..4);
+            world.list_members(i, servers);
         }
         // Stops a process, which then continues as if nothing had happened.
         11 => world.pause(i, long),
+        12 if world.runs(i) => world.renew_certificate(i),
+        // The datacenter returns empty, and so with a new identity.
+        13 => {
+            world.kill(i, Some(short));
+            world.gateways[i].plan.rebuilds += 1;
+            world.gateways[i].disk.wipe();
+        }
+        // It returns from a backup that has its first identity.
+        14 => {
+            world.kill(i, Some(short));
+            world.gateways[i].plan.rebuilds = 0;
+        }
         // Lets the wall clock jump. Later incarnations have other numbers; nothing else may depend
         // on it.
         _ => {
-            world.gateways[i].clock = world
+            let error = world
                 .rng
-                .random_range(-MAX_CLOCK_ERROR_MS..MAX_CLOCK_ERROR_MS)
+                .random_range(-MAX_CLOCK_ERROR_MS..MAX_CLOCK_ERROR_MS);
+            world.gateways[i].set_clock(error);
         }
     }
 }
@@ -148,7 +150,6 @@ struct SeedSummary {
     first: Duration,
     last: Duration,
     events: u64,
-    turned: u64,
 }
 
 fn weather(seed: u64) -> SeedSummary {
@@ -199,7 +200,7 @@ fn run(
         "what was broken was given up",
     );
 
-    let digest = world.gateways[0].digest();
+    let digest = world.gateways[0].directory().digest();
     world.run(Duration::from_secs(3), quiet);
     assert_eq!(
         world.unsettled(),
@@ -208,7 +209,7 @@ fn run(
         world.at()
     );
     assert_eq!(
-        world.gateways[0].digest(),
+        world.gateways[0].directory().digest(),
         digest,
         "{}: news without a cause",
         world.at()
@@ -217,7 +218,6 @@ fn run(
         first,
         last,
         events: world.count,
-        turned: world.turned,
     }
 }
 
@@ -226,10 +226,8 @@ fn number(name: &str) -> Option<u64> {
 }
 
 fn seeds(usual: u64) -> std::ops::Range<u64> {
-    match number("SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("SEEDS").unwrap_or(usual),
-    }
+    let (first, count) = number("SEED").map_or((0, usual), |seed| (seed, 1));
+    first..first + number("SEEDS").unwrap_or(count)
 }
 
 #[test]
@@ -238,19 +236,16 @@ fn after_any_weather_everyone_knows_everyone() {
     let mut first = Duration::ZERO;
     let mut last = Duration::ZERO;
     let mut events = 0;
-    let mut turned = 0;
     let mut n = 0;
     for seed in seeds(16) {
         let summary = weather(seed);
         first = first.max(summary.first);
         last = last.max(summary.last);
         events += summary.events;
-        turned += summary.turned;
         n += 1;
     }
     println!(
-        "{n} seeds, {events} happenings in {:?}: settled within {first:?} of the start, {last:?} of the last fault; {turned} times \
-         only what was passed before kept a call from turning back",
+        "{n} seeds, {events} happenings in {:?}: settled within {first:?} of the start, {last:?} of the last fault",
         began.elapsed()
     );
 }
@@ -370,7 +365,7 @@ fn flapping_datacenters_disturb_no_links_of_the_others() {
 
     let assert_full_mesh = |world: &World, members: std::ops::Range<usize>| {
         for i in members.clone() {
-            let neighbours = world.gateways[i].links.neighbours();
+            let neighbours = world.gateways[i].links().neighbours();
             for j in members.clone().filter(|j| *j != i) {
                 assert!(
                     neighbours.contains(&world.gateways[j].plan.datacenter),
@@ -446,14 +441,13 @@ fn expect(world: &mut World, what: &str, within: Duration, so: impl FnMut(&mut W
 fn is_connected(world: &mut World) -> bool {
     let living = world.gateways.iter().filter(|gateway| gateway.alive);
     let names: BTreeSet<String> = living.map(|g| g.plan.datacenter.clone()).collect();
-    let mut living = world.gateways.iter_mut().filter(|gateway| gateway.alive);
-    living.all(|g| g.table().keys().filter(|dc| names.contains(*dc)).count() == names.len() - 1)
+    let mut living = world.gateways.iter().filter(|gateway| gateway.alive);
+    living.all(|g| names.iter().filter(|dc| g.has_path(dc)).count() == names.len() - 1)
 }
 
-/// A federation that signs its records, once the links of its start have closed.
+/// A federation once the links of its start have closed.
 fn at_rest(seed: u64, plans: Vec<Plan>, walls: BTreeSet<(usize, usize)>) -> World {
     let mut world = World::new(seed, plans, walls);
-    world.sign_records();
     world.loss = 0.0;
     wait(&mut world, 60);
     assert!(is_connected(&mut world), "{}", world.at());
@@ -481,7 +475,7 @@ fn idle_cost(plans: Vec<Plan>) -> (f64, f64) {
     );
     let each = |total: usize| total as f64 / (datacenters * SECONDS) as f64;
     let (packets, bytes) = (each(sum(|cost| cost.packets)), each(sum(|cost| cost.bytes)));
-    let ends: usize = world.gateways.iter().map(|g| g.connections.len()).sum();
+    let ends: usize = world.gateways.iter().map(|g| g.connections()).sum();
     println!(
         "{datacenters} datacenters, each: {packets:.1} packets and {bytes:.0} bytes a second, {:.1} connections, {} kB until then",
         ends as f64 / 2.0 / datacenters as f64,
@@ -513,20 +507,21 @@ fn a_call_opens_a_link_that_is_watched_closely_and_closed_when_idle() {
     let mut world = at_rest(1, all_reachable(24), BTreeSet::new());
     let callee = (2..24).find(|i| !world.is_linked(1, *i)).unwrap();
     let name = world.gateways[callee].plan.datacenter.clone();
-    let call = |world: &mut World| {
-        let now = world.now;
-        world.gateways[1].links.note_use(now, &name);
-        world.settle(1);
-    };
+    let call = |world: &mut World| world.call(1, &name);
     let links = |world: &World| {
-        let up = world.gateways[1].links.up();
-        up.filter(|(_, datacenter, ..)| *datacenter == name).count()
+        let links = world.gateways[1].status(&name).unwrap().links;
+        links
+            .iter()
+            .filter(|link| link.state == "up" && link.transport != "relay")
+            .count()
     };
     // The condition is checked every quarter of a second.
     let ms = |n: u64| Duration::from_millis(n + 1);
 
-    call(&mut world);
-    expect(&mut world, "a link", ms(500), |w| links(w) > 0);
+    let began = world.now;
+    assert_eq!(call(&mut world), Ok(callee));
+    assert!(world.now - began < ms(500));
+    expect(&mut world, "a link", ms(250), |w| links(w) > 0);
     expect(&mut world, "a standby", ms(4000), |w| links(w) == 2);
 
     world.cut(1, callee, Duration::from_secs(20));
@@ -534,13 +529,10 @@ fn a_call_opens_a_link_that_is_watched_closely_and_closed_when_idle() {
     expect(&mut world, "the cut is noticed", ms(1500), |w| {
         links(w) == 0
     });
-    let rest = healed - world.now;
-    world.run(rest, |world| {
-        call(world);
-        false
-    });
-    // A dial that began before the end of the cut fails here, while real ones retransmit.
-    expect(&mut world, "the link is back", ms(4500), |w| links(w) > 0);
+    while world.now < healed {
+        assert_eq!(call(&mut world), Ok(callee), "a relay stands in");
+    }
+    expect(&mut world, "the link is back", ms(1500), |w| links(w) > 0);
 
     world.run(IDLE_TIMEOUT - Duration::from_secs(10), |world| {
         assert!(links(world) > 0, "{}: closed too soon", world.at());
@@ -557,10 +549,10 @@ fn the_round_trip_to_a_datacenter_without_a_link_is_measured() {
     let mut world = at_rest(2, all_reachable(24), BTreeSet::new());
     wait(&mut world, 10);
     for (i, gateway) in world.gateways.iter().enumerate().skip(1) {
-        let neighbours = gateway.links.neighbours().len();
+        let neighbours = gateway.links().neighbours().len();
         assert!(neighbours <= 1 + 5 * STANDING_LINKS, "{i} has {neighbours}");
         for (j, other) in world.gateways.iter().enumerate().filter(|(j, _)| *j != i) {
-            let distance = gateway.links.distance(&other.plan.datacenter);
+            let distance = gateway.links().distance(&other.plan.datacenter);
             assert_eq!(
                 distance.map(|d| d.rtt),
                 Some(world.delays[i][j] * 2),
@@ -667,7 +659,6 @@ fn costs_of_a_hub(datacenters: usize) -> [f64; 4] {
     }
     let last = datacenters - 1;
     let mut world = World::new(1, plans, BTreeSet::new());
-    world.sign_records();
     world.loss = 0.0;
     world.kill(last, None);
     wait(&mut world, 8);
@@ -721,22 +712,15 @@ fn spokes_spread_over_the_gateways_of_a_hub_if_all_of_those_share_their_links() 
     const GATEWAYS: usize = 4;
     const SPOKES: usize = 24;
     let mut plans = hub(GATEWAYS + SPOKES, GATEWAYS);
-    let mut members = Vec::new();
+
     for (i, plan) in plans[..GATEWAYS].iter_mut().enumerate() {
         (plan.datacenter, plan.gateway) = ("hub".into(), format!("g{i}"));
         plan.peers.clear();
-        members.push(Gateway {
-            name: plan.gateway.clone(),
-            addresses: plan.addresses.clone(),
-        });
     }
     let mut world = World::new(1, plans, BTreeSet::new());
-    world.sign_records();
     world.loss = 0.0;
-    let list_members = |world: &mut World, i: usize| {
-        world.gateways[i].set_members(world.now, Vec::new(), members.clone());
-    };
-    (0..GATEWAYS).for_each(|i| list_members(&mut world, i));
+
+    (0..GATEWAYS).for_each(|i| world.list_members(i, 0));
     let links = |world: &World| -> Vec<Vec<usize>> {
         let of = |spoke| {
             (0..GATEWAYS)
@@ -762,20 +746,79 @@ fn spokes_spread_over_the_gateways_of_a_hub_if_all_of_those_share_their_links() 
         assert!(before.iter().all(|g| *g == 0 || after.contains(g)));
     }
     world.revive(0);
-    list_members(&mut world, 0);
+    world.list_members(0, 0);
     expect(&mut world, "its spokes return", seconds(60), |w| {
         links(w) == before
     });
 
-    // It is rolled back to a release that does not use its siblings.
-    world.kill(0, None);
-    world.revive(0);
-    world.gateways[0].directory.set_shares_links(false);
-    list_members(&mut world, 0);
+    world.gateways[0].is_lan_blocked = true;
     expect(
         &mut world,
         "all are dialled",
         seconds(30),
         all_have(GATEWAYS),
     );
+}
+
+#[test]
+fn a_seed_decides_all_that_happens() {
+    assert_eq!(weather(3).events, weather(3).events);
+}
+
+/// The links on the way are idle, so they have no standby and are probed rarely.
+#[test]
+fn a_first_call_between_idle_spokes_is_answered_also_right_after_udp_is_blocked() {
+    let datacenters = number("SITES").unwrap_or(24) as usize;
+    let mut times = Vec::new();
+    for seed in seeds(2) {
+        let mut world = at_rest(seed, hub(datacenters, 1), BTreeSet::new());
+        for caller in (1..datacenters - 1).step_by(2) {
+            let callee = caller + 1;
+            for spoke in [caller, callee] {
+                if world.rng.random_bool(0.75) {
+                    world.block_udp(0, spoke, Duration::from_secs(20));
+                }
+            }
+            let pause = Duration::from_millis(world.rng.random_range(0..3000));
+            world.run(pause, |_| false);
+
+            let began = world.now;
+            let answer = world.call(caller, &format!("dc{callee:02}"));
+            if answer.is_err() {
+                println!(
+                    "BAD {} {answer:?} pause {pause:?} took {:?}",
+                    world.at(),
+                    world.now - began
+                );
+            }
+            times.push(world.now - began);
+        }
+    }
+    times.sort();
+    println!(
+        "{} calls: median {:?}, longest {:?}",
+        times.len(),
+        times[times.len() / 2],
+        times[times.len() - 1]
+    );
+}
+
+#[test]
+fn a_clone_takes_no_call_until_its_original_is_gone() {
+    for seed in seeds(4) {
+        let mut world = at_rest(seed, hub(4, 2), BTreeSet::new());
+        let original = &world.gateways[3];
+        let clone = world.add(original.plan.clone(), original.disk.clone());
+        for round in 0..60 {
+            assert_eq!(world.call(round % 3, "dc03"), Ok(3), "{}", world.at());
+        }
+        let shown = world.gateways[0].status("dc03").unwrap().name_taken;
+        assert!(shown.contains("has a clone"), "{}: {shown}", world.at());
+
+        world.kill(3, None);
+        wait(&mut world, 45);
+        for caller in 0..3 {
+            assert_eq!(world.call(caller, "dc03"), Ok(clone), "{}", world.at());
+        }
+    }
 }

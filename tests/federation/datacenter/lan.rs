@@ -6,7 +6,6 @@
 use std::net::SocketAddr;
 
 use causeway_gossip::machine::{Effect as GossipEffect, StateOffer};
-use causeway_proto::federation::v1::{Gateway, Server as Listed};
 use causeway_proto::member::Member;
 use rand::RngExt;
 
@@ -201,27 +200,8 @@ impl Datacenter {
     }
 
     /// Servers and gateways as a machine knows them, if that changed.
-    pub(crate) fn take_member_update(&mut self, at: usize) -> Option<(Vec<Listed>, Vec<Gateway>)> {
-        if !std::mem::take(&mut self.hosts[at].members_changed) {
-            return None;
-        }
-        let mut members = self.hosts[at].gossip.members();
-        members.retain(Member::is_alive);
-        let address = |address: Option<SocketAddr>| {
-            address.map_or_else(String::new, |address| address.to_string())
-        };
-        let servers = members.iter().filter(|member| member.is_server());
-        let servers = servers.map(|member| Listed {
-            name: member.name.clone(),
-            address: address(member.rpc_addr()),
-        });
-        let gateways = members
-            .iter()
-            .filter(|member| member.gateway_addr().is_some());
-        let gateways = gateways.map(|member| Gateway {
-            name: member.name.clone(),
-            addresses: member.gateway_wan().map(str::to_owned).collect(),
-        });
-        Some((servers.collect(), gateways.collect()))
+    pub(crate) fn take_member_update(&mut self, at: usize) -> Option<Vec<Member>> {
+        let host = &mut self.hosts[at];
+        std::mem::take(&mut host.members_changed).then(|| host.gossip.members())
     }
 }

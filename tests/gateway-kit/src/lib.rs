@@ -4,7 +4,7 @@
 //!   them. [`hub`] starts a large federation of them, and [`crowd`] adds minimal spokes to a hub.
 //! * [`load`] and [`scenes`] send calls during network faults; [`usage`] measures the processor.
 //! * [`peer`], [`rogue`] and [`greedy`] play gateways that do not follow the rules.
-//! * [`station`] and [`world`] simulate gateways in virtual time, with their real state machines.
+//! * [`world`] simulates gateways in virtual time.
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
 #![allow(
     missing_docs,
@@ -19,8 +19,8 @@ pub mod load;
 pub mod peer;
 pub mod rogue;
 pub mod scenes;
-pub mod station;
 pub mod support;
 pub mod usage;
 pub mod wan;
-pub mod world;
+
+pub use causeway_gateway::simulation as world;

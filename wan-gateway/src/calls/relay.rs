@@ -13,9 +13,11 @@ pub(crate) mod introductions;
 #[cfg(test)]
 mod middle_tests;
 pub(crate) mod outages;
-mod pace;
+pub(crate) mod pace;
 pub mod selection;
 pub(crate) mod streams;
+
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use causeway_proto::name;
@@ -140,6 +142,15 @@ impl RelayRequest {
             target: datacenter(text(&TO)?)?,
             passed,
         })
+    }
+
+    /// Refuses a path with a datacenter that was removed.
+    pub(crate) fn check_members(&self, removed: &BTreeSet<String>) -> Result<(), Refusal> {
+        let mut path = self.passed.iter().chain([&self.target]);
+        match path.find(|datacenter| removed.contains(*datacenter)) {
+            Some(datacenter) => Err(Refusal::Removed(datacenter.clone())),
+            None => Ok(()),
+        }
     }
 
     /// Decides on a request that reached a gateway of `own` over a link from `from`. `carries`:

@@ -44,6 +44,11 @@ pub(crate) struct Route {
 }
 
 /// Routes by datacenter, and the data from which relay paths are computed.
+///
+/// The control loop builds a table, publishes it, and then calls [`Routes::retire`] on the one
+/// before. A published table never changes, but the states of its links do. A call that finds no
+/// link with [`Routes::pick`] asks [`Routes::wait_for_link`] whether one may come. If so, it calls
+/// [`Routes::request_link`], waits for [`Routes::replaced`], and starts over with the new table.
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
     own: String,
@@ -212,10 +217,20 @@ impl Routes {
         route.map_or(&[][..], |route| route.siblings.as_slice())
     }
 
-    /// The sibling for a relayed stream that [`Routes::next`] has no link for. A relayed link of
-    /// our own cannot carry it.
-    pub(crate) fn relaying_sibling(&self, target: &str) -> Option<Arc<Sibling>> {
-        self.by_datacenter.get(target)?.siblings.first().cloned()
+    /// The link on which a relayed stream goes on, and the sibling that takes it if there is none.
+    pub(crate) fn onward(
+        &self,
+        target: &str,
+        passed: &[String],
+    ) -> (Option<Arc<Link>>, Option<Arc<Sibling>>) {
+        if let Some(carrier) = self.carrier(target) {
+            return (None, Some(carrier));
+        }
+        let route = self.by_datacenter.get(target);
+        (
+            self.next(target, passed),
+            route.and_then(|route| route.siblings.first().cloned()),
+        )
     }
 
     /// Selects the link for the next call, other than those tried.

@@ -44,10 +44,17 @@ pub(super) async fn pipe(kind: TransportKind) -> (Transport, Tcp) {
     (Transport::Tcp(Box::new(near)), far)
 }
 
+#[allow(clippy::disallowed_methods, reason = "an instant to count from")]
 pub(super) async fn link(id: u64, kind: TransportKind) -> (Arc<Link>, Tcp) {
     let (near, far) = pipe(kind).await;
     (
-        Arc::new(Link::new(id, "dc2".into(), near, mpsc::channel(1).0)),
+        Arc::new(Link::new(
+            std::time::Instant::now(),
+            id,
+            "dc2".into(),
+            near,
+            mpsc::channel(1).0,
+        )),
         far,
     )
 }

@@ -5,14 +5,15 @@
 //! expires everywhere at the same time.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
-use causeway_certs::signed_statement::{self, Signature, verify_gateway};
+use causeway_certs::signed_statement::Signature;
 use causeway_proto::federation::v1::{CertificateChain, GatewayRecord, SignedRecord};
 use prost::Message;
 use rustls_pki_types::{CertificateDer, UnixTime};
 
-use crate::transport::tls::Tls;
+use crate::transport::pki::Pki;
 
 /// Purpose that is signed with each record.
 const PURPOSE: &str = "gateway record";
@@ -107,7 +108,7 @@ struct Author {
 
 /// Signs our records, and verifies those of others.
 pub(crate) struct RecordSigner {
-    tls: Tls,
+    pki: Arc<dyn Pki>,
     authors: BTreeMap<Fingerprint, Author>,
     /// Number of certificates added so far.
     added: u64,
@@ -127,9 +128,9 @@ pub(crate) enum RecordError {
 }
 
 impl RecordSigner {
-    pub(crate) fn new(tls: Tls) -> Self {
+    pub(crate) fn new(pki: Arc<dyn Pki>) -> Self {
         Self {
-            tls,
+            pki,
             authors: BTreeMap::new(),
             added: 0,
             last: VecDeque::new(),
@@ -138,8 +139,7 @@ impl RecordSigner {
 
     /// Signs a record of our own datacenter. `None`: our certificate has no suitable key.
     pub(crate) fn sign(&mut self, record: &GatewayRecord) -> Option<SignedRecord> {
-        let material = self.tls.material();
-        let certificate = fingerprint(&material.certificate_der());
+        let certificate = fingerprint(&self.pki.certificate_der());
         if let Some((.., signed)) = self
             .last
             .iter()
@@ -149,7 +149,7 @@ impl RecordSigner {
         }
 
         let body = record.encode_to_vec();
-        let Signature { scheme, bytes } = signed_statement::sign_as_self(material, PURPOSE, &body)?;
+        let Signature { scheme, bytes } = self.pki.sign(PURPOSE, &body)?;
         let signed = SignedRecord {
             record: body,
             certificate: certificate.clone(),
@@ -181,10 +181,8 @@ impl RecordSigner {
                 .into_iter()
                 .map(CertificateDer::from)
                 .collect();
-            match self.tls.datacenter_of(&self.tls.identities(&chain)) {
-                Some(datacenter)
-                    if verify_gateway(self.tls.material(), &chain, &datacenter, now).is_ok() =>
-                {
+            match self.pki.named_datacenter(&chain) {
+                Some(datacenter) if self.pki.verify_gateway(&chain, &datacenter, now).is_ok() => {
                     self.make_room(&datacenter);
                     self.added += 1;
                     self.authors.insert(
@@ -222,8 +220,11 @@ impl RecordSigner {
 
     /// Removes certificates that are no longer valid, and returns them.
     pub(crate) fn review(&mut self, now: UnixTime) -> BTreeSet<Fingerprint> {
-        let material = self.tls.material();
-        let valid = |a: &Author| verify_gateway(material, &a.chain, &a.datacenter, now).is_ok();
+        let valid = |a: &Author| {
+            self.pki
+                .verify_gateway(&a.chain, &a.datacenter, now)
+                .is_ok()
+        };
         let invalid: BTreeSet<Fingerprint> = self
             .authors
             .iter()
@@ -236,7 +237,7 @@ impl RecordSigner {
 
     /// The chains of these certificates, as far as known.
     pub(crate) fn chains(&self, of: &BTreeSet<Fingerprint>) -> Vec<CertificateChain> {
-        let own = self.tls.material().chain();
+        let own = self.pki.chain();
         let own = own.first().map(|leaf| (fingerprint(leaf), &own));
         let known = of
             .iter()
@@ -298,7 +299,8 @@ impl RecordSigner {
         };
         let proven = author.datacenter == record.datacenter
             && author.chain.first().is_some_and(|leaf| {
-                signed_statement::signed_by_certificate(leaf, PURPOSE, &signed.record, &signature)
+                self.pki
+                    .is_signed_by(leaf, PURPOSE, &signed.record, &signature)
             });
         if proven {
             Ok(record)
@@ -318,13 +320,14 @@ mod tests {
     use causeway_certs::tls_command::issue_for_dev;
 
     use super::*;
+    use crate::transport::tls::Tls;
 
     fn signers(datacenters: &[&str]) -> Vec<RecordSigner> {
         let dir = tempfile::tempdir().unwrap();
         let issued = issue_for_dev(dir.path(), "consul", datacenters).unwrap();
         let signers = issued.into_iter().map(|files| {
             let material = Material::load(files.gateway, "consul").unwrap();
-            RecordSigner::new(Tls::new(material, "consul", None))
+            RecordSigner::new(Arc::new(Tls::new(material, "consul", None)))
         });
         signers.collect()
     }

@@ -5,7 +5,9 @@
 //! Starts and stops a gateway.
 
 mod acceptor;
+mod control_task;
 mod directory_service;
+mod effects;
 mod packet_forwarding;
 mod sibling_service;
 mod sibling_watcher;

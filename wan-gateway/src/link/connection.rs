@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
-use causeway_proto::federation::v1::GossipFrame;
 use causeway_util::clock::unix_ms;
 use prost::Message;
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -21,8 +20,8 @@ use tokio::sync::mpsc;
 
 use self::handle::{Link, LinkEvent};
 use self::message::{
-    DRAIN, EXAMINE, FLOWS, FRAME, INVENTORY, Inventory, Probe, Question, RENEW, REPORT, Report,
-    decoded, encoded, tagged,
+    DRAIN, EXAMINE, FLOWS, FRAME, INVENTORY, Inventory, LinkMessage, Probe, Question, RENEW,
+    REPORT, Report, decoded,
 };
 use super::peer_limits::{Bound, PeerBudget, cost_of_frame};
 use super::{ConnId, State};
@@ -105,15 +104,9 @@ async fn receive_frames(
             .await
         {
             Ok(ReceivedFrame::Whole(bytes)) => {
-                link.traffic.gossip.received(bytes.len());
-                let event = beside_calls(bytes.len() >= LONG_FRAME_BYTES, || {
-                    parse_message(link.id, &bytes)
-                });
-                let records = match &event {
-                    Some(LinkEvent::Frame(_, frame)) => frame.records.len() + frame.signed.len(),
-                    _ => 0,
-                };
-                (event, cost_of_frame(bytes.len(), records))
+                beside_calls(bytes.len() >= LONG_FRAME_BYTES, || {
+                    read_message(link, &bytes)
+                })
             }
             Ok(ReceivedFrame::TooLong) => (
                 Some(LinkEvent::Refused(link.id, Bound::Frame)),
@@ -128,6 +121,17 @@ async fn receive_frames(
             let _ = events.send(event).await;
         }
     }
+}
+
+/// Returns the event for a message of the peer, and its cost for [`PeerBudget::gossip`].
+pub(crate) fn read_message(link: &Link, bytes: &[u8]) -> (Option<LinkEvent>, usize) {
+    link.traffic.gossip.received(bytes.len());
+    let event = parse_message(link.id, bytes);
+    let records = match &event {
+        Some(LinkEvent::Frame(_, frame)) => frame.records.len() + frame.signed.len(),
+        _ => 0,
+    };
+    (event, cost_of_frame(bytes.len(), records))
 }
 
 /// Parses a message from a one-way stream; `None`: unknown, as a newer peer may send.
@@ -157,45 +161,50 @@ async fn receive_datagrams(link: &Link, events: &mpsc::Sender<LinkEvent>) -> Dis
             Ok(bytes) => bytes,
             Err(error) => return error,
         };
-        if let Some((&FRAME, body)) = bytes.split_first() {
-            link.traffic.gossip.received(bytes.len());
-            if let Some(frame) = decoded(body) {
-                // Dropped while the control loop is busy, as it may be on the network: the digests
-                // will show it.
-                let _ = events.try_send(LinkEvent::Frame(link.id, frame));
-            }
-            continue;
+        if let Some(event) = read_datagram(link, &bytes, Instant::now(), unix_ms(SystemTime::now()))
+        {
+            // A busy control loop drops it, as the network may. The next probe makes up for that.
+            let _ = events.try_send(event);
         }
-
-        let Ok(probe) = Probe::decode(bytes) else {
-            continue;
-        };
-        let our_ms = unix_ms(SystemTime::now());
-        let event = if probe.reply {
-            link.probe_answered(probe.echo_ms);
-            LinkEvent::Answered {
-                conn: link.id,
-                skew_ms: probe.skew_ms(our_ms),
-            }
-        } else {
-            let reply = Probe {
-                reply: true,
-                unix_ms: our_ms,
-                echo_ms: probe.unix_ms,
-                ..Probe::default()
-            };
-            link.conn.send_datagram(Bytes::from(reply.encode_to_vec()));
-            LinkEvent::Probed {
-                conn: link.id,
-                digest: probe.digest,
-                is_of_older_release: probe.revision == 0,
-                their_ms: probe.unix_ms,
-                our_ms,
-            }
-        };
-        // Dropped while the control loop is busy; the next probe repeats it.
-        let _ = events.try_send(event);
     }
+}
+
+/// Returns the event for a datagram of the peer, and answers it if it is a probe. `our_ms` is the
+/// Unix time.
+pub(crate) fn read_datagram(
+    link: &Link,
+    bytes: &[u8],
+    now: Instant,
+    our_ms: u64,
+) -> Option<LinkEvent> {
+    if let Some((&FRAME, body)) = bytes.split_first() {
+        link.traffic.gossip.received(bytes.len());
+        return Some(LinkEvent::Frame(link.id, decoded(body)?));
+    }
+
+    let probe = Probe::decode(bytes).ok()?;
+    if probe.reply {
+        link.probe_answered(now, probe.echo_ms);
+        return Some(LinkEvent::Answered {
+            conn: link.id,
+            skew_ms: probe.skew_ms(our_ms),
+        });
+    }
+
+    let reply = Probe {
+        reply: true,
+        unix_ms: our_ms,
+        echo_ms: probe.unix_ms,
+        ..Probe::default()
+    };
+    link.conn.send_datagram(Bytes::from(reply.encode_to_vec()));
+    Some(LinkEvent::Probed {
+        conn: link.id,
+        digest: probe.digest,
+        is_of_older_release: probe.revision == 0,
+        their_ms: probe.unix_ms,
+        our_ms,
+    })
 }
 
 /// Sends a message on a one-way stream; `wait_for_ack`: waits for the acknowledgement.
@@ -212,61 +221,29 @@ async fn send_message(link: Arc<Link>, bytes: Vec<u8>, wait_for_ack: bool) {
     }
 }
 
-/// Sends gossip frames reliably, in order.
-pub(crate) async fn send_gossip(link: Arc<Link>, frames: Vec<GossipFrame>) {
-    for frame in frames {
-        send_message(Arc::clone(&link), encoded(&frame), false).await;
+/// Sends messages reliably, in order. With `wait_for_ack` it completes when the peer has them.
+pub(crate) async fn send(link: Arc<Link>, messages: Vec<LinkMessage>, wait_for_ack: bool) {
+    for message in messages {
+        send_message(Arc::clone(&link), message.encode(), wait_for_ack).await;
     }
 }
 
-/// Tells the peer which records we have.
-pub(crate) async fn send_inventory(link: Arc<Link>, inventory: Inventory) {
-    send_message(link, tagged(INVENTORY, &inventory), false).await;
-}
-
 /// Sends an update as a datagram, if it fits: no other data delays it, and the digests of the next
-/// probes show a loss. Larger ones, and all over TCP, go on a stream.
-pub(crate) async fn send_update(link: Arc<Link>, frame: GossipFrame) {
-    let bytes = encoded(&frame);
+/// probes show a loss. Returns `false` if it needs a stream, as all do over TCP.
+pub(crate) fn send_as_datagram(link: &Link, update: &LinkMessage) -> bool {
+    let bytes = update.encode();
     if link.conn.fits_datagram(bytes.len()) {
         link.traffic.gossip.sent(bytes.len());
         link.conn.send_datagram(Bytes::from(bytes));
         metrics::counter!("causeway_gateway_gossip_frames_total", "as" => "datagram").increment(1);
+        true
     } else {
         metrics::counter!("causeway_gateway_gossip_frames_total", "as" => "stream").increment(1);
-        send_message(link, bytes, false).await;
+        false
     }
-}
-
-/// Announces that we stop, after a last gossip frame; completes when the peer has acknowledged it.
-pub(crate) async fn drain(link: Arc<Link>, last: Option<GossipFrame>) {
-    if let Some(frame) = last {
-        send_message(Arc::clone(&link), encoded(&frame), true).await;
-    }
-    send_message(link, vec![DRAIN], true).await;
-}
-
-/// Asks the peer for no new calls on this link, since another one replaced it.
-pub(crate) async fn send_drain(link: Arc<Link>) {
-    send_message(link, vec![DRAIN], false).await;
-}
-
-/// Asks the peer, which dialled this link, to replace it.
-pub(crate) async fn request_renewal(link: Arc<Link>) {
-    send_message(link, vec![RENEW], false).await;
 }
 
 /// Asks the peer, which dialled this link, to dial a connection for flows too.
 pub(crate) async fn request_tunnel_connection(link: Arc<Link>) {
     send_message(link, vec![FLOWS], false).await;
-}
-
-/// Requests a connectivity check from the peer.
-pub(crate) async fn send_question(link: Arc<Link>, question: Question) {
-    send_message(link, tagged(EXAMINE, &question), false).await;
-}
-
-/// Sends the result of a connectivity check.
-pub(crate) async fn send_report(link: Arc<Link>, report: Report) {
-    send_message(link, tagged(REPORT, &report), false).await;
 }

@@ -6,6 +6,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +14,7 @@ use quinn::{Connection, ConnectionError, ReadToEndError, RecvStream, SendStream,
 use rustls_pki_types::CertificateDer;
 
 use super::fault::{DialError, Fault};
+use super::simulated::{Action, MAX_DATAGRAM_BYTES, Simulated};
 pub(crate) use super::tcp::connection::{Tcp, TcpPeer};
 use super::{
     CloseCode, DisconnectReason, End, GOSSIP_PRIORITY, ReadError, SendError, TransportKind, quic,
@@ -30,6 +32,8 @@ const MAX_CHUNK_BYTES: usize = 256 << 10;
 pub(crate) enum Transport {
     Quic(Connection),
     Tcp(Box<Tcp>),
+    #[cfg_attr(not(feature = "simulation"), allow(dead_code))]
+    Simulated(Box<Simulated>),
 }
 
 /// Statistics of a QUIC connection.
@@ -75,6 +79,7 @@ impl Transport {
         match self {
             Self::Quic(_) => TransportKind::Quic,
             Self::Tcp(tcp) => tcp.kind,
+            Self::Simulated(end) => end.kind,
         }
     }
 
@@ -83,6 +88,7 @@ impl Transport {
         match self {
             Self::Quic(_) => None,
             Self::Tcp(tcp) => tcp.via.as_deref(),
+            Self::Simulated(end) => end.via.as_deref(),
         }
     }
 
@@ -99,6 +105,7 @@ impl Transport {
         match self {
             Self::Quic(conn) => quic::lan::client(conn.remote_address()),
             Self::Tcp(tcp) => tcp.remote,
+            Self::Simulated(end) => end.remote,
         }
     }
 
@@ -117,6 +124,7 @@ impl Transport {
         match self {
             Self::Quic(_) => self.dialled_port(),
             Self::Tcp(tcp) => (tcp.dialled && tcp.kind == TransportKind::Tcp).then_some(tcp.remote),
+            Self::Simulated(_) => None,
         }
     }
 
@@ -125,6 +133,7 @@ impl Transport {
         match self {
             Self::Quic(conn) => chain(conn),
             Self::Tcp(tcp) => tcp.chain.clone(),
+            Self::Simulated(end) => end.chain.clone(),
         }
     }
 
@@ -133,6 +142,7 @@ impl Transport {
         match self {
             Self::Quic(conn) => conn.rtt(),
             Self::Tcp(tcp) => tcp.rtt(),
+            Self::Simulated(end) => end.rtt,
         }
     }
 
@@ -141,6 +151,7 @@ impl Transport {
         match self {
             Self::Quic(conn) => Some(conn.rtt()),
             Self::Tcp(tcp) => tcp.sampled().then(|| tcp.rtt()),
+            Self::Simulated(end) => Some(end.rtt),
         }
     }
 
@@ -149,6 +160,7 @@ impl Transport {
         match self {
             Self::Quic(conn) => super::congestion::acknowledged::progress(conn),
             Self::Tcp(tcp) => tcp.received(),
+            Self::Simulated(end) => end.progress.load(Ordering::Relaxed),
         }
     }
 
@@ -160,6 +172,7 @@ impl Transport {
                 stats.udp_tx.bytes + stats.udp_rx.bytes
             }
             Self::Tcp(tcp) => tcp.sent() + tcp.received(),
+            Self::Simulated(_) => 0,
         }
     }
 
@@ -167,7 +180,7 @@ impl Transport {
     pub(crate) fn packets(&self) -> u64 {
         match self {
             Self::Quic(conn) => conn.stats().udp_rx.datagrams,
-            Self::Tcp(_) => 0,
+            Self::Tcp(_) | Self::Simulated(_) => 0,
         }
     }
 
@@ -187,7 +200,7 @@ impl Transport {
                     proven_paths: stats.frame_rx.path_challenge,
                 })
             }
-            Self::Tcp(_) => None,
+            Self::Tcp(_) | Self::Simulated(_) => None,
         }
     }
 
@@ -195,6 +208,7 @@ impl Transport {
         match self {
             Self::Quic(conn) => conn.close(VarInt::from_u32(code as u32), b""),
             Self::Tcp(tcp) => tcp.close(code),
+            Self::Simulated(end) => end.record(Action::Close(code)),
         }
     }
 
@@ -210,7 +224,7 @@ impl Transport {
     pub(crate) fn is_open(&self) -> bool {
         match self {
             Self::Quic(conn) => conn.close_reason().is_none(),
-            Self::Tcp(_) => true,
+            Self::Tcp(_) | Self::Simulated(_) => true,
         }
     }
 
@@ -222,6 +236,7 @@ impl Transport {
                 conn.set_send_window(u64::from(bytes));
             }
             Self::Tcp(tcp) => tcp.widen(bytes),
+            Self::Simulated(_) => {}
         }
     }
 
@@ -236,6 +251,7 @@ impl Transport {
                 .open_bi()
                 .await
                 .map(|(send, recv)| (SendHalf::Tcp(send), RecvHalf::Tcp(recv))),
+            Self::Simulated(_) => Err(io::Error::from(io::ErrorKind::Unsupported).into()),
         }
     }
 
@@ -250,6 +266,7 @@ impl Transport {
                 .accept_bi()
                 .await
                 .map(|(send, recv)| (SendHalf::Tcp(send), RecvHalf::Tcp(recv))),
+            Self::Simulated(_) => std::future::pending().await,
         }
     }
 
@@ -273,6 +290,7 @@ impl Transport {
                 Ok(())
             }
             Self::Tcp(tcp) => tcp.send_message(bytes).await,
+            Self::Simulated(_) => Err(io::Error::from(io::ErrorKind::Unsupported).into()),
         }
     }
 
@@ -294,6 +312,7 @@ impl Transport {
                 )
             }
             Self::Tcp(tcp) => tcp.receive_message(limit, within).await,
+            Self::Simulated(_) => std::future::pending().await,
         }
     }
 
@@ -304,6 +323,7 @@ impl Transport {
                 let _ = conn.send_datagram(bytes);
             }
             Self::Tcp(tcp) => tcp.send_datagram(bytes),
+            Self::Simulated(end) => end.record(Action::Datagram(bytes)),
         }
     }
 
@@ -316,6 +336,7 @@ impl Transport {
                     && conn.datagram_send_buffer_space() >= size
             }
             Self::Tcp(_) => false,
+            Self::Simulated(end) => end.kind.is_quic() && size <= MAX_DATAGRAM_BYTES,
         }
     }
 
@@ -323,13 +344,16 @@ impl Transport {
         match self {
             Self::Quic(conn) => Ok(conn.read_datagram().await?),
             Self::Tcp(tcp) => tcp.read_datagram().await,
+            Self::Simulated(_) => std::future::pending().await,
         }
     }
 
     /// Notes that a probe is being sent, to measure the round trip.
     pub(crate) fn probe_sent(&self) {
-        if let Self::Tcp(tcp) = self {
-            tcp.probe_sent();
+        match self {
+            Self::Quic(_) => {}
+            Self::Tcp(tcp) => tcp.probe_sent(),
+            Self::Simulated(end) => end.record(Action::ProbeSent),
         }
     }
 

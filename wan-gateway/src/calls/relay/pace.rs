@@ -12,14 +12,14 @@ const MAX_IDLE_BYTES: usize = 700;
 
 /// Counts the bytes of one relayed link.
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(crate) struct Pace {
     opened_at: Instant,
     window: AtomicU64,
     bytes: AtomicUsize,
 }
 
 impl Pace {
-    pub(super) fn new(now: Instant) -> Self {
+    pub(crate) fn new(now: Instant) -> Self {
         Self {
             opened_at: now,
             window: AtomicU64::new(0),
@@ -29,7 +29,7 @@ impl Pace {
 
     /// Counts bytes, and returns whether they show that the link is in use. Those of the first
     /// window do not, since it holds the handshake.
-    pub(super) fn count(&self, now: Instant, size: usize) -> bool {
+    pub(crate) fn count(&self, now: Instant, size: usize) -> bool {
         let window = now.saturating_duration_since(self.opened_at).as_secs() / WINDOW_SECONDS;
         if self.window.swap(window, Ordering::Relaxed) != window {
             self.bytes.store(0, Ordering::Relaxed);

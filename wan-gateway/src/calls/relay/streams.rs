@@ -97,15 +97,7 @@ fn admit(
     headers: &HeaderMap,
 ) -> Result<(RelayDecision, OwnedSemaphorePermit), Refusal> {
     let relay_request = RelayRequest::read(headers)?;
-    let removed = handler.removed.load();
-    if let Some(datacenter) = relay_request
-        .passed
-        .iter()
-        .chain([&relay_request.target])
-        .find(|datacenter| removed.contains(*datacenter))
-    {
-        return Err(Refusal::Removed(datacenter.clone()));
-    }
+    relay_request.check_members(&handler.removed.load())?;
     let own = &handler.config.datacenter;
     let verdict = relay_request.decide(own, &handler.from, handler.config.relay)?;
     let permit = handler
@@ -136,16 +128,10 @@ async fn forward(
     out: Outgoing,
     _permit: OwnedSemaphorePermit,
 ) {
-    let (next, sibling) = {
-        let (routes, target) = (handler.routes.load(), &relay_request.target);
-        match routes.carrier(target) {
-            Some(carrier) => (None, Some(carrier)),
-            None => (
-                routes.next(target, &relay_request.passed),
-                routes.relaying_sibling(target),
-            ),
-        }
-    };
+    let (next, sibling) = handler
+        .routes
+        .load()
+        .onward(&relay_request.target, &relay_request.passed);
     let Some(link) = next else {
         if let Some(sibling) = sibling {
             return Box::pin(pass_to_sibling(

@@ -573,7 +573,7 @@ impl Doctor {
 
         let mtu = match &conn {
             Transport::Quic(conn) => Some(conn.stats().path.current_mtu),
-            Transport::Tcp(_) => None,
+            _ => None,
         };
         conn.close(CloseCode::Stopping);
         Ok((took, mtu))

@@ -11,7 +11,6 @@ use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwap;
 use causeway_certs::authority::{Authority, CurrentAuthority};
-use causeway_certs::material::Material;
 use causeway_certs::signed_statement::{self, Signature};
 use causeway_util::clock::unix_ms;
 use causeway_util::files;
@@ -26,6 +25,7 @@ use super::{
     BOUND_PURPOSE, Membership, Notice, PURPOSE, Readmission, RemoveError, body, bound_body,
 };
 use crate::federation::shared_state::{ROOT, SharedState, StoreError, StoredEntry};
+use crate::transport::pki::Pki;
 
 /// Forged notices in one frame after which the rest is not read.
 const MAX_FORGED_NOTICES: usize = 16;
@@ -38,7 +38,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 pub(crate) struct RemovedDatacenters {
     /// Our own datacenter, for whose certificates no bound applies here.
     own: String,
-    material: Arc<Material>,
+    pki: Arc<dyn Pki>,
     authority: Option<CurrentAuthority>,
     dir: Option<PathBuf>,
     /// Locked only briefly.
@@ -84,7 +84,7 @@ impl RemovedDatacenters {
         own: &str,
         all: Membership,
         dir: Option<PathBuf>,
-        material: Arc<Material>,
+        pki: Arc<dyn Pki>,
         authority: Option<CurrentAuthority>,
     ) -> Self {
         let removed = Arc::new(ArcSwap::from_pointee(all.removed()));
@@ -93,7 +93,7 @@ impl RemovedDatacenters {
         let disk = Mutex::new(());
         let new = Self {
             own,
-            material,
+            pki,
             authority,
             dir,
             all: Mutex::new(all.clone()),
@@ -109,7 +109,7 @@ impl RemovedDatacenters {
     fn set_readmission_bounds(&self, all: &Membership) {
         let mut bounds = all.bounds();
         bounds.remove(&self.own);
-        self.material.set_readmitted(bounds);
+        self.pki.set_readmitted(bounds);
     }
 
     /// Datacenters that are refused.
@@ -183,7 +183,7 @@ impl RemovedDatacenters {
     /// Whether a trusted authority signed all parts of a notice.
     fn is_signed(&self, notice: &Notice) -> bool {
         is_signed(notice, |purpose, body, signature| {
-            signed_statement::verify(&self.material, purpose, body, signature)
+            self.pki.is_signed_by_authority(purpose, body, signature)
         })
     }
 
@@ -493,7 +493,7 @@ async fn exchange(
 
 #[cfg(test)]
 mod tests {
-    use causeway_certs::material::Files;
+    use causeway_certs::material::{Files, Material};
 
     use super::*;
 
@@ -523,7 +523,8 @@ mod tests {
             .unwrap()
         };
         let gateway = |material, authority| {
-            RemovedDatacenters::new("a", Membership::default(), None, material, authority)
+            let pki = Arc::new(crate::transport::tls::Tls::new(material, "consul", None));
+            RemovedDatacenters::new("a", Membership::default(), None, pki, authority)
         };
         let current: CurrentAuthority = Arc::new(ArcSwap::new(Arc::clone(&old)));
         let signs = gateway(trusting(&[&old, &new]), Some(Arc::clone(&current)));

@@ -1,12 +1,13 @@
-#![allow(
-    clippy::disallowed_methods,
-    reason = "reads the clock and carries out the effects of the state machines"
-)]
-//! The control loop: the one task of a gateway that owns its state machines.
+//! The control loop: the state machine that joins the links, gossip, names and relays of a gateway.
 //!
-//! The loop passes events to the state machines, carries out their effects and publishes the
-//! results. Calls never pass through it: they read the published table of routes. The loop never
-//! waits for a peer or for the disk either, because it hands every send and write to another task.
+//! The loop is sans-IO: it starts no task, waits for nothing, and is given its clock, randomness and
+//! keys. [`LinkEvent`]s and [`Command`]s go in, and [`Effect`]s come out. It uses the handle of a
+//! link directly only for what never waits: counters, datagrams and closing. The product runs it in
+//! `runtime::control_task`, and the simulation runs the same code in virtual time.
+//!
+//! The loop also reads the members, removals and addresses in its [`Context`]. The owner reports each
+//! change of those with a command, even one that the loop made. The loop publishes the routes and the
+//! status there. Calls never pass through it: they only read the routes.
 //!
 //! # Parts
 //!
@@ -15,7 +16,7 @@
 //!
 //! | part | what it owns |
 //! |---|---|
-//! | [`Context`] | handles that all parts share: configuration, TLS, tasks, outputs |
+//! | [`Context`] | handles that all parts share: configuration, clock, keys, outputs |
 //! | [`Connections`] | open connections, the link state machine, budgets of peers, draining |
 //! | [`Records`] | the directory and its file, signatures, updates that wait to be sent |
 //! | [`OwnRecord`] | what our record says about our servers, catalog and neighbours |
@@ -39,16 +40,16 @@
 //! [`ControlLoop::advance`] does all that is due, in this order:
 //!
 //! 1. It reports calls, acknowledgements, transfers and the gateways to dial to the link state
-//!    machine, and carries out the effects.
-//! 2. It opens and retires relayed links, and carries out the effects of that.
-//! 3. Once a second, it reviews which links are needed, updates metrics, checks certificates and
-//!    renews or expires records.
-//! 4. It sends queued updates, publishes the routes and then the status, and saves the directory.
+//!    machine, and follows its decisions. It also decides about links that may be those of clones.
+//! 2. It opens and retires relayed links. If a link came or went in these two steps, it publishes
+//!    the routes at once.
+//! 3. Once a second, it updates metrics, checks certificates and renews or expires records.
+//! 4. It sends queued updates, reviews names, publishes the routes and then the status, and
+//!    saves the directory.
 //! 5. It ends a drain if no call is in flight.
 //!
-//! The loop then waits for a batch of [`LinkEvent`]s, a [`Command`], a timer, or a change of the
-//! members, removals, certificates or traces. The probes of idle links and their answers start no
-//! turn: a hub gets one from each spoke every second, and a turn goes through all links.
+//! The probes of idle links and their answers start no turn: a hub gets one from each spoke every
+//! second, and a turn goes through all links.
 //!
 //! Two orders matter to callers. The status is never ahead of the routes, so a datacenter that is
 //! shown as linked can be called. And calls learn that a link is draining only after it has left
@@ -57,6 +58,7 @@
 mod clones;
 mod connections;
 mod context;
+mod effect;
 mod examinations;
 mod gossip_receiver;
 mod name_proof;
@@ -69,6 +71,8 @@ mod releases;
 mod routes;
 mod saving;
 mod siblings;
+#[cfg(feature = "simulation")]
+mod simulation;
 mod status;
 mod telemetry;
 mod trust;
@@ -79,11 +83,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_proto::federation::v1::{GatewayRecord, NameClaim};
-use quinn::VarInt;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 
 use self::connections::{Connections, NewConnection};
-pub(crate) use self::context::Context;
+pub(crate) use self::context::{Clock, Context};
+pub(crate) use self::effect::{Effect, File};
 use self::examinations::Examinations;
 use self::gossip_receiver::GossipReceiver;
 use self::names::NameGuard;
@@ -104,13 +108,12 @@ use crate::directory::catalog_summary::ExportedSummary;
 use crate::directory::persistence::SavedRecords;
 use crate::federation::identity::Names;
 use crate::federation::membership::GatewayError;
-use crate::link::connection::beside_calls;
 use crate::link::connection::handle::LinkEvent;
 use crate::link::connection::message::Report;
 use crate::link::{ConnId, Event, State};
 use crate::transport::happy_eyeballs::race::DialledTransport;
 use crate::transport::traffic::Urgency;
-use crate::transport::{CloseCode, DisconnectReason, End, happy_eyeballs};
+use crate::transport::{DisconnectReason, End, TransportKind, happy_eyeballs};
 
 /// Longest interval between two polls of the open connections.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -118,14 +121,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Interval at which round trips, statuses and metrics are published.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest delay after a turn that took long.
-const MAX_TURN_DELAY: Duration = Duration::from_millis(50);
-/// Number of further events that are applied with the first one, before their effects are carried
-/// out.
-const MAX_EVENT_BATCH: usize = 256;
-/// Number of records from which any turn of the loop may take a millisecond, however short the one
-/// before it was.
-const LARGE_DIRECTORY_RECORDS: usize = 256;
 
 /// A request of [`crate::Gateway`] or of one of its tasks to the control loop.
 pub(crate) enum Command {
@@ -152,6 +147,14 @@ pub(crate) enum Command {
     },
     /// Announce a change of [`Context::advertised`].
     AddressesChanged,
+    /// Apply a change of [`Context::members`].
+    MembersChanged,
+    /// Apply a change of [`Context::removals`].
+    RemovalsChanged,
+    /// Apply a change of our certificate, or of the trusted authorities.
+    CertificatesChanged,
+    /// Replace the links over QUIC, so that they are traced from their handshake on.
+    RenewQuicLinks,
     /// Announce the summary of our servers' catalog.
     Catalog(ExportedSummary),
     /// Announce the identity of our datacenter.
@@ -191,6 +194,14 @@ pub(crate) struct InitialState {
 }
 
 /// The parts of the control loop, which the module comment describes.
+///
+/// One owner repeats these steps, and carries out [`ControlLoop::effects`] after each call:
+///
+/// 1. It calls [`ControlLoop::advance`].
+/// 2. It passes events to [`ControlLoop::apply_event`] until one asks for a turn, until it has
+///    passed a command to [`ControlLoop::apply_command`], or until [`ControlLoop::next_wakeup`].
+///
+/// A turn may come late, and more input may precede it. [`ControlLoop::stop`] is the last call.
 pub(crate) struct ControlLoop {
     context: Arc<Context>,
     connections: Connections,
@@ -214,26 +225,13 @@ pub(crate) struct ControlLoop {
     routes_generation: u64,
 }
 
-/// The delay after a turn that took `elapsed`. Without it, very many datacenters with updates would
-/// make the loop take a whole core and delay calls. Events that arrive meanwhile are applied
-/// together.
-fn delay_after_turn(elapsed: Duration) -> Duration {
-    // Timers are no finer than this. With a few datacenters, a turn takes a tenth of it.
-    if elapsed < Duration::from_millis(1) {
-        Duration::ZERO
-    } else {
-        (elapsed * 3).min(MAX_TURN_DELAY)
-    }
-}
-
 impl ControlLoop {
-    pub(crate) fn new(context: Context, mut initial: InitialState) -> Self {
-        let now = Instant::now();
-        let context = Arc::new(context);
+    pub(crate) fn new(context: Arc<Context>, mut initial: InitialState) -> Self {
+        let now = context.now();
         let shared = || Arc::clone(&context);
         let linked_before = std::mem::take(&mut initial.records.linked);
 
-        Self {
+        let mut control = Self {
             records: Records::new(shared(), now, initial.records),
             connections: Connections::new(shared(), now, linked_before),
             own_record: OwnRecord::new(shared(), initial.knows_tokens),
@@ -252,99 +250,34 @@ impl ControlLoop {
             targets_generation: 0,
             routes_generation: 0,
             context,
-        }
+        };
+        control
+            .records
+            .renew_own_record(now, true, &control.connections);
+        control.refresh_own_record();
+        control
     }
 
-    /// Runs until [`Context::stop`] is cancelled, and then closes all links.
-    pub(crate) async fn run(
-        mut self,
-        mut events: mpsc::Receiver<LinkEvent>,
-        mut commands: mpsc::Receiver<Command>,
-    ) {
-        self.records
-            .renew_own_record(Instant::now(), true, &self.connections);
-        self.refresh_own_record();
+    /// Takes the pending effects, in order.
+    pub(crate) fn effects(&mut self) -> Vec<Effect> {
+        std::mem::take(&mut self.context.effects.lock())
+    }
 
-        let stop = self.context.stop.clone();
-        let mut removals = self.context.removals.changes();
-        let mut certificates = self.context.tls.material().changes();
-        let mut qlog = self.context.dialler.qlog.changes();
-        let mut members_open = true;
-        let mut commands_open = true;
-        let mut may_be_long = false;
-        let mut time_in_events = Duration::ZERO;
-        let mut is_turn_due = true;
-        let mut wakeup = Instant::now();
+    /// The number of records in the directory, with which the cost of a turn grows.
+    pub(crate) fn size(&self) -> usize {
+        self.records.directory.size()
+    }
 
-        loop {
-            if std::mem::replace(&mut is_turn_due, true) {
-                let started = Instant::now();
-                beside_calls(may_be_long, || self.advance());
-
-                let delay = delay_after_turn(started.elapsed());
-                may_be_long = !delay_after_turn(started.elapsed() + time_in_events).is_zero()
-                    || self.records.directory.size() >= LARGE_DIRECTORY_RECORDS;
-                time_in_events = Duration::ZERO;
-                if !delay.is_zero()
-                    && stop
-                        .run_until_cancelled(tokio::time::sleep(delay))
-                        .await
-                        .is_none()
-                {
-                    break;
-                }
-                wakeup = self.next_wakeup();
-            }
-
-            tokio::select! {
-                () = stop.cancelled() => break,
-                event = events.recv() => {
-                    let started = Instant::now();
-                    is_turn_due = started >= wakeup;
-                    beside_calls(may_be_long, || {
-                        let queued = std::iter::from_fn(|| events.try_recv().ok()).take(MAX_EVENT_BATCH);
-                        for event in event.into_iter().chain(queued) {
-                            is_turn_due |= self.needs_turn(&event);
-                            self.apply_event(event);
-                        }
-                    });
-                    time_in_events = started.elapsed();
-                }
-                changed = self.own_record.members_changed(), if members_open => {
-                    members_open = changed.is_ok();
-                    if self.siblings.apply_members() {
-                        self.routes.invalidate();
-                    }
-                    self.refresh_own_record();
-                }
-                command = commands.recv(), if commands_open => match command {
-                    Some(command) => self.apply_command(command),
-                    None => commands_open = false,
-                },
-                // The senders live as long as this loop.
-                Ok(()) = removals.changed() => {
-                    self.trust.apply_removals(&self.connections, &mut self.records);
-                    self.routes.invalidate();
-                }
-                Ok(()) = certificates.changed() => {
-                    self.trust.apply_certificates(&mut self.connections, &mut self.records);
-                }
-                Ok(()) = qlog.changed() => self.connections.apply_qlog_setting(),
-                () = tokio::time::sleep_until(wakeup.into()) => {}
-            }
-        }
-
+    /// Shows calls that all links are closed. The owner closes their connections.
+    pub(crate) fn stop(self) {
         for active in self.connections.active.values() {
             active.link.set_state(State::Closed);
         }
-        self.context
-            .endpoint
-            .close(VarInt::from_u32(CloseCode::Stopping as u32), b"");
     }
 
     /// When the next turn is due, unless something happens before.
-    fn next_wakeup(&self) -> Instant {
-        let now = Instant::now();
+    pub(crate) fn next_wakeup(&self) -> Instant {
+        let now = self.context.now();
         let publication = if self.routes.is_outdated(&self.records) {
             Some(self.routes.next_at())
         } else {
@@ -376,8 +309,8 @@ impl ControlLoop {
             .max(now)
     }
 
-    fn apply_command(&mut self, command: Command) {
-        let now = Instant::now();
+    pub(crate) fn apply_command(&mut self, command: Command) {
+        let now = self.context.now();
         // An answer cannot be sent if the requester has gone, which is no error.
         match command {
             Command::Drain { leave, done } => {
@@ -397,6 +330,21 @@ impl ControlLoop {
             Command::RemoveGateway { name, done } => {
                 let _ = done.send(self.records.remove_gateway(now, &name, &self.connections));
             }
+            Command::MembersChanged => {
+                if self.siblings.apply_members() {
+                    self.routes.invalidate();
+                }
+                self.refresh_own_record();
+            }
+            Command::RemovalsChanged => {
+                self.trust
+                    .apply_removals(&self.connections, &mut self.records);
+                self.routes.invalidate();
+            }
+            Command::CertificatesChanged => self
+                .trust
+                .apply_certificates(&mut self.connections, &mut self.records),
+            Command::RenewQuicLinks => self.connections.renew_links(TransportKind::is_quic),
             Command::Catalog(summary) => {
                 self.own_record.announce_catalog(
                     now,
@@ -435,17 +383,10 @@ impl ControlLoop {
                 ));
             }
             Command::SiblingReported(sibling, report) => {
-                let is_long = report.records.len() >= LARGE_DIRECTORY_RECORDS;
-                let receive = || {
-                    self.siblings.receive(
-                        now,
-                        sibling,
-                        report,
-                        &self.connections,
-                        &mut self.records,
-                    )
-                };
-                if beside_calls(is_long, receive) {
+                if self
+                    .siblings
+                    .receive(now, sibling, report, &self.connections, &mut self.records)
+                {
                     self.routes.invalidate();
                 }
             }
@@ -464,9 +405,10 @@ impl ControlLoop {
         }
     }
 
-    /// Applies an event of a connection or of a dial.
-    fn apply_event(&mut self, event: LinkEvent) {
-        let now = Instant::now();
+    /// Applies an event of a connection or of a dial. Returns whether it needs a turn.
+    pub(crate) fn apply_event(&mut self, event: LinkEvent) -> bool {
+        let needs_turn = self.needs_turn(&event);
+        let now = self.context.now();
         match event {
             LinkEvent::Dialled {
                 key,
@@ -607,7 +549,8 @@ impl ControlLoop {
             LinkEvent::Report(id, report) => self.examinations.receive_report(id, report),
             LinkEvent::TunnelRequested(id) => {
                 if let Some(active) = self.connections.active.get(&id) {
-                    self.context.tunnel.dial_for(Arc::clone(&active.link));
+                    self.context
+                        .emit(Effect::DialTunnel(Arc::clone(&active.link)));
                 }
             }
             LinkEvent::Refused(id, bound) => {
@@ -622,6 +565,7 @@ impl ControlLoop {
                 .handle(now, Event::Drain { conn: id }),
             LinkEvent::Closed(id, error) => self.disconnected(now, id, error),
         }
+        needs_turn
     }
 
     /// Has a datacenter dialled, directly and through a relay. The first link takes the call.
@@ -734,7 +678,7 @@ impl ControlLoop {
     }
 
     fn refresh_own_record(&mut self) {
-        let now = Instant::now();
+        let now = self.context.now();
         if self
             .records
             .directory
@@ -750,13 +694,13 @@ impl ControlLoop {
             .refresh(&mut self.connections, &mut self.records);
     }
 
-    /// Advances the state machines to the present, carries out their effects and publishes the
-    /// changes.
-    fn advance(&mut self) {
-        let now = Instant::now();
+    /// Advances the state machines to the present, follows their decisions and publishes the
+    /// changes. `with_flows` names the datacenters with which the tunnel has open flows.
+    pub(crate) fn advance(&mut self, with_flows: &[String]) {
+        let now = self.context.now();
         let is_tick = now >= self.tick_at;
 
-        self.connections.poll_use(now);
+        self.connections.poll_use(now, with_flows);
         let (since, acknowledged) = self.connections.poll_acknowledgements(now);
         for id in acknowledged {
             self.record_round_trip(now, id, Some(since));
@@ -833,7 +777,7 @@ impl ControlLoop {
         self.routes.follow_dials(&self.connections.links);
     }
 
-    /// Carries out the effects of the link state machine, and publishes the links that came or
+    /// Follows the decisions of the link state machine, and publishes the links that came or
     /// went.
     fn run_effects(&mut self, now: Instant) {
         let digest = self.records.directory.digest();
@@ -907,7 +851,7 @@ impl ControlLoop {
 
     /// Publishes the table of routes, and the status too if that is due.
     fn publish_routes(&mut self, now: Instant) {
-        let started = Instant::now();
+        let started = self.context.now();
         // The reviews below may change our record, and so make the routes outdated again.
         self.routes.mark_current(&self.records);
         self.releases.review(now, &self.records.directory);
@@ -934,7 +878,7 @@ impl ControlLoop {
     }
 
     fn publish_status(&mut self, now: Instant) {
-        let started = Instant::now();
+        let started = self.context.now();
         let paths = self.paths.get(now, &self.connections, &self.records);
         let sources = StatusSources {
             connections: &self.connections,

@@ -35,7 +35,7 @@ pub(crate) fn chunks(records: Vec<GatewayRecord>) -> Vec<Vec<GatewayRecord>> {
 }
 
 /// Incarnation of the peer, if the frame holds its own record.
-pub fn sender_incarnation(frame: &GossipFrame) -> Option<u64> {
+pub(super) fn sender_incarnation(frame: &GossipFrame) -> Option<u64> {
     own(frame).map(|s| s.incarnation)
 }
 
@@ -52,15 +52,9 @@ pub(super) fn needs_forwarding(record: &GatewayRecord, datacenter: &str) -> bool
     record.datacenter != datacenter && !lists_neighbour(record, datacenter)
 }
 
-/// Records to forward to this datacenter: those that it does not receive from their author.
-pub fn records_to_forward(updates: &[GatewayRecord], datacenter: &str) -> Vec<GatewayRecord> {
-    let needed = updates.iter().filter(|r| needs_forwarding(r, datacenter));
-    needed.cloned().collect()
-}
-
 /// Targets to dial: configured peers, and gateways discovered by gossip. `own`: datacenter and
 /// gateway; `dialable`: whether others can dial us.
-pub fn targets(
+pub(super) fn targets(
     own: (&str, &str),
     dialable: bool,
     peers: &[String],
@@ -90,13 +84,13 @@ pub fn targets(
 }
 
 /// The size of the federation, without the datacenters that left or were removed.
-pub fn size(directory: &Directory, removed: &BTreeSet<String>) -> FederationSize {
+pub(super) fn size(directory: &Directory, removed: &BTreeSet<String>) -> FederationSize {
     let others = directory.counted(removed).into_values();
     FederationSize(others.filter(|known| *known == NameStatus::Yes).count() + 1)
 }
 
 /// What the link state machine needs to know of a table of paths.
-pub fn reachable(table: &Table) -> Reachable {
+pub(super) fn reachable(table: &Table) -> Reachable {
     let reach = table.iter().filter_map(|(datacenter, routes)| {
         let cost = routes.first()?.cost;
         let has_detour = routes
@@ -143,16 +137,10 @@ mod tests {
             neighbours: near.iter().map(|n| (*n).to_owned()).collect(),
             ..GatewayRecord::default()
         };
-        let forwarded = records_to_forward(
-            &[record("a", &["b"]), record("b", &[]), record("c", &["a"])],
-            "b",
-        );
+        let records = [record("a", &["b"]), record("b", &[]), record("c", &["a"])];
         assert_eq!(
-            forwarded
-                .iter()
-                .map(|s| s.datacenter.as_str())
-                .collect::<Vec<_>>(),
-            ["c"]
+            records.map(|record| needs_forwarding(&record, "b")),
+            [false, false, true]
         );
     }
 }

@@ -21,11 +21,11 @@ const ISOLATION_GRACE: Duration = Duration::from_secs(600);
 const SIBLING_GRACE: Duration = Duration::from_secs(4);
 
 /// The round trip to each neighbour.
-pub type RoundTrips = BTreeMap<String, Duration>;
+pub(super) type RoundTrips = BTreeMap<String, Duration>;
 
 /// Decides what our record says about our links.
 #[derive(Debug, Default)]
-pub struct LinkAnnouncer {
+pub(super) struct LinkAnnouncer {
     announced: RoundTrips,
     /// The earliest time at which the neighbours may change again, and whether they have to.
     next_change: Option<Instant>,
@@ -42,7 +42,7 @@ pub struct LinkAnnouncer {
 impl LinkAnnouncer {
     /// Takes the current links, and returns those to announce. A small federation announces them
     /// as they are. Call it after each change, once a second, and at [`LinkAnnouncer::due_at`].
-    pub fn update(
+    pub(super) fn update(
         &mut self,
         now: Instant,
         size: FederationSize,
@@ -92,7 +92,7 @@ impl LinkAnnouncer {
     }
 
     /// Sets whether another gateway of our datacenter has a direct link.
-    pub fn set_sibling_linked(&mut self, now: Instant, is_linked: bool) {
+    pub(super) fn set_sibling_linked(&mut self, now: Instant, is_linked: bool) {
         self.sibling_linked_since = is_linked.then(|| self.sibling_linked_since.unwrap_or(now));
     }
 
@@ -106,7 +106,7 @@ impl LinkAnnouncer {
     }
 
     /// When a change of the neighbours that had to wait may be announced.
-    pub fn due_at(&self) -> Option<Instant> {
+    pub(super) fn due_at(&self) -> Option<Instant> {
         self.next_change.filter(|_| self.is_change_pending)
     }
 }

@@ -26,7 +26,7 @@ const INVENTORY_CROSSING_TIME: Duration = Duration::from_secs(5);
 
 /// What to send to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Resync {
+pub(super) enum Resync {
     /// The whole directory.
     Directory,
     /// Our inventory.
@@ -35,7 +35,7 @@ pub enum Resync {
 
 impl Resync {
     /// What to send on a link that has just been established.
-    pub fn at_greeting(size: FederationSize) -> Self {
+    pub(super) fn at_greeting(size: FederationSize) -> Self {
         if size.is_small() {
             Self::Directory
         } else {
@@ -46,18 +46,18 @@ impl Resync {
 
 /// What a probe shows of the peer.
 #[derive(Debug, Clone, Copy)]
-pub struct PeerProbe {
+pub(super) struct PeerProbe {
     /// Whether its digest equals ours.
-    pub is_same: bool,
+    pub(super) is_same: bool,
     /// Whether it answers inventories.
-    pub takes_inventories: bool,
+    pub(super) takes_inventories: bool,
     /// Round trip of the link.
-    pub rtt: Duration,
+    pub(super) rtt: Duration,
 }
 
 /// State of synchronisation over one link.
 #[derive(Debug, Default)]
-pub struct PeerSync {
+pub(super) struct PeerSync {
     /// When the whole directory or an inventory was last sent.
     sent_at: Option<Instant>,
     has_sent_directory: bool,
@@ -72,13 +72,13 @@ pub struct PeerSync {
 
 impl PeerSync {
     /// Notes that the whole directory is being sent.
-    pub fn record_full_sync(&mut self, now: Instant) {
+    pub(super) fn record_full_sync(&mut self, now: Instant) {
         self.has_sent_directory = true;
         self.record_sync(now);
     }
 
     /// Notes that our inventory is being sent.
-    pub fn record_inventory(&mut self, now: Instant) {
+    pub(super) fn record_inventory(&mut self, now: Instant) {
         self.inventory_sent_at = Some(now);
         self.record_sync(now);
     }
@@ -91,7 +91,7 @@ impl PeerSync {
 
     /// Whether to answer an inventory of the peer. An answer may hold the whole directory, so
     /// there is at most one in a second.
-    pub fn take_answer(&mut self, now: Instant) -> bool {
+    pub(super) fn take_answer(&mut self, now: Instant) -> bool {
         let is_allowed = self
             .answered_at
             .is_none_or(|at| now >= at + MIN_RESEND_INTERVAL);
@@ -102,13 +102,13 @@ impl PeerSync {
     }
 
     /// Whether we sent our inventory so recently that it need not follow that of the peer.
-    pub fn has_just_sent_inventory(&self, now: Instant) -> bool {
+    pub(super) fn has_just_sent_inventory(&self, now: Instant) -> bool {
         self.inventory_sent_at
             .is_some_and(|at| now < at + INVENTORY_CROSSING_TIME)
     }
 
     /// Returns what to send after a probe of the peer. `changed`: when our directory last changed.
-    pub fn on_probe(
+    pub(super) fn on_probe(
         &mut self,
         now: Instant,
         probe: PeerProbe,

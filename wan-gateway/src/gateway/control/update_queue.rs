@@ -18,11 +18,11 @@ const MAX_INTERVAL: Duration = Duration::from_secs(1);
 /// The newest changed record of each gateway, with the link over which it arrived. A record without
 /// a link was written by this gateway.
 #[derive(Debug, Default)]
-pub struct Batch(BTreeMap<(String, String), (Option<ConnId>, GatewayRecord)>);
+pub(super) struct Batch(BTreeMap<(String, String), (Option<ConnId>, GatewayRecord)>);
 
 impl Batch {
     /// The records that other gateways wrote.
-    pub fn received(&self) -> impl Iterator<Item = &GatewayRecord> {
+    pub(super) fn received(&self) -> impl Iterator<Item = &GatewayRecord> {
         self.0
             .values()
             .filter_map(|(source, record)| source.map(|_| record))
@@ -30,7 +30,7 @@ impl Batch {
 
     /// The records for a peer in this datacenter. `has_sent` says whether that peer has what
     /// arrived over a link.
-    pub fn for_peer(
+    pub(super) fn for_peer(
         &self,
         datacenter: &str,
         has_sent: impl Fn(ConnId) -> bool,
@@ -45,7 +45,7 @@ impl Batch {
 
 /// The updates that wait to be sent.
 #[derive(Debug, Default)]
-pub struct UpdateQueue {
+pub(super) struct UpdateQueue {
     batch: Batch,
     due_at: Option<Instant>,
     /// The earliest time for the next batch.
@@ -54,7 +54,12 @@ pub struct UpdateQueue {
 
 impl UpdateQueue {
     /// Adds records. `source` is the link over which they arrived, if any.
-    pub fn push(&mut self, now: Instant, source: Option<ConnId>, records: Vec<GatewayRecord>) {
+    pub(super) fn push(
+        &mut self,
+        now: Instant,
+        source: Option<ConnId>,
+        records: Vec<GatewayRecord>,
+    ) {
         for record in records {
             let key = (record.datacenter.clone(), record.gateway.clone());
             self.batch.0.insert(key, (source, record));
@@ -63,12 +68,12 @@ impl UpdateQueue {
     }
 
     /// The time of the next batch, if there are updates.
-    pub fn due_at(&self) -> Option<Instant> {
+    pub(super) fn due_at(&self) -> Option<Instant> {
         self.due_at
     }
 
     /// Takes the batch if it is due.
-    pub fn take(&mut self, now: Instant, size: FederationSize) -> Option<Batch> {
+    pub(super) fn take(&mut self, now: Instant, size: FederationSize) -> Option<Batch> {
         self.due_at.take_if(|at| now >= *at)?;
         if !size.is_small() {
             self.next_batch = Some(now + size.times(INTERVAL_PER_DATACENTER, MAX_INTERVAL));

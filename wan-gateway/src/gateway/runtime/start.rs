@@ -24,6 +24,8 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::acceptor::Acceptor;
+use super::control_task::{self, SystemClock};
+use super::effects::EffectRunner;
 use super::packet_forwarding::PacketForwarding;
 use super::{Gateway, Listeners, remote_channel};
 use crate::calls::credentials::{self, Releases};
@@ -100,7 +102,7 @@ impl Gateway {
             &config.datacenter,
             membership,
             config.data_dir.clone(),
-            Arc::clone(&material),
+            Arc::new(tls.clone()),
             authority.clone(),
         );
 
@@ -152,20 +154,17 @@ impl Gateway {
         let context = Context {
             config: Arc::clone(&common.config),
             advertised: Arc::clone(&common.advertised),
-            tls: common.tls.clone(),
-            servers: common.servers.clone(),
+            pki: Arc::new(common.tls.clone()),
+            clock: Arc::new(SystemClock),
+            rng: Mutex::new(rand::make_rng()),
+            effects: Mutex::default(),
             members: common.members.clone(),
-            endpoint: common.endpoint.clone(),
-            dialler: dialler.clone(),
             routes: Arc::clone(&common.routes),
             statuses: statuses_sender,
             anomalies: Arc::clone(&anomalies),
             events: events_sender,
-            tasks: common.context.tasks.clone(),
-            stop: common.context.stop.clone(),
             slowed: Arc::clone(&common.slowed),
             secrets: Arc::clone(&secrets),
-            tunnel: tunnel.clone(),
             removed: common.removals.removed(),
             removals: Arc::clone(&common.removals),
             log_limiter: Mutex::default(),
@@ -180,11 +179,19 @@ impl Gateway {
             releases: saved.releases,
             knows_tokens,
         };
-        let control = ControlLoop::new(context, initial);
-        common
-            .context
-            .tasks
-            .spawn(control.run(events, commands_receiver));
+        let runner = EffectRunner {
+            context: Arc::new(context),
+            dialler: dialler.clone(),
+            servers: common.servers.clone(),
+            tunnel: tunnel.clone(),
+        };
+        let control = ControlLoop::new(Arc::clone(&runner.context), initial);
+        common.context.tasks.spawn(control_task::run(
+            control,
+            runner,
+            events,
+            commands_receiver,
+        ));
 
         // The authority may have been replaced while this gateway was stopped.
         let removals = Arc::clone(&common.removals);

@@ -1,16 +1,11 @@
-#![allow(
-    clippy::disallowed_methods,
-    reason = "measures round trips, sends probes"
-)]
 //! The handle to a link, and the events that links and dials report.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use causeway_proto::federation::v1::GossipFrame;
-use causeway_util::clock::unix_ms;
 use prost::Message;
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -36,6 +31,10 @@ const MAX_HEDGE_CREDIT: u64 = 100;
 pub(crate) const MAX_EARLY_BYTES: usize = 64 << 10;
 
 /// An established connection to a gateway of another datacenter.
+///
+/// The control loop creates it, and alone changes its state. Calls and the connection's task share
+/// it: they count their work in its atomic fields, which the loop polls, and they send a
+/// [`LinkEvent`] only for what cannot wait. It outlives its connection while a call holds it.
 #[derive(Debug)]
 pub(crate) struct Link {
     pub(crate) id: ConnId,
@@ -79,6 +78,7 @@ pub(crate) struct Link {
 
 impl Link {
     pub(crate) fn new(
+        now: Instant,
         id: ConnId,
         datacenter: String,
         conn: Transport,
@@ -97,7 +97,7 @@ impl Link {
             acks: AtomicU64::new(0),
             probe_sent_us: AtomicU64::new(0),
             sample_us: AtomicU64::new(0),
-            start: Instant::now(),
+            start: now,
             echo_ms: AtomicU64::new(0),
             traffic: Arc::default(),
             doubted: Notify::new(),
@@ -223,8 +223,8 @@ impl Link {
             .is_ok()
     }
 
-    fn age_us(&self) -> u64 {
-        u64::try_from(self.start.elapsed().as_micros())
+    fn age_us(&self, now: Instant) -> u64 {
+        u64::try_from(now.saturating_duration_since(self.start).as_micros())
             .unwrap_or(u64::MAX)
             .max(1)
     }
@@ -234,13 +234,13 @@ impl Link {
         self.echo_ms.load(Ordering::Relaxed) >= unix_ms
     }
 
-    pub(super) fn probe_answered(&self, echo_ms: u64) {
+    pub(super) fn probe_answered(&self, now: Instant, echo_ms: u64) {
         self.echo_ms.store(echo_ms, Ordering::Relaxed);
         self.conn.probe_answered();
         let sent_us = self.probe_sent_us.swap(0, Ordering::Relaxed);
         if sent_us > 0 {
             self.sample_us
-                .store(self.age_us().saturating_sub(sent_us), Ordering::Relaxed);
+                .store(self.age_us(now).saturating_sub(sent_us), Ordering::Relaxed);
         }
     }
 
@@ -254,15 +254,16 @@ impl Link {
     }
 
     /// Sends a probe.
-    pub(crate) fn probe(&self, digest: u64) {
+    pub(crate) fn probe(&self, now: Instant, unix_ms: u64, digest: u64) {
         let probe = Probe {
             digest,
-            unix_ms: unix_ms(SystemTime::now()),
+            unix_ms,
             revision: REVISION,
             ..Probe::default()
         };
         self.conn.probe_sent();
-        self.probe_sent_us.store(self.age_us(), Ordering::Relaxed);
+        self.probe_sent_us
+            .store(self.age_us(now), Ordering::Relaxed);
         let bytes = probe.encode_to_vec();
         self.traffic.gossip.sent(bytes.len());
         self.conn.send_datagram(Bytes::from(bytes));

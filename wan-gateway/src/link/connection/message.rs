@@ -99,6 +99,37 @@ pub(crate) struct Report {
     pub(crate) error: String,
 }
 
+/// A message to send on a one-way stream.
+pub(crate) enum LinkMessage {
+    Frame(Box<GossipFrame>),
+    Inventory(Inventory),
+    Question(Question),
+    Report(Report),
+    /// Asks the peer for no new calls on this link.
+    Drain,
+    /// Asks the peer, which dialled this link, to replace it.
+    Renew,
+}
+
+impl From<GossipFrame> for LinkMessage {
+    fn from(frame: GossipFrame) -> Self {
+        Self::Frame(Box::new(frame))
+    }
+}
+
+impl LinkMessage {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        match self {
+            Self::Frame(frame) => encoded(frame),
+            Self::Inventory(inventory) => tagged(INVENTORY, inventory),
+            Self::Question(question) => tagged(EXAMINE, question),
+            Self::Report(report) => tagged(REPORT, report),
+            Self::Drain => vec![DRAIN],
+            Self::Renew => vec![RENEW],
+        }
+    }
+}
+
 /// Decodes a gossip frame; `None`: invalid.
 pub(super) fn decoded(body: &[u8]) -> Option<GossipFrame> {
     GossipFrame::decode(body)

@@ -15,8 +15,7 @@ use causeway_agent::views::ServiceView;
 use causeway_agent::views::fake::{check, instance};
 use causeway_api::config_entry::config_entry;
 use causeway_api::documents::catalog::ServiceTally;
-use causeway_gateway_testkit::station::Plan;
-use causeway_gateway_testkit::world::World;
+use causeway_gateway_testkit::world::{Plan, World};
 use causeway_proto::config::{Drain, Entry};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -55,6 +54,7 @@ fn linked_gateways(seed: u64, count: usize, rng: &mut StdRng) -> World {
             datacenter: name(at),
             gateway: format!("gateway-{at}"),
             peers: peer.iter().map(usize::to_string).collect(),
+            rebuilds: 0,
             addresses: accepts[at].then(|| at.to_string()).into_iter().collect(),
         });
     }
@@ -141,7 +141,7 @@ fn view(catalog: &Catalog, id: &TargetId) -> ServiceView {
 
 /// The state as the command collects it at the first datacenter.
 fn collect(world: &World, entries: &[Entry], catalog: &Catalog) -> Federation {
-    let records = world.gateways[0].directory.all_records().into_iter();
+    let records = world.gateways[0].directory().all_records().into_iter();
     let mut federation = Federation {
         links: records
             .map(|record| (record.datacenter, record.neighbours))
@@ -180,7 +180,7 @@ fn collect(world: &World, entries: &[Entry], catalog: &Catalog) -> Federation {
 /// For each datacenter, all datacenters as its gateway reaches them.
 fn paths(world: &mut World) -> Vec<Vec<KnownDatacenter>> {
     let count = world.gateways.len();
-    let mut path = |from, to| {
+    let path = |from, to| {
         let (hops, arrives) = world.follow(from, &name(to));
         let delay: Duration = hops
             .windows(2)

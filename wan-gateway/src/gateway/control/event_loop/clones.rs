@@ -1,4 +1,3 @@
-#![allow(clippy::disallowed_methods, reason = "reads the clock")]
 //! Keeps a copy of a gateway's machine from answering beside the original.
 //!
 //! A clone has the certificate, the name and the data of the original, and so has a gateway that
@@ -14,10 +13,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use causeway_proto::federation::v1::GossipFrame;
-use causeway_util::clock::unix_ms;
 use prost::Message;
 
 use super::connections::{ActiveLink, Connections, PeerProcess};
@@ -119,7 +117,7 @@ impl CloneGuard {
                 .is_some_and(|(process, until)| *process == frame.process && now < *until);
             if is_known_clone || !seniors(now, id, connections).is_empty() {
                 self.waiting.entry(id).or_insert_with(|| Waiting {
-                    since_ms: unix_ms(SystemTime::now()),
+                    since_ms: self.context.unix_ms(),
                     frames: Vec::new(),
                     bytes: 0,
                     is_known_clone,
@@ -207,7 +205,7 @@ fn refuse(
         has_refused_clone: true,
         ..context.frame(Vec::new())
     };
-    context.send_frames(&original.link, vec![notice]);
+    context.send(&original.link, [notice]);
 
     let [refused, kept] = [clone, original].map(|active| {
         let process = active.gossip.process.as_ref();

@@ -1,7 +1,3 @@
-#![allow(
-    clippy::disallowed_methods,
-    reason = "reads the clock and starts the tasks of connections"
-)]
 //! The open connections of a gateway: admits them, and carries out the effects of the link state
 //! machine on them.
 
@@ -9,30 +5,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use causeway_proto::federation::v1::{GossipFrame, SignedRecord};
-use causeway_proto::peer::Peer;
-use causeway_util::clock::unix_ms;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
-use tokio::task::JoinHandle;
 
 use super::context::Context;
-use crate::calls::accept::handler::{CallHandler, calls};
+use super::effect::Effect;
 use crate::calls::relay::selection::{Relays, cheaper};
-use crate::calls::relay::streams::RelayHandler;
 use crate::diagnostics::doctor;
 use crate::diagnostics::link_status::{LinkMetrics, TransportHistory};
 use crate::directory::Directory;
 use crate::federation::signed_record::{self, Fingerprint};
 use crate::gateway::control::gossip;
 use crate::gateway::control::peer_sync::PeerSync;
-use crate::link::connection::handle::{Link, LinkEvent};
-use crate::link::connection::message::Inventory;
+use crate::link::connection::handle::Link;
+use crate::link::connection::message::{Inventory, LinkMessage};
 use crate::link::peer_limits::{
     Bound, LimitSettings, MAX_LINKS_PER_DATACENTER, MAX_PEER_ADDRESSES, PeerBudget,
 };
-use crate::link::{ConnId, Effect, Event, Links, State, Target, connection, peer_limits};
+use crate::link::{ConnId, Effect as LinkEffect, Event, Links, State, Target, peer_limits};
 use crate::transport::connection::Transport;
 use crate::transport::happy_eyeballs::race::DialTarget;
 use crate::transport::traffic::Urgency;
@@ -176,8 +171,8 @@ pub(super) struct EffectsOutcome {
 /// A shutdown that waits for calls to finish.
 struct Drain {
     done: oneshot::Sender<()>,
-    /// The tasks that send the final messages.
-    farewells: Vec<JoinHandle<()>>,
+    /// The receipts of the final messages that are still on their way.
+    farewells: Vec<oneshot::Receiver<()>>,
 }
 
 /// The open connections, and the state machine that decides about them.
@@ -209,7 +204,10 @@ impl Connections {
         now: Instant,
         linked_before: BTreeSet<String>,
     ) -> Self {
-        let mut links = Links::new(&context.config.datacenter, rand::make_rng());
+        let mut links = Links::new(
+            &context.config.datacenter,
+            StdRng::seed_from_u64(context.random()),
+        );
         links.remember(linked_before);
         Self {
             context,
@@ -295,28 +293,27 @@ impl Connections {
             .active
             .values()
             .filter_map(|active| active.gossip.peer_clock);
-        let now = Instant::now();
+        let now = self.context.now();
         let advanced = |(ms, at): (u64, Instant)| {
             ms.saturating_add(u64::try_from(now.duration_since(at).as_millis()).unwrap_or(0))
         };
         let latest_peer_clock = peer_clocks.map(advanced).max();
 
-        signed_record::record_times(unix_ms(SystemTime::now()), skews, latest_peer_clock)
+        signed_record::record_times(self.context.unix_ms(), skews, latest_peer_clock)
     }
 
-    /// Registers a new connection and starts its task. Returns `None` if the connection is refused.
+    /// Registers a new connection and has it served. Returns `None` if the connection is refused.
     pub(super) fn admit(
         &mut self,
         now: Instant,
         new: NewConnection,
         relays: &mut Relays,
     ) -> Option<ConnId> {
-        let identities = self.context.tls.identities(&new.transport.chain());
         if self.is_stopping {
             new.transport.close(CloseCode::Stopping);
             return None;
         }
-        let datacenter = self.context.tls.datacenter_of(&identities);
+        let datacenter = self.context.pki.named_datacenter(&new.transport.chain());
         let datacenter = self.check_membership(now, &new, datacenter)?;
         if !self.check_capacity(now, &new, &datacenter, relays) {
             return None;
@@ -341,22 +338,12 @@ impl Connections {
         self.next_id += 1;
         let budget = self.budget_or_new(now, &datacenter);
         let link = Arc::new(Link::new(
+            now,
             id,
             datacenter.clone(),
             transport,
             self.context.events.clone(),
         ));
-        let addr = SocketAddr::new(from.ip().to_canonical(), from.port());
-        let handler = self.call_handler(
-            &link,
-            from,
-            Peer {
-                addr: Some(addr),
-                identities,
-                verified: true,
-            },
-            &budget,
-        );
 
         let is_outbound = dial.is_some();
         self.active.insert(
@@ -381,13 +368,7 @@ impl Connections {
             self.newcomers.insert(id);
         }
 
-        let calls = calls(Arc::clone(&link), handler, self.context.tasks.clone());
-        self.context.tasks.spawn(connection::run(
-            link,
-            budget,
-            calls,
-            self.context.events.clone(),
-        ));
+        self.context.emit(Effect::Serve(link, budget));
         Some(id)
     }
 
@@ -505,43 +486,6 @@ impl Connections {
         Arc::clone(budget)
     }
 
-    /// Builds the handler for the calls that arrive over a link.
-    fn call_handler(
-        &self,
-        link: &Link,
-        remote: SocketAddr,
-        peer: Peer,
-        budget: &Arc<PeerBudget>,
-    ) -> CallHandler {
-        let context = &self.context;
-        let relay = (link.conn.kind() != TransportKind::Relay).then(|| RelayHandler {
-            config: Arc::clone(&context.config),
-            tls: context.tls.clone(),
-            context: context.dialler.context.clone(),
-            events: context.events.clone(),
-            routes: Arc::clone(&context.routes),
-            removed: Arc::clone(&context.removed),
-            from: link.datacenter.as_str().into(),
-            remote,
-            budget: Arc::clone(budget),
-        });
-
-        let views = context.config.limits.views_in;
-        CallHandler {
-            bundle_link: format!("{views};{:x}", rand::random::<u64>()).parse().ok(),
-            own: context.config.datacenter.as_str().into(),
-            servers: context.servers.clone(),
-            peer,
-            from: link.datacenter.as_str().into(),
-            budget: Arc::clone(budget),
-            request_limit: context.config.limits.request_bytes,
-            flows: context.tunnel.clone(),
-            relay,
-            traffic: Arc::clone(&link.traffic),
-            secrets: Arc::clone(&context.secrets),
-        }
-    }
-
     /// Lets calls use a link that has just been established.
     pub(super) fn allow_calls(&mut self, id: ConnId) {
         let Some(active) = self.active.get_mut(&id) else {
@@ -585,8 +529,8 @@ impl Connections {
         }
 
         if is_distrust {
-            let not_after = self.context.tls.material().not_after();
-            let expiry = doctor::valid_until(not_after, SystemTime::now())
+            let not_after = self.context.pki.not_after();
+            let expiry = doctor::valid_until(not_after, self.context.clock.wall())
                 .filter(|_| error.end == End::Untimely);
             let to_do =
                 doctor::rejected_certificate(&self.context.config.datacenter, expiry.as_deref());
@@ -597,9 +541,9 @@ impl Connections {
     }
 
     /// Tells the state machine which datacenters are in use, and which links relay for others.
-    pub(super) fn poll_use(&mut self, now: Instant) {
-        for datacenter in self.context.tunnel.datacenters_in_use() {
-            self.links.note_use(now, &datacenter);
+    pub(super) fn poll_use(&mut self, now: Instant, with_flows: &[String]) {
+        for datacenter in with_flows {
+            self.links.note_use(now, datacenter);
         }
 
         for active in self.active.values_mut() {
@@ -753,7 +697,7 @@ impl Connections {
         let mut outcome = EffectsOutcome::default();
         for effect in self.links.effects() {
             match effect {
-                Effect::Dial {
+                LinkEffect::Dial {
                     key,
                     attempt,
                     addresses,
@@ -762,39 +706,42 @@ impl Connections {
                     transports,
                     deadline,
                 } => {
-                    self.dial(
+                    let target = DialTarget {
+                        addresses,
+                        expect,
+                        gateway,
+                        transports,
+                        deadline,
+                    };
+                    self.context.emit(Effect::Dial {
                         key,
                         attempt,
-                        DialTarget {
-                            addresses,
-                            expect,
-                            gateway,
-                            transports,
-                            deadline,
-                        },
-                    );
+                        target,
+                    });
                 }
                 // The datacenter is not at fault: if all its gateways are gone, there are many to
                 // dial.
-                Effect::Queued(datacenter) => peer_limits::count(&datacenter, Bound::Dials),
-                Effect::Probe(id) => {
+                LinkEffect::Queued(datacenter) => peer_limits::count(&datacenter, Bound::Dials),
+                LinkEffect::Probe(id) => {
                     if let Some(active) = self.active.get(&id) {
                         // What was acknowledged while the link rested does not answer this probe.
                         if active.link.is_idle.load(Ordering::Relaxed) {
                             active.link.acknowledged();
                         }
-                        active.link.probe(digest);
+                        active
+                            .link
+                            .probe(self.context.now(), self.context.unix_ms(), digest);
                     }
                 }
-                Effect::State(id, state) => self.apply_state(id, state, transports, &mut outcome),
-                Effect::SendDrain(id) => {
+                LinkEffect::State(id, state) => {
+                    self.apply_state(id, state, transports, &mut outcome)
+                }
+                LinkEffect::SendDrain(id) => {
                     if let Some(active) = self.active.get(&id) {
-                        self.context
-                            .tasks
-                            .spawn(connection::send_drain(Arc::clone(&active.link)));
+                        self.context.send(&active.link, [LinkMessage::Drain]);
                     }
                 }
-                Effect::Close(id, code) => {
+                LinkEffect::Close(id, code) => {
                     if let Some(active) = self.active.get(&id) {
                         outcome.deferred_states.push((id, State::Closed));
                         tracing::debug!(
@@ -873,27 +820,6 @@ impl Connections {
         }
     }
 
-    fn dial(&self, key: String, attempt: u64, target: DialTarget) {
-        let dialler = self.context.dialler.clone();
-        let events = self.context.events.clone();
-        let stop = self.context.stop.clone();
-        self.context.tasks.spawn(async move {
-            let dial = Box::pin(dialler.dial(&target));
-            let result = tokio::select! {
-                () = stop.cancelled() => return,
-                result = dial => result,
-            };
-            // Sending fails when the gateway stops.
-            let _ = events
-                .send(LinkEvent::Dialled {
-                    key,
-                    attempt,
-                    result,
-                })
-                .await;
-        });
-    }
-
     /// Replaces a link at the request of its peer, if the peer's budget allows it.
     pub(super) fn renew_on_request(&mut self, now: Instant, id: ConnId) {
         let budget = self
@@ -907,7 +833,7 @@ impl Connections {
 
     /// Replaces the links whose transport matches. Calls finish on the old ones.
     pub(super) fn renew_links(&mut self, matches: impl Fn(TransportKind) -> bool) {
-        let now = Instant::now();
+        let now = self.context.now();
         for (id, active) in self
             .active
             .iter()
@@ -916,20 +842,8 @@ impl Connections {
             if self.links.dialled(*id) {
                 self.links.handle(now, Event::Renew { conn: *id });
             } else {
-                self.context
-                    .tasks
-                    .spawn(connection::request_renewal(Arc::clone(&active.link)));
+                self.context.send(&active.link, [LinkMessage::Renew]);
             }
-        }
-    }
-
-    /// Replaces the QUIC links when tracing is switched on, since a trace begins with the
-    /// handshake.
-    pub(super) fn apply_qlog_setting(&mut self) {
-        let on = self.context.dialler.qlog.on();
-        tracing::info!(on, "traces of QUIC connections (gateway.qlog_dir)");
-        if on {
-            self.renew_links(|kind| kind == TransportKind::Quic);
         }
     }
 
@@ -943,13 +857,18 @@ impl Connections {
         let links = self.active.values().map(|active| Arc::clone(&active.link));
         let farewells = links
             .map(|link| {
-                self.context
-                    .tasks
-                    .spawn(connection::drain(link, last_frame.clone()))
+                let (receipt, farewell) = oneshot::channel();
+                let messages = last_frame.iter().cloned().map(LinkMessage::from);
+                self.context.emit(Effect::Send {
+                    link,
+                    messages: messages.chain([LinkMessage::Drain]).collect(),
+                    receipt: Some(receipt),
+                });
+                farewell
             })
             .collect();
         self.links
-            .handle(Instant::now(), Event::Targets(Vec::new()));
+            .handle(self.context.now(), Event::Targets(Vec::new()));
         self.targets.clear();
         self.is_stopping = true;
         self.drain = Some(Drain { done, farewells });
@@ -958,7 +877,10 @@ impl Connections {
     /// Completes the drain once the final messages are sent and no call is in flight.
     pub(super) fn finish_drain_if_idle(&mut self) {
         let finished = self.drain.take_if(|drain| {
-            drain.farewells.iter().all(JoinHandle::is_finished)
+            drain
+                .farewells
+                .retain_mut(|farewell| farewell.try_recv() == Err(TryRecvError::Empty));
+            drain.farewells.is_empty()
                 && self
                     .active
                     .values()

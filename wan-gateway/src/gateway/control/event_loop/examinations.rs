@@ -1,7 +1,3 @@
-#![allow(
-    clippy::disallowed_methods,
-    reason = "draws nonces and starts the tasks of connectivity checks"
-)]
 //! Requests connectivity checks from other datacenters, and answers theirs.
 
 use std::collections::BTreeMap;
@@ -12,10 +8,10 @@ use tokio::sync::oneshot;
 
 use super::connections::Connections;
 use super::context::Context;
-use crate::diagnostics::doctor::probes::Doctor;
-use crate::link::connection::message::{Question, Report};
+use super::effect::Effect;
+use crate::link::ConnId;
+use crate::link::connection::message::{LinkMessage, Question, Report};
 use crate::link::peer_limits::{Bound, CONNECTIVITY_CHECK_INTERVAL};
-use crate::link::{ConnId, connection};
 
 /// Most requests for connectivity checks in flight.
 const MAX_PENDING_REQUESTS: usize = 64;
@@ -60,13 +56,11 @@ impl Examinations {
         };
 
         let question = Question {
-            nonce: rand::random(),
+            nonce: self.context.random(),
         };
         self.pending.insert(question.nonce, (id, done));
-        self.context.tasks.spawn(connection::send_question(
-            Arc::clone(&active.link),
-            question,
-        ));
+        self.context
+            .send(&active.link, [LinkMessage::Question(question)]);
     }
 
     /// Passes a report to its requester, if it arrived over the link on which it was requested.
@@ -102,10 +96,8 @@ impl Examinations {
         if self.requested_at.contains_key(&datacenter) {
             let reason =
                 "a gateway of your datacenter asked within the last minute; ask again in a minute";
-            context.tasks.spawn(connection::send_report(
-                link,
-                Report::refused(question.nonce, reason),
-            ));
+            let report = Report::refused(question.nonce, reason);
+            context.send(&link, [LinkMessage::Report(report)]);
             if let Some(budget) = connections.budget(&datacenter) {
                 budget.charge_refused_check(now);
             }
@@ -114,25 +106,10 @@ impl Examinations {
         self.requested_at.insert(datacenter.clone(), now);
 
         let addresses = connections.peer_addresses().get(&datacenter).cloned();
-        let doctor = Doctor {
-            config: Arc::clone(&context.config),
-            dialler: context.dialler.clone(),
-            material: Arc::clone(context.tls.material()),
-            statuses: context.statuses.subscribe(),
-            anomalies: context.anomalies.load_full(),
-            removed: context.removed.load_full(),
-            peer_addresses: addresses
-                .map(|addresses| (datacenter.clone(), addresses))
-                .into_iter()
-                .collect(),
-        };
-        let stop = context.stop.clone();
-        context.tasks.spawn(async move {
-            let examine = async {
-                let findings = Box::pin(doctor.examine_for(&datacenter)).await;
-                connection::send_report(link, Report::of(question.nonce, findings)).await;
-            };
-            stop.run_until_cancelled(Box::pin(examine)).await;
+        context.emit(Effect::Examine {
+            link,
+            nonce: question.nonce,
+            addresses,
         });
     }
 }

@@ -1,7 +1,3 @@
-#![allow(
-    clippy::disallowed_methods,
-    reason = "starts the task that saves removals"
-)]
 //! Checks and applies the gossip that peers send.
 
 use std::collections::BTreeMap;
@@ -14,7 +10,8 @@ use rustls_pki_types::UnixTime;
 
 use super::clones::{self, CloneGuard};
 use super::connections::Connections;
-use super::context::{Context, certificate_time};
+use super::context::Context;
+use super::effect::Effect;
 use super::names::{self, NameGuard};
 use super::records::Records;
 use crate::directory::{MAX_RECORDS, MergeResult, SkewWarnings, Source};
@@ -71,7 +68,7 @@ impl GossipReceiver {
         self.apply_notices_and_chains(now, &mut received, connections, records);
 
         if let Some(proof) = received.frame.name.take() {
-            names::store_proof(id, proof, connections, &records.signer);
+            names::store_proof(now, id, proof, connections, &records.signer);
         }
         if let Some(own) = gossip::own(&received.frame)
             && !names.check_claim(
@@ -223,17 +220,14 @@ impl GossipReceiver {
                 .limit_exceeded(now, &received.datacenter, Bound::Signature);
         }
         if notices.changed {
-            let removals = Arc::clone(&self.context.removals);
             // `Trust::apply_removals` announces the new notices. They apply at once, even if the
             // disk fails.
-            self.context
-                .tasks
-                .spawn_blocking(move || removals.save_or_log());
+            self.context.emit(Effect::SaveRemovals);
         }
 
         let untrusted = records.signer.learn(
             std::mem::take(&mut received.frame.chains),
-            certificate_time(),
+            self.context.certificate_time(),
         );
         charge_invalid_signatures(
             now,

@@ -1,7 +1,3 @@
-#![allow(
-    clippy::disallowed_methods,
-    reason = "reads the clock and draws the questions for holders of names"
-)]
 //! Keeps datacenter names unique: refuses a second datacenter with the same name.
 //!
 //! [`crate::federation::identity`] explains the protocol and holds its rules. This part applies
@@ -11,17 +7,17 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use causeway_proto::federation::v1::{
     GatewayRecord, GatewayState, GatewayStatus, NameClaim, SignedRecord,
 };
-use causeway_util::clock::unix_ms;
 use rustls_pki_types::UnixTime;
 use tokio::sync::watch;
 
 use super::connections::{ActiveLink, Connections};
 use super::context::Context;
+use super::effect::{Effect, File};
 use super::name_proof::fits_into_claim;
 use super::records::Records;
 use super::saving::SavedFile;
@@ -127,6 +123,7 @@ fn linked_datacenters(statuses: &[GatewayStatus]) -> impl Iterator<Item = &str> 
 /// Stores a peer's proof of identity. A linked peer is alive, whatever its clock says, so the proof
 /// may be of any time.
 pub(super) fn store_proof(
+    now: Instant,
     id: ConnId,
     proof: SignedRecord,
     connections: &mut Connections,
@@ -141,10 +138,8 @@ pub(super) fn store_proof(
     if let Ok(record) = signer.read_ignoring_time(&proof)
         && record.datacenter == active.link.datacenter
     {
-        active.gossip.peer_clock = Some((
-            identity::proven_at(record.until).saturating_mul(1000),
-            Instant::now(),
-        ));
+        active.gossip.peer_clock =
+            Some((identity::proven_at(record.until).saturating_mul(1000), now));
         active.gossip.proven_identity = Some((record.identity, proof));
     }
 }
@@ -271,7 +266,7 @@ impl NameGuard {
             identity,
             linked_here,
             linked_elsewhere,
-            unix_ms(SystemTime::now()),
+            self.context.unix_ms(),
         ) {
             Claim::Known => {}
             Claim::New => self.file.mark_outdated(),
@@ -449,7 +444,9 @@ impl NameGuard {
         });
 
         let refused = refused.into_keys().map(str::to_owned).collect();
-        let question = self.presence.question(now, self.in_doubt, rand::random());
+        let question = self
+            .presence
+            .question(now, self.in_doubt, self.context.random() as u32);
         if records
             .directory
             .set_name_claims(&linked, refused, claims, question)
@@ -660,11 +657,11 @@ impl NameGuard {
             };
 
             self.holders
-                .assign(datacenter, &first.identity, unix_ms(SystemTime::now()));
+                .assign(datacenter, &first.identity, self.context.unix_ms());
             self.file.mark_outdated();
             let gateway = connections.links.gateway(*id).unwrap_or_default();
             self.refuse(now, *id, gateway, Some(&first.by), connections, records);
-            self.context.tunnel.cut_off(datacenter);
+            self.context.emit(Effect::EndFlows(datacenter.clone()));
         }
     }
 
@@ -706,18 +703,9 @@ impl NameGuard {
             self.review_disputes(now, connections, records);
         }
 
-        let Some(dir) = self.context.config.data_dir.clone() else {
-            return;
-        };
         if self.file.is_due(now) {
-            let holders = self.holders.clone();
-            let path = dir.clone();
-            self.file.write(
-                move || identity::persistence::save(&dir, &holders),
-                move |error| {
-                    tracing::warn!(path = %path.display(), %error, "cannot save which datacenter owns which name; retrying");
-                },
-            );
+            self.context
+                .emit(self.file.write(File::Names(self.holders.clone())));
         }
     }
 }

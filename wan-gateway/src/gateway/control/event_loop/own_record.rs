@@ -1,12 +1,10 @@
-#![allow(clippy::disallowed_methods, reason = "reads the clock")]
 //! Keeps our own record in step with the members of our datacenter, its catalog and our links.
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use causeway_proto::federation::v1::{Gateway, Server};
-use causeway_proto::member::{Members, servers_accept_derived_tokens};
-use tokio::sync::watch;
+use causeway_proto::member::servers_accept_derived_tokens;
 
 use super::connections::Connections;
 use super::context::Context;
@@ -17,8 +15,6 @@ use crate::gateway::control::link_announcer::LinkAnnouncer;
 /// The facts about our datacenter from which our record is built.
 pub(super) struct OwnRecord {
     context: Arc<Context>,
-    /// Remembers which version of the members our record reflects.
-    members: watch::Receiver<Members>,
     /// Our servers that are alive.
     servers: Vec<Server>,
     /// Whether to announce the servers, which they must allow first.
@@ -34,10 +30,8 @@ pub(super) struct OwnRecord {
 
 impl OwnRecord {
     pub(super) fn new(context: Arc<Context>, knows_tokens: bool) -> Self {
-        let members = context.members.clone();
         Self {
             context,
-            members,
             servers: Vec::new(),
             announces_servers: false,
             knows_tokens,
@@ -49,11 +43,6 @@ impl OwnRecord {
     /// Our servers, whether or not they are announced.
     pub(super) fn servers(&self) -> &[Server] {
         &self.servers
-    }
-
-    /// Completes when the members have changed since the last refresh.
-    pub(super) async fn members_changed(&mut self) -> Result<(), watch::error::RecvError> {
-        self.members.changed().await
     }
 
     pub(super) fn set_copies_secrets(&mut self, copies_secrets: bool) {
@@ -83,7 +72,7 @@ impl OwnRecord {
 
     /// Updates our own record, and announces it if it changed.
     pub(super) fn refresh(&mut self, connections: &mut Connections, records: &mut Records) {
-        let members = Arc::clone(&self.members.borrow_and_update());
+        let members = Arc::clone(&self.context.members.borrow());
         let shares_address = {
             let advertised = self.context.advertised.load();
             let is_ours = |address: &str| advertised.iter().any(|ours| ours == address);
@@ -119,7 +108,7 @@ impl OwnRecord {
             self.copies_secrets == Some(false) && servers_accept_derived_tokens(&members);
 
         let directory = &mut records.directory;
-        let now = Instant::now();
+        let now = self.context.now();
         let size = connections.links.size();
         let links = self.links.update(now, size, connections.round_trips());
         let mut changed = directory.update(servers, links.keys().cloned().collect());

@@ -1,7 +1,3 @@
-#![allow(
-    clippy::disallowed_methods,
-    reason = "measures how long its computations take"
-)]
 //! Computes and caches the paths to the other datacenters.
 
 use std::collections::BTreeSet;
@@ -9,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::connections::Connections;
-use super::context::{Context, MAX_ROUTES_INTERVAL, next_due};
+use super::context::{Context, MAX_ROUTES_INTERVAL};
 use super::records::Records;
 use crate::calls::relay::introductions::Introductions;
 use crate::directory::path::DirectLink;
@@ -152,7 +148,7 @@ impl PathCache {
 
         let direct = connections.direct_links();
         let topology = self.refresh_topology(now, records);
-        let started = Instant::now();
+        let started = self.context.now();
         let links: Vec<DirectLink<'_>> = direct
             .iter()
             .map(|(conn, dc, rtt)| DirectLink {
@@ -190,7 +186,9 @@ impl PathCache {
         if self.is_topology_outdated(records) {
             until = until.min(self.rebuild_at);
         }
-        self.recompute_at = next_due(started, Duration::ZERO, MAX_ROUTES_INTERVAL);
+        self.recompute_at = self
+            .context
+            .next_due(started, Duration::ZERO, MAX_ROUTES_INTERVAL);
         // Round trips decide nothing if each datacenter has only one next hop.
         let has_choice = |routes: &Vec<path::Route>| {
             routes
@@ -220,12 +218,12 @@ impl PathCache {
     /// most, however large the graph is and however often it changes.
     fn refresh_topology(&mut self, now: Instant, records: &Records) -> Arc<path::Topology> {
         if self.is_topology_outdated(records) && now >= self.rebuild_at {
-            let started = Instant::now();
+            let started = self.context.now();
             self.topology = Arc::new(path::Topology::of(
                 &self.graph_without_removed(&records.directory),
             ));
             self.topology_version = Some(records.topology_version());
-            let elapsed = started.elapsed();
+            let elapsed = self.context.now() - started;
             self.rebuild_at = if elapsed < Duration::from_millis(1) {
                 now
             } else {

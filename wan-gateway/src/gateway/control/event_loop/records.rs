@@ -1,29 +1,25 @@
-#![allow(
-    clippy::disallowed_methods,
-    reason = "reads the clock and starts the tasks that send records"
-)]
 //! The records of all gateways: signs ours, sends records to peers, and saves the directory.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use causeway_proto::federation::v1::{GatewayRecord, GossipFrame, SignedRecord};
 use causeway_proto::member::Member;
-use causeway_util::clock::unix_ms;
 
 use super::connections::{ActiveLink, Connections, GossipState};
-use super::context::{Context, certificate_time};
+use super::context::Context;
+use super::effect::File;
 use super::name_proof::NameProof;
 use super::saving::SavedFile;
-use crate::directory::persistence::{self, SavedRecords};
+use crate::directory::persistence::SavedRecords;
 use crate::directory::{Directory, MAX_RECORDS, MergeResult, TOMBSTONE_TTL};
 use crate::federation::membership::GatewayError;
 use crate::federation::signed_record::{self, Fingerprint, RecordSigner};
 use crate::gateway::control::gossip;
 use crate::gateway::control::peer_sync::{PeerProbe, Resync};
 use crate::gateway::control::update_queue::UpdateQueue;
-use crate::link::connection::message::Inventory;
+use crate::link::connection::message::{Inventory, LinkMessage};
 use crate::link::peer_limits::Bound;
 use crate::link::{ConnId, State, connection};
 
@@ -62,14 +58,14 @@ impl Records {
         let mut directory = Directory::new(
             &config.datacenter,
             &config.node_name,
-            unix_ms(SystemTime::now()),
+            context.unix_ms(),
             addresses,
         );
         if !config.relay {
             directory.disable_relay();
         }
 
-        let restored = directory.restore(now, unix_ms(SystemTime::now()), saved.records);
+        let restored = directory.restore(now, context.unix_ms(), saved.records);
         // A removal is saved at once and the directory later, so the file may predate it.
         let is_outdated = directory.forget_hearsay_from(&context.removed.load());
         // The file is rewritten without the records that were refused.
@@ -77,7 +73,7 @@ impl Records {
 
         Self {
             directory,
-            signer: RecordSigner::new(context.tls.clone()),
+            signer: RecordSigner::new(Arc::clone(&context.pki)),
             name_proof: NameProof::default(),
             changed_at: now,
             updates: UpdateQueue::default(),
@@ -186,14 +182,12 @@ impl Records {
             for chunk in gossip::chunks(records) {
                 tracing::trace!(link = *id, records = chunk.len(), "sending updates");
                 let frame = self.frame_for(&mut active.gossip, chunk, &unsigned);
-                if frame.chains.is_empty() && size.is_small() {
-                    self.context
-                        .tasks
-                        .spawn(connection::send_update(Arc::clone(&active.link), frame));
-                } else {
-                    // Peers reject the records without these certificates, so they must arrive. A
-                    // large federation compares digests too seldom to repair a loss in time.
-                    self.context.send_frames(&active.link, vec![frame]);
+                // Peers reject the records without these certificates, so they must arrive. A large
+                // federation compares digests too seldom to repair a loss in time.
+                let may_be_lost = frame.chains.is_empty() && size.is_small();
+                let update = LinkMessage::from(frame);
+                if !(may_be_lost && connection::send_as_datagram(&active.link, &update)) {
+                    self.context.send(&active.link, [update]);
                 }
             }
         }
@@ -205,7 +199,7 @@ impl Records {
         let frame = self.own_frame(connections);
         if let Some(active) = connections.active.get_mut(&id) {
             active.gossip.greeted = true;
-            self.context.send_frames(&active.link, vec![frame]);
+            self.context.send(&active.link, [frame]);
         }
     }
 
@@ -228,16 +222,14 @@ impl Records {
             }
             Resync::Inventory => self.send_inventory(now, active, false),
         }
-        self.context.send_frames(&active.link, frames);
+        self.context.send(&active.link, frames);
     }
 
     fn send_inventory(&self, now: Instant, active: &mut ActiveLink, is_reply: bool) {
         active.gossip.sync.record_inventory(now);
         let items = self.directory.inventory().into_iter().collect();
-        self.context.tasks.spawn(connection::send_inventory(
-            Arc::clone(&active.link),
-            Inventory { items, is_reply },
-        ));
+        let inventory = LinkMessage::Inventory(Inventory { items, is_reply });
+        self.context.send(&active.link, [inventory]);
     }
 
     /// Sends the records that a peer lacks, and our inventory if it has records that we lack.
@@ -271,7 +263,7 @@ impl Records {
         let theirs: BTreeSet<u64> = inventory.items.into_iter().collect();
         let mut frames = self.context.notice_frames(&self.context.removals.notices());
         frames.extend(self.frames_for(&mut active.gossip, self.directory.missing_from(&theirs)));
-        self.context.send_frames(&active.link, frames);
+        self.context.send(&active.link, frames);
 
         if !inventory.is_reply
             && !active.gossip.sync.has_just_sent_inventory(now)
@@ -420,7 +412,7 @@ impl Records {
             .values()
             .filter(|active| active.gossip.greeted)
         {
-            self.context.send_frames(&active.link, vec![frame.clone()]);
+            self.context.send(&active.link, [frame.clone()]);
         }
     }
 
@@ -471,7 +463,7 @@ impl Records {
             .values()
             .filter(|active| active.gossip.greeted && active.gossip.peer_signs)
         {
-            self.context.send_frames(&active.link, vec![frame.clone()]);
+            self.context.send(&active.link, [frame.clone()]);
         }
     }
 
@@ -530,7 +522,7 @@ impl Records {
     /// Deletes the records that have expired. Signed validity periods count only while our clock
     /// agrees with those of the peers.
     pub(super) fn expire(&mut self, now: Instant, connections: &Connections) {
-        let time = certificate_time();
+        let time = self.context.certificate_time();
         let skews = connections
             .active
             .values()
@@ -556,22 +548,14 @@ impl Records {
         if self.save_at.take_if(|at| now >= *at).is_none() {
             return;
         }
-        let Some(dir) = self.context.config.data_dir.clone() else {
-            return;
-        };
 
         self.file.mark_outdated();
         // If the file cannot be written now, `retry_save` tries again.
         if self.file.is_due(now) {
             let records = self.directory.saved();
             let linked = connections.links.answered();
-            let path = dir.clone();
-            self.file.write(
-                move || persistence::save(&dir, records, linked),
-                move |error| {
-                    tracing::warn!(path = %path.display(), %error, "cannot save the known datacenters; after a restart this gateway needs gateway.peers; retrying");
-                },
-            );
+            self.context
+                .emit(self.file.write(File::Directory(records, linked)));
         }
     }
 }

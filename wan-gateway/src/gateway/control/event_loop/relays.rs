@@ -1,7 +1,3 @@
-#![allow(
-    clippy::disallowed_methods,
-    reason = "starts the tasks that dial relayed links"
-)]
 //! Opens and closes relayed links, as the relay selection decides.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,16 +5,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+
 use super::connections::{ActiveLink, Connections};
 use super::context::Context;
+use super::effect::Effect;
 use super::paths::{PathCache, Paths};
 use super::records::Records;
-use crate::calls::relay;
 use crate::calls::relay::selection::{Relay, RelayAction, Relays};
 use crate::directory::{Directory, lists_neighbour};
-use crate::link::connection::handle::{Link, LinkEvent};
-use crate::link::{ACTIVE_PERIOD, ConnId, Event, IDLE_TIMEOUT, Links, State, connection};
-use crate::transport::fault::{DialError, Fault};
+use crate::link::connection::handle::Link;
+use crate::link::connection::message::LinkMessage;
+use crate::link::{ACTIVE_PERIOD, ConnId, Event, IDLE_TIMEOUT, Links, State};
 
 /// A retired relayed link stays open for this long and two round trips, because a call may be on
 /// its way.
@@ -30,13 +29,16 @@ pub(super) struct RelayedLinks {
     /// The state machine that chooses the relays.
     pub(super) selection: Relays,
     /// The paths that the selection has last seen.
-    tracked: Option<Arc<Paths>>,
+    pub(super) tracked: Option<Arc<Paths>>,
 }
 
 impl RelayedLinks {
     pub(super) fn new(context: Arc<Context>) -> Self {
         Self {
-            selection: Relays::new(&context.config.datacenter, rand::make_rng()),
+            selection: Relays::new(
+                &context.config.datacenter,
+                StdRng::seed_from_u64(context.random()),
+            ),
             tracked: None,
             context,
         }
@@ -97,7 +99,14 @@ impl RelayedLinks {
                 } => {
                     let link =
                         self.first_hop(&target, &via, &connections.links, &records.directory);
-                    self.dial(link, target, via, attempt, deadline);
+                    tracing::debug!(target, via, "dialling through another datacenter");
+                    self.context.emit(Effect::DialRelayed {
+                        link,
+                        target,
+                        via,
+                        attempt,
+                        deadline,
+                    });
                 }
                 RelayAction::Retire(id) => {
                     let Some(active) = connections.active.get_mut(&id) else {
@@ -109,9 +118,7 @@ impl RelayedLinks {
                         datacenter = active.link.datacenter,
                         "relayed link no longer needed"
                     );
-                    self.context
-                        .tasks
-                        .spawn(connection::drain(Arc::clone(&active.link), None));
+                    self.context.send(&active.link, [LinkMessage::Drain]);
                     connections.links.handle(now, Event::Drain { conn: id });
                 }
             }
@@ -140,45 +147,6 @@ impl RelayedLinks {
         routes
             .neighbour_among(via, has_target)
             .or_else(|| routes.neighbour(via))
-    }
-
-    fn dial(
-        &self,
-        link: Option<Arc<Link>>,
-        target: String,
-        via: String,
-        attempt: u64,
-        deadline: Duration,
-    ) {
-        let dialler = self.context.dialler.clone();
-        let events = self.context.events.clone();
-        let stop = self.context.stop.clone();
-        tracing::debug!(target, via, "dialling through another datacenter");
-        let own = self.context.config.datacenter.clone();
-
-        self.context.tasks.spawn(async move {
-            let result = match link {
-                None => Err(DialError::new(Fault::NoRoute, format!("no link to {via}"))),
-                Some(link) => {
-                    let dial = Box::pin(relay::streams::dial(&dialler, &own, &link, &target));
-                    let dial = tokio::time::timeout(deadline, dial);
-                    let late =
-                        || DialError::new(Fault::Silent, format!("no answer within {deadline:?}"));
-                    tokio::select! {
-                        () = stop.cancelled() => return,
-                        result = dial => result.unwrap_or_else(|_| Err(late())),
-                    }
-                }
-            };
-            // Sending fails when the gateway stops.
-            let _ = events
-                .send(LinkEvent::Relayed {
-                    target,
-                    attempt,
-                    result,
-                })
-                .await;
-        });
     }
 }
 

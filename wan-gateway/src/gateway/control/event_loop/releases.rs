@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::context::Context;
+use super::effect::File;
 use super::saving::SavedFile;
-use crate::calls::credentials::{self, Releases, recipients};
+use crate::calls::credentials::{Releases, recipients};
 use crate::directory::Directory;
 
 /// Delay before a warning is shown, so that a starting datacenter has time to report on its
@@ -80,18 +81,9 @@ impl ReleaseTracker {
         if changed {
             self.file.mark_outdated();
         }
-        let Some(dir) = self.context.config.data_dir.clone() else {
-            return;
-        };
         if self.file.is_due(now) {
-            let releases = self.releases.clone();
-            let path = dir.clone();
-            self.file.write(
-                move || credentials::store::save(&dir, &releases),
-                move |error| {
-                    tracing::warn!(path = %path.display(), %error, "cannot save which datacenters run an older release; retrying");
-                },
-            );
+            self.context
+                .emit(self.file.write(File::Releases(self.releases.clone())));
         }
     }
 

@@ -7,7 +7,7 @@ use std::time::Instant;
 use tokio::sync::Semaphore;
 
 use super::connections::Connections;
-use super::context::{BATCH_DELAY, Context, MAX_ROUTES_INTERVAL, next_due};
+use super::context::{BATCH_DELAY, Context, MAX_ROUTES_INTERVAL};
 use super::names::NameGuard;
 use super::paths::Paths;
 use super::records::Records;
@@ -156,6 +156,8 @@ impl RoutePublisher {
         }
         routes.mark_unlinked(&context.routes.load(), now, has_path);
         context.routes.swap(Arc::new(routes)).retire();
-        self.next_at = next_due(started, BATCH_DELAY, MAX_ROUTES_INTERVAL);
+        self.next_at = self
+            .context
+            .next_due(started, BATCH_DELAY, MAX_ROUTES_INTERVAL);
     }
 }

@@ -8,7 +8,7 @@ use causeway_proto::federation::v1::{GatewayRecord, GatewayStatus, SignedRecord}
 use rustls_pki_types::UnixTime;
 
 use super::connections::Connections;
-use super::context::{Context, certificate_time};
+use super::context::Context;
 use super::records::Records;
 use crate::calls::siblings::Sibling;
 use crate::directory::{MAX_RECORDS, SiblingReports};
@@ -124,7 +124,9 @@ impl Siblings {
         self.reports.received(&sibling.name, report.statuses);
         self.reachable.insert(sibling.name.clone(), sibling);
 
-        records.signer.learn(report.chains, certificate_time());
+        records
+            .signer
+            .learn(report.chains, self.context.certificate_time());
         self.merge_records(now, report.records, connections, records);
         true
     }

@@ -1,11 +1,10 @@
-#![allow(clippy::disallowed_methods, reason = "reads the clock")]
 //! Publishes the status of all datacenters, for operators and for servers that choose among them.
 //!
 //! It is published less often than the routes, which calls need.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use causeway_proto::federation::v1::{Candidate, GatewayStatus, LinkStatus, Server};
 
@@ -166,8 +165,11 @@ impl StatusPublisher {
             record.servers = sources.own_servers.to_vec();
         }
         self.context.statuses.send_replace(Arc::new(statuses));
-        self.pace
-            .record(started, started.elapsed(), sources.connections.links.size());
+        self.pace.record(
+            started,
+            self.context.now() - started,
+            sources.connections.links.size(),
+        );
     }
 
     /// Describes the links, the candidate paths and the last error of each known datacenter.
@@ -219,9 +221,8 @@ impl StatusPublisher {
     fn certificate_refusal(&self, datacenter: &str) -> Option<String> {
         let reason = self
             .context
-            .tls
-            .material()
-            .refused_caller(datacenter, SystemTime::now())?;
+            .pki
+            .refused_caller(datacenter, self.context.clock.wall())?;
         Some(DialError::from(std::io::Error::other(reason)).text)
     }
 

@@ -1,14 +1,12 @@
-#![allow(clippy::disallowed_methods, reason = "reads the clock")]
 //! Closes links of removed datacenters and of certificates that are no longer trusted, and replaces
 //! links after our certificate changed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use causeway_certs::signed_statement::verify_gateway;
-
 use super::connections::Connections;
-use super::context::{Context, certificate_time};
+use super::context::Context;
+use super::effect::Effect;
 use super::records::Records;
 use crate::link::{ConnId, Event, State};
 use crate::transport::CloseCode;
@@ -31,7 +29,7 @@ pub(super) struct Trust {
 
 impl Trust {
     pub(super) fn new(context: Arc<Context>, now: Instant) -> Self {
-        let own_certificate = context.tls.material().certificate_der();
+        let own_certificate = context.pki.certificate_der();
         Self {
             context,
             check_at: now + CERTIFICATE_CHECK_INTERVAL,
@@ -63,7 +61,7 @@ impl Trust {
         self.close_removed_links(connections);
         records.invalidate_topology();
 
-        let now = Instant::now();
+        let now = self.context.now();
         if records
             .directory
             .forget_hearsay_from(&self.context.removed.load())
@@ -79,7 +77,7 @@ impl Trust {
                 && !removed.contains(&active.link.datacenter)
             {
                 self.context
-                    .send_frames(&active.link, self.context.notice_frames(&notices));
+                    .send(&active.link, self.context.notice_frames(&notices));
             }
         }
     }
@@ -92,14 +90,14 @@ impl Trust {
     ) {
         self.close_untrusted_links(connections, connections.active.keys());
 
-        let now = Instant::now();
-        let untrusted = records.signer.review(certificate_time());
+        let now = self.context.now();
+        let untrusted = records.signer.review(self.context.certificate_time());
         if records.directory.distrust(&untrusted) {
             records.mark_changed(now);
             records.invalidate_topology();
         }
 
-        let certificate = self.context.tls.material().certificate_der();
+        let certificate = self.context.pki.certificate_der();
         if certificate == self.own_certificate {
             return;
         }
@@ -121,7 +119,8 @@ impl Trust {
             .filter(|active| removed.contains(&active.link.datacenter))
         {
             active.link.close(CloseCode::Removed);
-            self.context.tunnel.end_untrusted(&active.link.datacenter);
+            self.context
+                .emit(Effect::EndUntrustedFlows(active.link.datacenter.clone()));
         }
     }
 
@@ -132,12 +131,11 @@ impl Trust {
         connections: &Connections,
         ids: impl Iterator<Item = &'a ConnId>,
     ) {
-        let now = certificate_time();
+        let now = self.context.certificate_time();
         for (id, active) in ids.filter_map(|id| connections.active.get_key_value(id)) {
             let chain = active.link.conn.chain();
             let datacenter = &active.link.datacenter;
-            let Err(reason) = verify_gateway(self.context.tls.material(), &chain, datacenter, now)
-            else {
+            let Err(reason) = self.context.pki.verify_gateway(&chain, datacenter, now) else {
                 continue;
             };
 
@@ -158,7 +156,8 @@ impl Trust {
                 );
             }
             active.link.close(CloseCode::Distrusted);
-            self.context.tunnel.end_untrusted(datacenter);
+            self.context
+                .emit(Effect::EndUntrustedFlows(datacenter.clone()));
         }
     }
 }
