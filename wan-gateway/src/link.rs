@@ -144,7 +144,9 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 
 use self::demand::Demand;
-pub use self::demand::{ACTIVE_PERIOD, Distance, IDLE_TIMEOUT, Reach, Reachable, STANDING_LINKS};
+pub use self::demand::{
+    ACTIVE_PERIOD, Distance, IDLE_TIMEOUT, PathSummary, Reachable, STANDING_LINKS,
+};
 use self::dial::Dialing;
 pub use self::event::{Effect, Event, State, Target, discovered_key};
 pub use self::scheduler::{MAX_DIALS, MAX_DIALS_PER_DATACENTER, MAX_UNPROVEN_DIALS};

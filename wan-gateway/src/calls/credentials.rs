@@ -156,38 +156,47 @@ mod tests {
                 warned.join(" "),
             )
         };
-        let of = |secrets: &str, warned: &str| (secrets.to_owned(), warned.to_owned());
+        let expected = |secrets: &str, warned: &str| (secrets.to_owned(), warned.to_owned());
         assert_eq!(
             secrets(&releases, false, false, None),
-            of("dc2 dc3", "dc2 dc3 new"),
+            expected("dc2 dc3", "dc2 dc3 new"),
             "one that comes later gets none"
         );
-        assert_eq!(secrets(&releases, true, false, None), of("dc3", "dc3 new"));
+        assert_eq!(
+            secrets(&releases, true, false, None),
+            expected("dc3", "dc3 new")
+        );
         assert!(
             releases.take(&BTreeSet::from(["dc2"])) && !releases.take(&BTreeSet::from(["dc2"]))
         );
 
         // Its later claims do not matter, even after restarts.
         let releases = Releases::decode(releases.encode_to_vec().as_slice()).unwrap();
-        assert_eq!(secrets(&releases, false, false, None), of("dc3", "dc3 new"));
+        assert_eq!(
+            secrets(&releases, false, false, None),
+            expected("dc3", "dc3 new")
+        );
         assert_eq!(
             secrets(&releases, false, false, Some(&[])),
-            of("", "dc3 new")
+            expected("", "dc3 new")
         );
 
         // An operator may decide otherwise, for a datacenter that was downgraded; but not while it
         // accepts derived tokens.
         assert_eq!(
             secrets(&releases, false, false, Some(&["dc2"])),
-            of("dc2", "dc2 dc3 new")
+            expected("dc2", "dc2 dc3 new")
         );
         assert_eq!(
             secrets(&releases, true, false, Some(&["dc2"])),
-            of("", "dc3 new")
+            expected("", "dc3 new")
         );
         let mut releases = releases;
         assert!(releases.forget(&BTreeSet::from(["dc3".to_owned()])));
-        assert_eq!(secrets(&releases, true, false, None), of("", "dc3 new"));
+        assert_eq!(
+            secrets(&releases, true, false, None),
+            expected("", "dc3 new")
+        );
     }
 
     #[test]

@@ -57,18 +57,18 @@ mod tests {
             ..Meta::default()
         };
         let request_body = |name: &str| Bytes::from(format!("\0\0\0\0\0{name}"));
-        let of = |dc, token, name| ViewKey::of(&meta(dc, token), &request_body(name));
-        let web = of(Some("dc2"), Some("t"), "web");
-        assert!(web.is_some() && web == of(Some("dc2"), Some("t"), "web"));
+        let key_for = |dc, token, name| ViewKey::of(&meta(dc, token), &request_body(name));
+        let web = key_for(Some("dc2"), Some("t"), "web");
+        assert!(web.is_some() && web == key_for(Some("dc2"), Some("t"), "web"));
         for other in [
-            of(Some("dc3"), Some("t"), "web"),
-            of(Some("dc2"), Some("u"), "web"),
-            of(Some("dc2"), None, "web"),
-            of(Some("dc2"), Some("t"), "db"),
+            key_for(Some("dc3"), Some("t"), "web"),
+            key_for(Some("dc2"), Some("u"), "web"),
+            key_for(Some("dc2"), None, "web"),
+            key_for(Some("dc2"), Some("t"), "db"),
         ] {
             assert!(other.is_some() && other != web);
         }
-        assert!(of(None, None, "web").is_none());
+        assert!(key_for(None, None, "web").is_none());
         assert!(ViewKey::of(&meta(Some("dc2"), None), &Bytes::new()).is_none());
     }
 }

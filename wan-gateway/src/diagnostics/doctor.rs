@@ -444,7 +444,7 @@ fn link(
     let since = duration::format(Duration::from_secs(status.since_ms / 1000));
     let results: Vec<Result<(), Fault>> = dialled
         .iter()
-        .filter(|(of, _)| of.as_deref() == Some(dc))
+        .filter(|(subject, _)| subject.as_deref() == Some(dc))
         .map(|(_, result)| *result)
         .collect();
     if results.is_empty()
@@ -1057,17 +1057,20 @@ mod tests {
         );
         assert!(is_private([100, 64, 0, 1].into()) && !is_private([198, 51, 100, 1].into()));
         // Any answer, even a refusal, shows that our connection works.
-        let of = |results: &[Result<(), Fault>]| -> Vec<DialResult> {
+        let to_results = |results: &[Result<(), Fault>]| -> Vec<DialResult> {
             results
                 .iter()
                 .map(|result| (Some("dc2".to_owned()), *result))
                 .collect()
         };
         let nobody = BTreeSet::new();
-        let dark = of(&[Err(Fault::Silent), Err(Fault::NoRoute)]);
+        let dark = to_results(&[Err(Fault::Silent), Err(Fault::NoRoute)]);
         assert!(uplink(&dark, &nobody).is_some_and(|f| f.advice.contains("cable")));
         for answers in [Err(Fault::Refused), Err(Fault::Mute), Ok(())] {
-            assert_eq!(uplink(&of(&[Err(Fault::Silent), answers]), &nobody), None);
+            assert_eq!(
+                uplink(&to_results(&[Err(Fault::Silent), answers]), &nobody),
+                None
+            );
         }
         // So does a link to another datacenter.
         assert_eq!(uplink(&dark, &BTreeSet::from(["dc3".to_owned()])), None);

@@ -222,7 +222,7 @@ impl Directory {
         disputed.extend(
             identities
                 .into_iter()
-                .filter(|(_, of)| of.len() > 1)
+                .filter(|(_, claimants)| claimants.len() > 1)
                 .map(|(name, _)| name.to_owned()),
         );
         disputed

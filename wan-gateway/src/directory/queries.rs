@@ -33,13 +33,13 @@ impl Directory {
                         .combined
                         .gateways
                         .iter()
-                        .map(move |of| (&entry.combined, of))
+                        .map(move |listed| (&entry.combined, listed))
                 });
-                all.filter(move |(record, of)| (of.name == record.gateway) == own)
+                all.filter(move |(record, listed)| (listed.name == record.gateway) == own)
             };
             let gateways = named(false)
                 .chain(named(true))
-                .map(|(_, of)| (of.name.as_str(), of.addresses.as_slice()));
+                .map(|(_, listed)| (listed.name.as_str(), listed.addresses.as_slice()));
             for (gateway, own) in gateways.collect::<BTreeMap<_, _>>() {
                 let others = records
                     .iter()
@@ -202,14 +202,14 @@ impl Directory {
     /// The proven datacenters whose gateways did not all leave, and whether the servers of each
     /// accept derived tokens, according to its own gateways.
     pub fn takes_derived(&self) -> BTreeMap<&str, bool> {
-        let of = |dc| {
+        let with_support = |dc| {
             let there = self.records_of(dc).filter(|r| !r.combined.left);
             let takes = there
                 .map(|r| r.combined.takes_derived && r.sole_source().is_none())
                 .reduce(|one, other| one | other);
             Some((dc, takes?))
         };
-        self.proven().into_iter().filter_map(of).collect()
+        self.proven().into_iter().filter_map(with_support).collect()
     }
 
     /// Number of records of other gateways, proven or not.
@@ -308,14 +308,14 @@ impl Directory {
                     .any(|other| !one.is_empty() && !other.is_empty() && one.is_disjoint(&other))
             });
             if apart {
-                let of = |record: &&&GatewayRecord| {
+                let describe = |record: &&&GatewayRecord| {
                     format!(
                         "{} ({})",
                         record.gateway,
                         servers(record).into_iter().collect::<Vec<_>>().join(" ")
                     )
                 };
-                let clusters: Vec<String> = linked.iter().map(of).collect();
+                let clusters: Vec<String> = linked.iter().map(describe).collect();
                 found
                     .split
                     .insert(datacenter.to_owned(), clusters.join(", "));

@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn clocks_that_differ_are_both_named() {
-        let of = |skew| JoinGrant {
+        let grant_with = |skew| JoinGrant {
             certificates: Vec::new(),
             cli_certificate: None,
             authorities: String::new(),
@@ -196,12 +196,12 @@ mod tests {
         let now = 1_700_000_000_000;
         assert_eq!(
             (
-                of(299_000).clock_warning(now),
-                of(-299_000).clock_warning(now)
+                grant_with(299_000).clock_warning(now),
+                grant_with(-299_000).clock_warning(now)
             ),
             (None, None)
         );
-        let text = of(-7_200_000).clock_warning(now).unwrap();
+        let text = grant_with(-7_200_000).clock_warning(now).unwrap();
         assert!(
             text.contains("22:13:20") && text.contains("20:13:20") && text.contains("120 min"),
             "{text}"

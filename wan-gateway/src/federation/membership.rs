@@ -192,19 +192,20 @@ impl Membership {
 
     /// Signed bound on a datacenter's certificates.
     pub fn bound(&self, datacenter: &str) -> Bound {
-        let of = |n: &Notice| Bound {
+        let bound_in = |n: &Notice| Bound {
             issued_after: n.issued_after,
             before: n.issued_after_before,
         };
-        self.notice(datacenter).map(of).unwrap_or_default()
+        self.notice(datacenter).map(bound_in).unwrap_or_default()
     }
 
     /// Local bound on a datacenter's certificates.
     pub fn local_bound(&self, datacenter: &str) -> Bound {
-        let of = |all: &BTreeMap<String, u64>| all.get(datacenter).copied().unwrap_or_default();
+        let bound_in =
+            |all: &BTreeMap<String, u64>| all.get(datacenter).copied().unwrap_or_default();
         Bound {
-            issued_after: of(&self.issued_after),
-            before: of(&self.issued_after_before),
+            issued_after: bound_in(&self.issued_after),
+            before: bound_in(&self.issued_after_before),
         }
     }
 

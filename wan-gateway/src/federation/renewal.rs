@@ -131,7 +131,7 @@ mod tests {
             )
             .unwrap()
         };
-        let of = |authority: &Option<Arc<Authority>>, removed: &[&str]| Renewal {
+        let renewal_with = |authority: &Option<Arc<Authority>>, removed: &[&str]| Renewal {
             authority: authority
                 .clone()
                 .map(|authority| Arc::new(ArcSwap::new(authority))),
@@ -165,15 +165,18 @@ mod tests {
                 .map(|s| Reason::from_status(&s))
         };
 
-        let keeper = of(&Some(Arc::clone(&authority)), &["dc3"]);
+        let keeper = renewal_with(&Some(Arc::clone(&authority)), &["dc3"]);
         assert_eq!(reason(&keeper, &request), None);
         assert_eq!(
-            reason(&of(&None, &[]), &request),
+            reason(&renewal_with(&None, &[]), &request),
             Some(Reason::NoPath),
             "another gateway is asked then"
         );
         assert_eq!(
-            reason(&of(&Some(Arc::clone(&authority)), &["dc2"]), &request),
+            reason(
+                &renewal_with(&Some(Arc::clone(&authority)), &["dc2"]),
+                &request
+            ),
             Some(Reason::Denied)
         );
         let other = RenewRequest {
@@ -189,7 +192,7 @@ mod tests {
         );
         std::fs::write(&ca, revoked.unwrap()).unwrap();
         assert_eq!(
-            reason(&of(&Some(authority), &[]), &request),
+            reason(&renewal_with(&Some(authority), &[]), &request),
             Some(Reason::Denied)
         );
     }

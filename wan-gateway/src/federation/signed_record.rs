@@ -236,14 +236,14 @@ impl RecordSigner {
     }
 
     /// The chains of these certificates, as far as known.
-    pub(crate) fn chains(&self, of: &BTreeSet<Fingerprint>) -> Vec<CertificateChain> {
+    pub(crate) fn chains(&self, wanted: &BTreeSet<Fingerprint>) -> Vec<CertificateChain> {
         let own = self.pki.chain();
         let own = own.first().map(|leaf| (fingerprint(leaf), &own));
-        let known = of
+        let known = wanted
             .iter()
             .filter_map(|leaf| Some((leaf.clone(), &self.authors.get(leaf)?.chain)));
         let mut found: BTreeMap<Fingerprint, CertificateChain> = BTreeMap::new();
-        for (leaf, chain) in known.chain(own).filter(|(leaf, _)| of.contains(leaf)) {
+        for (leaf, chain) in known.chain(own).filter(|(leaf, _)| wanted.contains(leaf)) {
             let certificates = chain
                 .iter()
                 .map(|certificate| certificate.to_vec())

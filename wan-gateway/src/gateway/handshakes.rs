@@ -117,7 +117,7 @@ impl Handshakes {
 impl PendingHandshakes {
     /// Cancels a handshake in favour of an address that has `own` so far.
     fn make_room(&mut self, now: Instant, own: usize) -> bool {
-        let oldest = |of: &VecDeque<Handshake>| of.front().map(|handshake| handshake.started);
+        let oldest = |queue: &VecDeque<Handshake>| queue.front().map(|handshake| handshake.started);
         // Among addresses with equally many, the one with the oldest handshake.
         let busiest = self
             .by_address

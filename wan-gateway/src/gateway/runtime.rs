@@ -69,6 +69,11 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(600);
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A running gateway.
+///
+/// The node owns it. After [`Gateway::start`] it dials and accepts by itself, and
+/// [`Gateway::channel`] takes calls, which fail until their datacenter is known. The owner ends it
+/// with [`Gateway::stop`] or [`Gateway::leave`]. Dropping it cancels all its tasks at once, and calls
+/// in flight fail.
 #[derive(Debug)]
 pub struct Gateway {
     config: Arc<Config>,

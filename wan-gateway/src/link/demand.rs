@@ -39,7 +39,7 @@ pub const STANDING_LINKS: usize = 2;
 const MAX_SOUGHT: usize = 2;
 /// Time without a path after which a datacenter is sought. Gossip announces a new path sooner.
 const SEARCH_DELAY: Duration = Duration::from_secs(3);
-/// Time for two attempts.
+/// Time after which a datacenter that does not answer has failed. It allows for two dials.
 const DIAL_PATIENCE: Duration = Duration::from_secs(4);
 /// Time for which a link stays open after it last relayed something. An idle relayed link is probed
 /// more often than that.
@@ -56,7 +56,7 @@ const MAX_SEARCH_INTERVAL: Duration = Duration::from_secs(300);
 
 /// What is known of the paths to a datacenter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Reach {
+pub struct PathSummary {
     /// Round trip of the first path.
     pub cost: Duration,
     /// Whether a short path leads through other datacenters, so that a direct link is not needed.
@@ -64,7 +64,7 @@ pub struct Reach {
 }
 
 /// The datacenters to which a path leads.
-pub type Reachable = BTreeMap<String, Reach>;
+pub type Reachable = BTreeMap<String, PathSummary>;
 
 /// The last measurement of a direct connection to a datacenter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -202,21 +202,21 @@ impl Demand {
     /// Whether the federation is large, and this datacenter is not in use.
     pub(super) fn is_idle(&self, now: Instant, datacenter: &str) -> bool {
         let last = self.used.get(datacenter);
-        !self.size.is_small()
+        !self.size.keeps_all_in_use()
             && !self.relayed_use.contains_key(datacenter)
             && last.is_none_or(|at| now >= *at + ACTIVE_PERIOD)
     }
 
     /// Whether all datacenters are idle.
     pub(super) fn are_all_idle(&self, now: Instant) -> bool {
-        !self.size.is_small()
+        !self.size.keeps_all_in_use()
             && self.relayed_use.is_empty()
             && self.used.values().all(|at| now >= *at + ACTIVE_PERIOD)
     }
 
     /// Whether a standby to this datacenter stays open.
     pub(super) fn keeps_standby(&self, datacenter: &str) -> bool {
-        self.size.is_small()
+        self.size.keeps_all_in_use()
             || self.used.contains_key(datacenter)
             || self.relayed_use.contains_key(datacenter)
     }

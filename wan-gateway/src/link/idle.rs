@@ -109,7 +109,7 @@ impl Links {
             c.state == State::Greeting
                 && (c.expected.is_some() || c.relayed() && c.dialled.is_some())
                 && self.greets_first(conn)
-                && !self.demand.size.is_small()
+                && !self.demand.size.keeps_all_in_use()
                 && !self.demand.is_idle(now, &c.datacenter)
         })
     }
@@ -181,7 +181,7 @@ impl Links {
         // A small federation has nothing to change, unless it was larger a moment ago.
         let was_large = self.conns.values().any(|c| c.is_idle)
             || self.dialings.values().any(|d| d.is_dormant());
-        if !self.demand.size.is_small() || was_large {
+        if !self.demand.size.keeps_all_in_use() || was_large {
             self.mark_idle(now);
             self.gather_probes(now);
             self.drain_unneeded(now, reachable);
@@ -226,9 +226,10 @@ impl Links {
         let unneeded = ours().map(|(_, c)| c).find(|c| is_unneeded(c));
         let spares = self.spares();
         let is_replaced = |c: &Conn| {
-            let of = spares.get(&c.datacenter).filter(|of| of.are_replaced);
-            of.zip(c.gateway.as_ref())
-                .is_some_and(|(of, gateway)| of.gateways.contains(gateway))
+            let spare = spares.get(&c.datacenter).filter(|spare| spare.are_replaced);
+            spare
+                .zip(c.gateway.as_ref())
+                .is_some_and(|(spare, gateway)| spare.gateways.contains(gateway))
         };
 
         let to_drain: Vec<ConnId> = ours()

@@ -187,7 +187,7 @@ impl Links {
                 conn.probe_sent_at = Some(now);
                 conn.patience = if conn.is_idle {
                     patience
-                } else if self.demand.size.is_small() || late >= PROCESS_PAUSE_THRESHOLD {
+                } else if self.demand.size.keeps_all_in_use() || late >= PROCESS_PAUSE_THRESHOLD {
                     Duration::ZERO
                 } else {
                     // An overload that has ended must not delay the detection of a cut.
@@ -208,7 +208,7 @@ impl Links {
                 });
 
             // Change the state if enough probes were missed.
-            let greeting_misses = if conn.relayed() && !self.demand.size.is_small() {
+            let greeting_misses = if conn.relayed() && !self.demand.size.keeps_all_in_use() {
                 MISSES_FOR_RELAYED_GREETING
             } else {
                 MISSES_TO_SUSPECT

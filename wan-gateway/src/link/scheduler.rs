@@ -92,14 +92,14 @@ impl Links {
         };
 
         // A generated configuration may name many peers that a firewall hides.
-        let needs_every_peer = self.demand.size.is_small() || !has_link;
+        let needs_every_peer = self.demand.size.keeps_all_in_use() || !has_link;
         let spares = self.spares();
         let mut ready = Vec::new();
         for (key, dialing) in &mut self.dialings {
             dialing.is_spare = dialing.identity().is_some_and(|(datacenter, gateway)| {
                 spares
                     .get(datacenter)
-                    .is_some_and(|of| of.gateways.contains(gateway))
+                    .is_some_and(|spare| spare.gateways.contains(gateway))
             });
             let own = dialled.get(key.as_str()).map_or(&[][..], Vec::as_slice);
             // A connection to be replaced is dialled anew even while another one to the gateway is

@@ -62,7 +62,8 @@ impl Links {
         for (datacenter, mut gateways) in by_datacenter {
             gateways.sort_by_key(|(gateway, _)| stable_hash(&[&self.own, gateway]));
             let is_linked = |gateway: &str| linked.contains(&(datacenter, gateway));
-            spares.extend(choose(&gateways, is_linked).map(|of| (datacenter.to_owned(), of)));
+            spares
+                .extend(choose(&gateways, is_linked).map(|chosen| (datacenter.to_owned(), chosen)));
         }
         spares
     }

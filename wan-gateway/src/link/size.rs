@@ -1,4 +1,7 @@
-//! The size of the federation, which decides how much a gateway spends on idle datacenters.
+//! The policy for small and large federations.
+//!
+//! A small federation buys the quickest reactions with work that grows with the square of its size.
+//! A large one cannot afford that. Every such choice of a gateway follows one method below.
 
 use std::time::Duration;
 
@@ -12,12 +15,26 @@ const MAX_FULL_MESH: usize = 20;
 pub struct FederationSize(pub usize);
 
 impl FederationSize {
-    /// Whether the federation is small enough to treat every datacenter as if it were in use.
-    pub fn is_small(self) -> bool {
+    /// Whether every datacenter counts as in use, and so has standbys, quick probes and a relayed
+    /// link ahead of its first call. Otherwise one without calls is idle, and gets these on demand.
+    pub fn keeps_all_in_use(self) -> bool {
         self.0 <= MAX_SMALL
     }
 
-    /// Whether every gateway that can be dialled is dialled.
+    /// Whether each change is announced at once, in a datagram, and a loss is repaired with the whole
+    /// directory. Otherwise changes go in paced batches on streams, and peers exchange inventories.
+    pub fn gossips_eagerly(self) -> bool {
+        self.0 <= MAX_SMALL
+    }
+
+    /// Whether paths, routes and the status are rebuilt at least every second. Otherwise they are
+    /// rebuilt after changes, at intervals that grow with the federation.
+    pub fn recomputes_eagerly(self) -> bool {
+        self.0 <= MAX_SMALL
+    }
+
+    /// Whether every gateway that can be dialled is dialled. Otherwise links follow the demand, and
+    /// the gateways of a hub share its spokes.
     pub fn is_full_mesh(self) -> bool {
         self.0 <= MAX_FULL_MESH
     }

@@ -301,7 +301,7 @@ impl Relays {
             }
         }
 
-        let is_eager = self.size.is_small()
+        let is_eager = self.size.keeps_all_in_use()
             && table.values().filter(|routes| is_far(routes)).count() <= MAX_EAGER_TARGETS;
 
         self.assign_places(|target, entry| {

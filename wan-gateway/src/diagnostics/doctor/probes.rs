@@ -194,8 +194,8 @@ impl Doctor {
             .collect();
         for record in others.iter().filter_map(|status| status.record.as_ref()) {
             let dc = &record.datacenter;
-            let is_reported = results.iter().any(|(of, result)| {
-                of.as_ref() == Some(dc) && result.is_err_and(Fault::concerns_certificate)
+            let is_reported = results.iter().any(|(subject, result)| {
+                subject.as_ref() == Some(dc) && result.is_err_and(Fault::concerns_certificate)
             });
             if !is_reported
                 && !linked.contains(dc)
@@ -268,13 +268,13 @@ impl Doctor {
     /// were established are checked.
     pub(crate) async fn examine_for(self, datacenter: &str) -> Vec<Finding> {
         let mut found = vec![self.own_certificate()];
-        let of = |s: &&GatewayStatus| {
+        let is_requested = |s: &&GatewayStatus| {
             s.record
                 .as_ref()
                 .is_some_and(|record| record.datacenter == datacenter)
         };
         let statuses = self.statuses.borrow().clone();
-        let Some(status) = statuses.iter().find(of) else {
+        let Some(status) = statuses.iter().find(is_requested) else {
             return found;
         };
         found.push(super::clock(datacenter, super::measured_skew_ms(status)));
@@ -513,13 +513,13 @@ impl Doctor {
             return (found, Vec::new());
         }
         let results = [Some(quic), Some(tcp), proxied].into_iter().flatten();
-        let of = |result: Result<Duration, DialError>| {
+        let to_result = |result: Result<Duration, DialError>| {
             (
                 address.datacenter.clone(),
                 result.map(drop).map_err(|error| error.fault),
             )
         };
-        (found, results.map(of).collect())
+        (found, results.map(to_result).collect())
     }
 
     /// Dials an address over one transport; returns the duration, and the MTU if known.

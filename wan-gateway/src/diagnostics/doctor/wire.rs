@@ -58,7 +58,7 @@ impl Report {
             return Err(CheckRefused(sanitize(&self.error)));
         }
 
-        let of = |t: ReportedFinding| {
+        let to_finding = |t: ReportedFinding| {
             let verdict = [CheckResult::Pass, CheckResult::Fail, CheckResult::Skip]
                 .into_iter()
                 .find(|v| v.as_str() == t.verdict)?;
@@ -80,7 +80,7 @@ impl Report {
             .findings
             .into_iter()
             .take(MAX_FINDINGS)
-            .filter_map(of)
+            .filter_map(to_finding)
             .collect())
     }
 }

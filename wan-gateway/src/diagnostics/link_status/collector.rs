@@ -58,14 +58,14 @@ pub(crate) fn up(datacenter: &str, gateway: &str, kind: TransportKind, up: bool)
 
 /// Publishes the metrics of an established link.
 #[allow(clippy::cast_precision_loss, reason = "gauges; exact to 2^53")]
-pub(crate) fn gauges(datacenter: &str, gateway: &str, kind: TransportKind, of: &LinkMetrics) {
+pub(crate) fn gauges(datacenter: &str, gateway: &str, kind: TransportKind, values: &LinkMetrics) {
     let labels = labels(datacenter, gateway, kind);
-    if let Some(rtt) = of.rtt {
+    if let Some(rtt) = values.rtt {
         metrics::gauge!("causeway_gateway_link_rtt_seconds", &labels).set(rtt.as_secs_f64());
     }
 
     // Unknown values are not set: over TCP the kernel counts packets.
-    if let Some(packets) = of.packets {
+    if let Some(packets) = values.packets {
         metrics::gauge!("causeway_gateway_link_lost_packets", &labels).set(packets.lost as f64);
         metrics::gauge!("causeway_gateway_link_black_holes", &labels)
             .set(packets.black_holes as f64);
@@ -76,15 +76,19 @@ pub(crate) fn gauges(datacenter: &str, gateway: &str, kind: TransportKind, of: &
         metrics::gauge!("causeway_gateway_link_mtu_bytes", &labels).set(packets.mtu as f64);
     }
 
-    if let Some(migrations) = of.migrations {
+    if let Some(migrations) = values.migrations {
         metrics::gauge!("causeway_gateway_link_migrations", &labels).set(migrations as f64);
     }
-    if let Some(skew) = of.skew_ms {
+    if let Some(skew) = values.skew_ms {
         metrics::gauge!("causeway_gateway_link_clock_skew_seconds", &labels)
             .set(skew as f64 / 1000.0);
     }
 
-    for (class, (sent, received)) in [("rpc", of.rpc), ("gossip", of.gossip), ("relay", of.relay)] {
+    for (class, (sent, received)) in [
+        ("rpc", values.rpc),
+        ("gossip", values.gossip),
+        ("relay", values.relay),
+    ] {
         for (direction, bytes) in [("sent", sent), ("received", received)] {
             let mut labels = labels.to_vec();
             labels.push(("class", class.to_owned()));
@@ -92,7 +96,7 @@ pub(crate) fn gauges(datacenter: &str, gateway: &str, kind: TransportKind, of: &
             metrics::gauge!("causeway_gateway_link_bytes", &labels).set(bytes as f64);
         }
     }
-    metrics::gauge!("causeway_gateway_link_calls", &labels).set(of.calls as f64);
+    metrics::gauge!("causeway_gateway_link_calls", &labels).set(values.calls as f64);
 }
 
 /// Counts and logs a change of transport.

@@ -353,8 +353,8 @@ mod tests {
 
     const NOW: u64 = 1_700_000_000;
 
-    fn key(of: &[u8]) -> hmac::Key {
-        hmac::Key::new(hmac::HMAC_SHA256, of)
+    fn key(secret: &[u8]) -> hmac::Key {
+        hmac::Key::new(hmac::HMAC_SHA256, secret)
     }
 
     fn refusal(verdict: &JoinDecision) -> Option<Refusal> {
@@ -459,12 +459,12 @@ mod tests {
     #[test]
     fn refusals_differ() {
         let entry = TokenRecord::new(b"secret", "dc3", NOW + 900);
-        let of = |now, secret: &[u8], dc| refusal(&entry.decide(now, secret, dc, b"k"));
-        assert_eq!(of(NOW, b"secreT", "dc3"), Some(Refusal::Unknown));
-        assert_eq!(of(NOW, b"", "dc3"), Some(Refusal::Unknown));
-        assert_eq!(of(NOW, b"secret", "dc4"), Some(Refusal::OtherName));
-        assert_eq!(of(NOW + 900, b"secret", "dc3"), Some(Refusal::Expired));
-        assert_eq!(of(NOW + 899, b"secret", "dc3"), None);
+        let refused = |now, secret: &[u8], dc| refusal(&entry.decide(now, secret, dc, b"k"));
+        assert_eq!(refused(NOW, b"secreT", "dc3"), Some(Refusal::Unknown));
+        assert_eq!(refused(NOW, b"", "dc3"), Some(Refusal::Unknown));
+        assert_eq!(refused(NOW, b"secret", "dc4"), Some(Refusal::OtherName));
+        assert_eq!(refused(NOW + 900, b"secret", "dc3"), Some(Refusal::Expired));
+        assert_eq!(refused(NOW + 899, b"secret", "dc3"), None);
     }
 
     #[test]

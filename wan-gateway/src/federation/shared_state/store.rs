@@ -87,12 +87,12 @@ impl SharedState {
             }
             Backend::Memory(memory, _) => {
                 let memory = memory.lock();
-                let of = |(value, index): &(Vec<u8>, u64)| StoredEntry {
+                let to_entry = |(value, index): &(Vec<u8>, u64)| StoredEntry {
                     key: key.to_owned(),
                     value: value.clone(),
                     index: *index,
                 };
-                Ok(memory.entries.get(key).map(of))
+                Ok(memory.entries.get(key).map(to_entry))
             }
         }
     }
@@ -206,12 +206,12 @@ impl SharedState {
                     .entries
                     .range(prefix.to_owned()..)
                     .take_while(|(key, _)| key.starts_with(prefix));
-                let of = |(key, (value, index)): (&String, &(Vec<u8>, u64))| StoredEntry {
+                let to_entry = |(key, (value, index)): (&String, &(Vec<u8>, u64))| StoredEntry {
                     key: key.clone(),
                     value: value.clone(),
                     index: *index,
                 };
-                Ok((found.map(of).collect(), memory.index.max(1)))
+                Ok((found.map(to_entry).collect(), memory.index.max(1)))
             }
         }
     }

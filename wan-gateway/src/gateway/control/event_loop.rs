@@ -292,7 +292,7 @@ impl ControlLoop {
                 .then(|| now + POLL_INTERVAL),
             self.paths
                 .expires_at(&self.records)
-                .filter(|_| !self.connections.links.size().is_small()),
+                .filter(|_| !self.connections.links.size().recomputes_eagerly()),
             self.own_record.links.due_at(),
             self.connections
                 .is_draining()
@@ -742,7 +742,7 @@ impl ControlLoop {
         if self.own_record.links.due_at().is_some_and(|at| now >= at) {
             self.refresh_own_record();
         }
-        if !self.connections.links.size().is_small() {
+        if !self.connections.links.size().recomputes_eagerly() {
             self.follow_large_federation(now, is_tick);
         }
 
@@ -806,14 +806,14 @@ impl ControlLoop {
             .collect();
 
         // In a large federation, what follows from all records is reviewed only after a change.
-        let is_small = self.connections.links.size().is_small();
-        let is_review_due = self.status.take_published() || is_small;
+        let is_eager = self.connections.links.size().recomputes_eagerly();
+        let is_review_due = self.status.take_published() || is_eager;
         if is_review_due {
             let linked = up
                 .iter()
                 .map(|(_, dc, _)| dc.as_str())
                 .chain(self.siblings.reports().linked().into_keys())
-                .chain(self.status.on_demand().filter(|_| !is_small));
+                .chain(self.status.on_demand().filter(|_| !is_eager));
             self.telemetry.report_linked(
                 &self.records.directory,
                 &self.context.removed.load(),
@@ -844,7 +844,7 @@ impl ControlLoop {
         self.records.renew_name_proof(&self.connections);
         self.records.expire(now, &self.connections);
         self.records.retry_save(now);
-        if is_small {
+        if is_eager {
             self.routes.invalidate();
         }
     }

@@ -8,7 +8,7 @@ use prost::Message;
 
 use crate::directory::path::Table;
 use crate::directory::{Directory, NameStatus, lists_neighbour};
-use crate::link::{FederationSize, Reach, Reachable, Target, discovered_key};
+use crate::link::{FederationSize, PathSummary, Reachable, Target, discovered_key};
 
 /// Approximate bytes of records in one frame; far below the limit of gateways of any release.
 const MAX_CHUNK_BYTES: usize = 256 << 10;
@@ -96,7 +96,7 @@ pub(super) fn reachable(table: &Table) -> Reachable {
         let has_detour = routes
             .iter()
             .any(|route| (2..=MAX_DETOUR_HOPS).contains(&route.hops));
-        Some((datacenter.clone(), Reach { cost, has_detour }))
+        Some((datacenter.clone(), PathSummary { cost, has_detour }))
     });
     reach.collect()
 }

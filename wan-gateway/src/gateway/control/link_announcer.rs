@@ -48,7 +48,7 @@ impl LinkAnnouncer {
         size: FederationSize,
         measured: RoundTrips,
     ) -> &RoundTrips {
-        if size.is_small() {
+        if size.gossips_eagerly() {
             *self = Self {
                 announced: measured,
                 ..Self::default()
@@ -122,8 +122,9 @@ mod tests {
         Duration::from_millis(n)
     }
 
-    fn links(of: &[(&str, u64)]) -> RoundTrips {
-        of.iter()
+    fn links(pairs: &[(&str, u64)]) -> RoundTrips {
+        pairs
+            .iter()
             .map(|(dc, n)| ((*dc).to_owned(), ms(*n)))
             .collect()
     }

@@ -36,7 +36,7 @@ pub(super) enum Resync {
 impl Resync {
     /// What to send on a link that has just been established.
     pub(super) fn at_greeting(size: FederationSize) -> Self {
-        if size.is_small() {
+        if size.gossips_eagerly() {
             Self::Directory
         } else {
             Self::Inventory
@@ -119,7 +119,7 @@ impl PeerSync {
         let is_owed = !probe.takes_inventories
             && self.inventory_sent_at.is_some()
             && !self.has_sent_directory;
-        if is_owed || differs && size.is_small() {
+        if is_owed || differs && size.gossips_eagerly() {
             return Some(Resync::Directory);
         }
 

@@ -51,7 +51,7 @@ impl StatusPace {
         if now >= self.next_at || self.next_at > now + MAX_INTERVAL {
             return;
         }
-        if !size.is_small() {
+        if !size.recomputes_eagerly() {
             let refill = interval(size) * 2;
             let refilled_at = self.refilled_at.max(now) + refill;
             if refilled_at > now + refill * BURST {

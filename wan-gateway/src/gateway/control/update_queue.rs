@@ -75,7 +75,7 @@ impl UpdateQueue {
     /// Takes the batch if it is due.
     pub(super) fn take(&mut self, now: Instant, size: FederationSize) -> Option<Batch> {
         self.due_at.take_if(|at| now >= *at)?;
-        if !size.is_small() {
+        if !size.gossips_eagerly() {
             self.next_batch = Some(now + size.times(INTERVAL_PER_DATACENTER, MAX_INTERVAL));
         }
         Some(std::mem::take(&mut self.batch))

@@ -110,8 +110,9 @@ impl Outcome {
 
     /// Share of sent packets that the queue dropped.
     fn dropped(&self, from: usize) -> f64 {
-        let sum =
-            |of: fn(&Second) -> &Vec<u32>| f64::from(self.count(from, of).iter().sum::<u32>());
+        let sum = |field: fn(&Second) -> &Vec<u32>| {
+            f64::from(self.count(from, field).iter().sum::<u32>())
+        };
         sum(|second| &second.dropped) / sum(|second| &second.sent)
     }
 
@@ -129,13 +130,13 @@ impl Outcome {
             .unwrap_or_default()
     }
 
-    fn count(&self, from: usize, of: impl Fn(&Second) -> &Vec<u32>) -> Vec<u32> {
+    fn count(&self, from: usize, field: impl Fn(&Second) -> &Vec<u32>) -> Vec<u32> {
         let senders = self.seconds[0].sent.len();
         (0..senders)
             .map(|index| {
                 self.seconds[from..]
                     .iter()
-                    .map(|second| of(second)[index])
+                    .map(|second| field(second)[index])
                     .sum()
             })
             .collect()

@@ -115,8 +115,8 @@ impl quinn::ConnectionIdGenerator for ConnectionIds {
     }
 }
 
-fn connection_id(of: ServerId) -> quinn::ConnectionId {
-    quinn::ConnectionId::new(&of.connection_id(rand::random()))
+fn connection_id(server: ServerId) -> quinn::ConnectionId {
+    quinn::ConnectionId::new(&server.connection_id(rand::random()))
 }
 
 /// Puts the ID of this gateway into the first packet, so that another one behind the same address

@@ -53,10 +53,10 @@ pub struct Keys(pub Vec<KeyRequest>);
 impl Keys {
     /// Generates keys, or reuses those of an attempt whose response was lost.
     pub fn new(saved: Option<&[String]>) -> Result<Self, JoinError> {
-        let of = |i: usize| saved.and_then(|k| k.get(i)).map(String::as_str);
+        let saved_key = |i: usize| saved.and_then(|k| k.get(i)).map(String::as_str);
         Ok(Self(
             (0..=Kind::ALL.len())
-                .map(|i| KeyRequest::new(of(i)))
+                .map(|i| KeyRequest::new(saved_key(i)))
                 .collect::<Result<_, _>>()?,
         ))
     }
@@ -219,9 +219,9 @@ async fn round(
     resolved.retain(|(_, addr)| seen.insert(*addr));
     resolved.truncate(MAX_DIALLED_ADDRESSES);
 
-    let delay = |of: Duration, i: usize| {
-        let of = if first { of } else { Duration::ZERO };
-        of + ADDRESS_DELAY * u32::try_from(i).unwrap_or(u32::MAX)
+    let delay = |head_start: Duration, i: usize| {
+        let head_start = if first { head_start } else { Duration::ZERO };
+        head_start + ADDRESS_DELAY * u32::try_from(i).unwrap_or(u32::MAX)
     };
     let mut attempts: FuturesUnordered<AttemptFuture<'_>> = FuturesUnordered::new();
     for (i, (address, addr)) in resolved.iter().enumerate() {

@@ -189,7 +189,7 @@ impl NameGuard {
     pub(super) fn allows_early_calls(&self, link: &Link, directory: &Directory) -> bool {
         let name = &link.datacenter;
         let certificate = link.conn.chain().first().map(|leaf| fingerprint(leaf));
-        let identity = certificate.and_then(|of| directory.early_callee(name, &of));
+        let identity = certificate.and_then(|leaf| directory.early_callee(name, &leaf));
         identity.is_some_and(|identity| self.holders.holder(name).is_none_or(|h| h == identity))
             && [name, &self.context.config.datacenter]
                 .iter()

@@ -95,7 +95,7 @@ impl PathCache {
     /// Lets the paths expire after a round trip changed. Returns whether to announce the round
     /// trips now, which a large federation does once a second instead.
     pub(super) fn follow_round_trip(&mut self, now: Instant, size: FederationSize) -> bool {
-        if size.is_small() {
+        if size.recomputes_eagerly() {
             let is_due = now >= self.reweighed_at + MIN_REWEIGH_INTERVAL;
             if is_due {
                 self.reweighed_at = now;
@@ -178,7 +178,7 @@ impl PathCache {
         self.generation += 1;
         let size = connections.links.size();
         let mut until = now
-            + if size.is_small() {
+            + if size.recomputes_eagerly() {
                 PATHS_LIFETIME
             } else {
                 size.times(LIFETIME_PER_DATACENTER, MAX_PATHS_LIFETIME)
@@ -236,7 +236,7 @@ impl PathCache {
     fn graph_without_removed(&self, directory: &Directory) -> path::Graph {
         let removed = self.context.removed.load();
         // A small federation links all datacenters, and so tests each path that it believes.
-        let mut graph = if gossip::size(directory, &removed).is_small() {
+        let mut graph = if gossip::size(directory, &removed).keeps_all_in_use() {
             directory.graph()
         } else {
             directory.graph_without_failed()

@@ -184,7 +184,7 @@ impl Records {
                 let frame = self.frame_for(&mut active.gossip, chunk, &unsigned);
                 // Peers reject the records without these certificates, so they must arrive. A large
                 // federation compares digests too seldom to repair a loss in time.
-                let may_be_lost = frame.chains.is_empty() && size.is_small();
+                let may_be_lost = frame.chains.is_empty() && size.gossips_eagerly();
                 let update = LinkMessage::from(frame);
                 if !(may_be_lost && connection::send_as_datagram(&active.link, &update)) {
                     self.context.send(&active.link, [update]);
@@ -285,7 +285,7 @@ impl Records {
     ) {
         let size = connections.links.size();
         // A connection without a greeting may be a visit, which needs no records.
-        let is_due = size.is_small() || connections.links.state(id) == State::Up;
+        let is_due = size.gossips_eagerly() || connections.links.state(id) == State::Up;
         let Some(active) = connections.active.get_mut(&id).filter(|_| is_due) else {
             return;
         };

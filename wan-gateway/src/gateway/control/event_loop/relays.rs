@@ -48,7 +48,7 @@ impl RelayedLinks {
     /// are in use.
     pub(super) fn track(&mut self, now: Instant, paths: &Arc<Paths>, links: &Links) {
         self.selection.set_size(links.size());
-        if !links.size().is_small() {
+        if !links.size().keeps_all_in_use() {
             self.track_paths(now, paths);
             for (datacenter, at) in links.used() {
                 self.selection.request(at, datacenter);
@@ -170,7 +170,7 @@ fn poll_usage(now: Instant, connections: &mut Connections) -> Vec<Relay> {
         }
 
         // In a large federation the use of the datacenter counts, and not the age of the link.
-        let (is_active, idle) = if connections.links.size().is_small() {
+        let (is_active, idle) = if connections.links.size().keeps_all_in_use() {
             (
                 now.saturating_duration_since(usage.last_call_at) < ACTIVE_PERIOD,
                 now.saturating_duration_since(usage.last_traffic_at),

@@ -124,9 +124,9 @@ impl RoutePublisher {
         };
 
         let mut routes = routes::build(sources, &mut self.permits);
-        let is_small = connections.links.size().is_small();
+        let is_eager = connections.links.size().keeps_all_in_use();
         let has_path = |dc: &str| {
-            !is_small && paths.table.contains_key(dc) && promising.get(dc) == Some(&true)
+            !is_eager && paths.table.contains_key(dc) && promising.get(dc) == Some(&true)
         };
         for (dc, names) in siblings.reports().preferred(has_path) {
             routes.set_siblings(

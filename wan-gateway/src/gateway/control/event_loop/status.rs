@@ -90,7 +90,7 @@ impl StatusPublisher {
         let up = links.up().map(|(id, dc, ..)| (id, dc.to_owned()));
         let before = std::mem::replace(&mut self.established, up.collect());
         let mut changed = before.symmetric_difference(&self.established);
-        if links.size().is_small() || changed.any(|(_, dc)| !links.is_idle(now, dc)) {
+        if links.size().keeps_all_in_use() || changed.any(|(_, dc)| !links.is_idle(now, dc)) {
             self.pace.expedite(now, links.size());
         }
     }
@@ -144,7 +144,7 @@ impl StatusPublisher {
         };
         let mut statuses = Status::list(directory, views);
         statuses.retain(is_member);
-        if neighbours.is_empty() && !sources.connections.links.size().is_small() {
+        if neighbours.is_empty() && !sources.connections.links.size().gossips_eagerly() {
             // Our record still lists the links that were lost last.
             let own = statuses.iter_mut().find(|status| status.local);
             if let Some(record) = own.and_then(|status| status.record.as_mut()) {
