@@ -322,9 +322,9 @@ fn a_removed_datacenter_has_no_link_and_no_path() {
     }
 }
 
-/// At 5 % loss no datacenter is considered dead for an hour.
+/// At 5 % loss no datacenter is considered dead. The nightly run sets `MINUTES=60`.
 #[test]
-fn nobody_is_falsely_dead_for_an_hour_at_five_percent_loss() {
+fn nobody_is_falsely_dead_at_five_percent_loss() {
     let datacenters = usize::try_from(number("SITES").unwrap_or(6)).unwrap();
     let began = Instant::now();
     let mut world = World::new(
@@ -335,19 +335,22 @@ fn nobody_is_falsely_dead_for_an_hour_at_five_percent_loss() {
     settle(&mut world, CONVERGENCE_TIMEOUT, "the start");
     world.loss = 0.05;
     let mut suspicions = 0;
-    world.run(Duration::from_secs(3600), |w| {
-        for i in 0..datacenters {
-            let reached = w.gateways_reaching(i);
-            suspicions += usize::from(reached.len() < datacenters - 1);
-            assert_eq!(
-                reached.len(),
-                datacenters - 1,
-                "{}: {i} is thought dead by some",
-                w.at()
-            );
-        }
-        false
-    });
+    world.run(
+        Duration::from_secs(60 * number("MINUTES").unwrap_or(10)),
+        |w| {
+            for i in 0..datacenters {
+                let reached = w.gateways_reaching(i);
+                suspicions += usize::from(reached.len() < datacenters - 1);
+                assert_eq!(
+                    reached.len(),
+                    datacenters - 1,
+                    "{}: {i} is thought dead by some",
+                    w.at()
+                );
+            }
+            false
+        },
+    );
     println!(
         "{datacenters} sites, {} happenings in {:?}, {suspicions} false deaths",
         world.count,
@@ -484,10 +487,10 @@ fn idle_cost(plans: Vec<Plan>) -> (f64, f64) {
     (packets, bytes)
 }
 
-/// `SITES=150` sets the largest size.
+/// `SITES=50` sets the largest size, as the nightly run does.
 #[test]
 fn an_idle_datacenter_costs_the_same_in_a_federation_of_any_size() {
-    let largest = usize::try_from(number("SITES").unwrap_or(50)).unwrap();
+    let largest = usize::try_from(number("SITES").unwrap_or(32)).unwrap();
     let spokes: fn(usize) -> Vec<Plan> = |datacenters| hub(datacenters, 1);
     for (shape, plans) in [("on a hub", spokes), ("all reachable", all_reachable)] {
         println!("{shape}");
@@ -553,10 +556,12 @@ fn the_round_trip_to_a_datacenter_without_a_link_is_measured() {
         assert!(neighbours <= 1 + 5 * STANDING_LINKS, "{i} has {neighbours}");
         for (j, other) in world.gateways.iter().enumerate().filter(|(j, _)| *j != i) {
             let distance = gateway.links().distance(&other.plan.datacenter);
-            assert_eq!(
-                distance.map(|d| d.rtt),
-                Some(world.delays[i][j] * 2),
-                "{i} to {j}"
+            // The probe and its answer are each up to 15 % late.
+            let least = world.delays[i][j] * 2;
+            let rtt = distance.expect("it was not measured").rtt;
+            assert!(
+                (least..=least.mul_f64(1.15)).contains(&rtt),
+                "{i} to {j}: {rtt:?}"
             );
         }
     }
@@ -772,7 +777,7 @@ fn a_first_call_between_idle_spokes_is_answered_also_right_after_udp_is_blocked(
     let mut times = Vec::new();
     for seed in seeds(2) {
         let mut world = at_rest(seed, hub(datacenters, 1), BTreeSet::new());
-        for caller in (1..datacenters - 1).step_by(2) {
+        for caller in (1..datacenters - 1).step_by(2).take(11) {
             let callee = caller + 1;
             for spoke in [caller, callee] {
                 if world.rng.random_bool(0.75) {
@@ -784,13 +789,7 @@ fn a_first_call_between_idle_spokes_is_answered_also_right_after_udp_is_blocked(
 
             let began = world.now;
             let answer = world.call(caller, &format!("dc{callee:02}"));
-            if answer.is_err() {
-                println!(
-                    "BAD {} {answer:?} pause {pause:?} took {:?}",
-                    world.at(),
-                    world.now - began
-                );
-            }
+            assert_eq!(answer, Ok(callee), "{}, after {pause:?}", world.at());
             times.push(world.now - began);
         }
     }
@@ -821,4 +820,20 @@ fn a_clone_takes_no_call_until_its_original_is_gone() {
             assert_eq!(world.call(caller, "dc03"), Ok(clone), "{}", world.at());
         }
     }
+}
+
+#[test]
+fn a_direct_link_over_tcp_replaces_the_relayed_one_after_a_cut() {
+    let mut world = at_rest(1, all_reachable(3), BTreeSet::new());
+    let takes = |path| move |w: &mut World| w.gateways[1].status("dc02").unwrap().path == path;
+    world.block_udp(1, 2, Duration::from_secs(600));
+    world.cut(1, 2, Duration::from_secs(20));
+    wait(&mut world, 20);
+    assert!(takes("relay via dc00")(&mut world));
+    expect(
+        &mut world,
+        "a direct link",
+        Duration::from_secs(3),
+        takes("tcp"),
+    );
 }

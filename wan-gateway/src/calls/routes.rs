@@ -14,7 +14,7 @@ use crate::calls::siblings::Sibling;
 use crate::directory::path::{DirectLink, Topology};
 use crate::directory::{NameStatus, path};
 use crate::link::connection::handle::{Link, LinkEvent};
-use crate::link::{ConnId, State};
+use crate::link::{ConnId, FIRST_LINK_TIMEOUT, State};
 use crate::transport::TransportKind;
 use crate::transport::traffic::Urgency;
 
@@ -35,6 +35,8 @@ pub(crate) struct Route {
     pub(crate) may_recover: bool,
     /// Until when to wait for a link that is dialled again.
     pub(crate) redial_until: Option<Instant>,
+    /// Whether it lost its path while it was idle, and has had none since.
+    was_idle: bool,
     /// Limit on calls in flight to it.
     pub(crate) permits: Arc<Semaphore>,
     /// Since when there is no link to it; `None`: there is one.
@@ -164,6 +166,9 @@ impl Routes {
 
     /// Records since when datacenters have no link, based on the previous table. The time in which
     /// one `has_path` for a link on demand does not count.
+    ///
+    /// The path to an idle datacenter vanishes for a moment when a link on it changes from UDP to TCP.
+    /// A first call in that moment waits like one that came just before it.
     pub(crate) fn mark_unlinked(
         &mut self,
         before: &Self,
@@ -178,6 +183,18 @@ impl Routes {
             route.unlinked_since =
                 (route.links.is_empty() && route.siblings.is_empty() && !has_path(datacenter))
                     .then(|| earlier.unwrap_or(now));
+
+            let Some(since) = route.unlinked_since else {
+                continue;
+            };
+            route.was_idle = before.is_on_demand(datacenter) && route.redial_until.is_none()
+                || before
+                    .by_datacenter
+                    .get(datacenter)
+                    .is_some_and(|r| r.was_idle);
+            if route.was_idle {
+                route.redial_until.get_or_insert(since + FIRST_LINK_TIMEOUT);
+            }
         }
     }
 
@@ -427,6 +444,7 @@ pub(crate) fn build(from: Sources<'_>, permits: &mut BTreeMap<String, Arc<Semaph
             redial_until,
             permits,
             unlinked_since: None,
+            was_idle: false,
             is_requested: Default::default(),
         };
         by_datacenter.insert(name.to_owned(), route);

@@ -39,7 +39,7 @@ impl Links {
             self.conns.values().any(|c| {
                 c.state == State::Up
                     && !c.renew
-                    && c.kind.is_quic() == kind.is_quic()
+                    && c.kind.class() == kind.class()
                     && c.datacenter == dc
                     && c.gateway.as_deref() == Some(gateway)
             })

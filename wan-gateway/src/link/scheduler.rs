@@ -65,6 +65,7 @@ impl Links {
         // A hub has as many connections as targets, so they are looked up and not searched.
         let mut dialled = BTreeMap::<&str, Vec<&Conn>>::new();
         let mut established = BTreeSet::new();
+        let mut suspected = BTreeSet::new();
         let mut has_link = false;
         let dialable = self.dialable_datacenters();
         for conn in self.conns.values().filter(|c| !c.relayed()) {
@@ -72,6 +73,9 @@ impl Links {
                 && matches!(conn.state, State::Up | State::Greeting)
             {
                 dialled.entry(key).or_default().push(conn);
+            }
+            if conn.state == State::Suspected {
+                suspected.extend(conn.dialled.as_deref());
             }
             if let Some(gateway) = &conn.gateway
                 && conn.state == State::Up
@@ -120,7 +124,12 @@ impl Links {
                 None => needs_every_peer || !dialing.is_unpromising(now),
             };
             dialing.set_wanted(now, is_wanted && !dialing.is_spare);
-            dialing.spread_over(spread, &mut self.rng);
+            // Spokes notice a silence at different times, so their first dials are spread already.
+            // A call may be waiting at the other end for this one to try TCP.
+            let follows_silence = dialing.is_first_attempt() && suspected.contains(key.as_str());
+            if spread.is_zero() || !follows_silence {
+                dialing.spread_over(spread, &mut self.rng);
+            }
             if let Some((answered, since)) = dialing.ready(now) {
                 ready.push((!answered, since, key.clone()));
             }

@@ -43,7 +43,7 @@ pub const REDIAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time in which calls wait for the first link to an idle datacenter, even if dials fail. The links
 /// on its path may be idle too, so they have no standby and need some seconds to change from UDP to
 /// TCP. A call with a deadline of five seconds still learns the cause.
-pub(super) const FIRST_LINK_TIMEOUT: Duration = Duration::from_millis(4500);
+pub const FIRST_LINK_TIMEOUT: Duration = Duration::from_millis(4500);
 /// Time after which a draining connection is closed, counted from the last sign of a transfer on
 /// it: bytes that were written may still be in buffers along the way.
 pub const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
