@@ -7,7 +7,7 @@
 //! | The round | The next one |
 //! |---|---|
 //! | succeeded | waits for a change after the index of the response |
-//! | succeeded in a new epoch of the source | compares everything, since an index may now mean other data |
+//! | succeeded in a new epoch of the source | compares everything unless it just has, since an index may now mean other data |
 //! | was told to [hold](crate::continuity) | compares everything after a backoff; operators see the reason meanwhile |
 //! | failed otherwise | compares everything after a backoff |
 //!
@@ -170,9 +170,9 @@ impl<'a> Follower<'a> {
             .ok_or_else(not_written)
     }
 
-    /// Runs rounds until it is dropped. `round` gets the index of the previous one, and `report`
-    /// each result. `propose` writes a command to the log, and returns once that is applied or has
-    /// failed.
+    /// Runs rounds until it is dropped. `round` gets the index of the previous one, or 0 to compare
+    /// everything, and `report` each result. `propose` writes a command to the log, and returns once
+    /// that is applied or has failed.
     pub(crate) async fn run<F: Future, R: Future<Output = Result<Round, Status>>>(
         &self,
         job: &Job,

@@ -1,10 +1,10 @@
+//! Forwards calls to other datacenters: one stream each, with an undecoded body.
+//!
+//! A call is retried or hedged over another link where that is safe.
 #![allow(
     clippy::disallowed_methods,
     reason = "makes calls over links, under deadlines"
 )]
-//! Forwards calls to other datacenters: one stream each, with an undecoded body.
-//!
-//! A call is retried or hedged over another link where that is safe.
 
 use std::collections::VecDeque;
 use std::future::Future;

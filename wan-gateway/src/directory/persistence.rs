@@ -1,9 +1,9 @@
+//! Saves the known records, so that a restarted gateway finds the others even if its configured
+//! peers are gone.
 #![allow(
     clippy::disallowed_methods,
     reason = "keeps last known addresses on disk"
 )]
-//! Saves the known records, so that a restarted gateway finds the others even if its configured
-//! peers are gone.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, BufReader, Read};

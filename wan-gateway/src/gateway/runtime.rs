@@ -1,8 +1,8 @@
+//! Starts and stops a gateway.
 #![allow(
     clippy::disallowed_methods,
     reason = "starts and stops the gateway's tasks"
 )]
-//! Starts and stops a gateway.
 
 mod acceptor;
 mod control_task;

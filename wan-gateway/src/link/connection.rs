@@ -1,8 +1,8 @@
+//! Runs the connection of a link: receives gossip, answers probes, detects its end.
 #![allow(
     clippy::disallowed_methods,
     reason = "runs connections, under deadlines"
 )]
-//! Runs the connection of a link: receives gossip, answers probes, detects its end.
 
 pub(crate) mod handle;
 pub(crate) mod message;

@@ -1,8 +1,8 @@
+//! One interface to QUIC and TCP connections.
 #![allow(
     clippy::disallowed_methods,
     reason = "sends and receives on connections"
 )]
-//! One interface to QUIC and TCP connections.
 
 use std::io;
 use std::net::SocketAddr;

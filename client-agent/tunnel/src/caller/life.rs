@@ -19,7 +19,7 @@
 //! - A decision is replaced, but never taken back. So a name keeps its answer while its datacenter
 //!   cannot be asked.
 //! - A name that has had its virtual address stays *advertised*, and is saved for the next run,
-//!   whatever is decided later. Programs may have stored that address.
+//!   until it is forgotten. Programs may have stored that address.
 //! - A name with an open connection does not expire.
 
 use std::time::Duration;

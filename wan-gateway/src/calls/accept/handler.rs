@@ -1,8 +1,8 @@
+//! Serves calls that arrive over a link.
 #![allow(
     clippy::disallowed_methods,
     reason = "serves streams of links, under deadlines"
 )]
-//! Serves calls that arrive over a link.
 
 use std::collections::BTreeSet;
 use std::pin::pin;

@@ -1,8 +1,8 @@
+//! Saves the known releases of other datacenters, and asks our servers how they replicate tokens.
 #![allow(
     clippy::disallowed_methods,
     reason = "keeps a file, asks the servers, and waits between two questions"
 )]
-//! Saves the known releases of other datacenters, and asks our servers how they replicate tokens.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

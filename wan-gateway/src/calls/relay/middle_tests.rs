@@ -1,8 +1,8 @@
+//! Checks that a relaying datacenter can neither read nor alter the data.
 #![allow(
     clippy::disallowed_methods,
     reason = "tests shake hands over streams in memory"
 )]
-//! Checks that a relaying datacenter can neither read nor alter the data.
 
 use std::sync::Arc;
 

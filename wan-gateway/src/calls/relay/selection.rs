@@ -271,20 +271,9 @@ impl Relays {
 
     /// Returns the actions for now. `table`: paths over established direct links; `links`: relayed
     /// links in any state; `silent`: neighbours with an overdue probe.
+    ///
+    /// The table is the one that was last passed to [`Relays::track`].
     pub fn next_actions(
-        &mut self,
-        now: Instant,
-        table: &Table,
-        links: &[Relay],
-        silent: &BTreeSet<String>,
-    ) -> Vec<RelayAction> {
-        self.track(now, table);
-        self.next_actions_for_tracked(now, table, links, silent)
-    }
-
-    /// As [`Relays::next_actions`], for the table that was last passed to [`Relays::track`]. It
-    /// does not search the table for idle datacenters.
-    pub fn next_actions_for_tracked(
         &mut self,
         now: Instant,
         table: &Table,

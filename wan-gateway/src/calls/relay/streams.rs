@@ -1,8 +1,8 @@
+//! Opens, forwards and accepts the streams of relayed links.
 #![allow(
     clippy::disallowed_methods,
     reason = "moves bytes of relayed links, shakes hands inside them"
 )]
-//! Opens, forwards and accepts the streams of relayed links.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

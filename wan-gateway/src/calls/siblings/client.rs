@@ -1,5 +1,5 @@
-#![allow(clippy::disallowed_methods, reason = "calls siblings, under deadlines")]
 //! Passes calls and subscriptions to siblings.
+#![allow(clippy::disallowed_methods, reason = "calls siblings, under deadlines")]
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

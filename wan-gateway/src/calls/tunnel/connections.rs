@@ -1,8 +1,8 @@
+//! Connections of the tunnel between two gateways, and the streams of flows on them.
 #![allow(
     clippy::disallowed_methods,
     reason = "dials, serves streams under deadlines, and owns their tasks"
 )]
-//! Connections of the tunnel between two gateways, and the streams of flows on them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

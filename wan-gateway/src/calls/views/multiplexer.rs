@@ -1,8 +1,8 @@
+//! Multiplexes remote views: one stream for all subscribers of a topic.
 #![allow(
     clippy::disallowed_methods,
     reason = "owns the tasks that follow remote streams, under deadlines"
 )]
-//! Multiplexes remote views: one stream for all subscribers of a topic.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
+//! Runs the connectivity checks: resolves, dials and measures.
 #![allow(
     clippy::disallowed_methods,
     reason = "resolves names, dials, reads the clock and the environment"
 )]
-//! Runs the connectivity checks: resolves, dials and measures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

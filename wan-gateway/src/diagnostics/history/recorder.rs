@@ -1,8 +1,8 @@
+//! Records the history of links, and saves it.
 #![allow(
     clippy::disallowed_methods,
     reason = "reads the clock, and keeps the history on disk"
 )]
-//! Records the history of links, and saves it.
 
 use std::io;
 use std::path::{Path, PathBuf};

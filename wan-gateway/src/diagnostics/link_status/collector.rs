@@ -1,8 +1,8 @@
+//! Reads metrics of live links, and publishes them.
 #![allow(
     clippy::disallowed_methods,
     reason = "reads live connections, sets metrics"
 )]
-//! Reads metrics of live links, and publishes them.
 
 use std::net::SocketAddr;
 

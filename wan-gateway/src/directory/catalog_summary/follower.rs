@@ -1,8 +1,8 @@
+//! Follows the catalog summary of our own servers.
 #![allow(
     clippy::disallowed_methods,
     reason = "asks the servers, and counts the time"
 )]
-//! Follows the catalog summary of our own servers.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

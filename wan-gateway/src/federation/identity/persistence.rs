@@ -1,8 +1,8 @@
+//! Stores the identity of our own datacenter with its servers, and the names of others on disk.
 #![allow(
     clippy::disallowed_methods,
     reason = "keeps files, asks the servers, draws the identity"
 )]
-//! Stores the identity of our own datacenter with its servers, and the names of others on disk.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

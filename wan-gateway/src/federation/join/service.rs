@@ -1,8 +1,8 @@
+//! Serves join requests.
 #![allow(
     clippy::disallowed_methods,
     reason = "reads the clock, asks the servers, serves connections of those who join"
 )]
-//! Serves join requests.
 
 pub(crate) mod redeem;
 

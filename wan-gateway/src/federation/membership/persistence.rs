@@ -1,8 +1,8 @@
+//! Persists removed datacenters, and shares them with the other gateways of ours.
 #![allow(
     clippy::disallowed_methods,
     reason = "keeps notices on disk and with the datacenter's servers"
 )]
-//! Persists removed datacenters, and shares them with the other gateways of ours.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
+//! Reads and writes shared state in the key/value store of our servers.
 #![allow(
     clippy::disallowed_methods,
     reason = "asks the servers of the datacenter, under deadlines"
 )]
-//! Reads and writes shared state in the key/value store of our servers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -44,12 +44,12 @@
 //! 2. It opens and retires relayed links. If a link came or went in these two steps, it publishes
 //!    the routes at once.
 //! 3. Once a second, it updates metrics, checks certificates and renews or expires records.
-//! 4. It sends queued updates, reviews names, publishes the routes and then the status, and
-//!    saves the directory.
+//! 4. It sends queued updates. If the routes are outdated, it reviews names and publishes the routes.
+//!    Then it publishes the status and saves the directory, each if that is due.
 //! 5. It ends a drain if no call is in flight.
 //!
-//! The probes of idle links and their answers start no turn: a hub gets one from each spoke every
-//! second, and a turn goes through all links.
+//! The probes of healthy idle links and their answers start no turn: a hub gets one from each spoke
+//! every second, and a turn goes through all links.
 //!
 //! Two orders matter to callers. The status is never ahead of the routes, so a datacenter that is
 //! shown as linked can be called. And calls learn that a link is draining only after it has left

@@ -1,9 +1,9 @@
+//! Accepts QUIC and TCP connections. Those of other gateways become links or carry the tunnel;
+//! those of joining datacenters go to the join service. ALPN tells them apart.
 #![allow(
     clippy::disallowed_methods,
     reason = "accepts connections, under deadlines"
 )]
-//! Accepts QUIC and TCP connections. Those of other gateways become links or carry the tunnel;
-//! those of joining datacenters go to the join service. ALPN tells them apart.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

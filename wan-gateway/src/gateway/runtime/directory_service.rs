@@ -1,9 +1,9 @@
+//! Serves `Directory` to the servers of our own datacenter: known datacenters, connectivity checks,
+//! renewed certificates.
 #![allow(
     clippy::disallowed_methods,
     reason = "reads the clock, waits for the far ends"
 )]
-//! Serves `Directory` to the servers of our own datacenter: known datacenters, connectivity checks,
-//! renewed certificates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

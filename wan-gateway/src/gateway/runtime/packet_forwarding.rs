@@ -1,9 +1,9 @@
+//! Keeps a connection for forwarded packets to each gateway of our datacenter that shares an
+//! address with this one.
 #![allow(
     clippy::disallowed_methods,
     reason = "dials the other gateways, and waits between dials"
 )]
-//! Keeps a connection for forwarded packets to each gateway of our datacenter that shares an
-//! address with this one.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

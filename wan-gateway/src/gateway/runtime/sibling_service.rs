@@ -1,8 +1,8 @@
+//! Serves the requests that only siblings make: our report, and relayed links.
 #![allow(
     clippy::disallowed_methods,
     reason = "waits for changes, under deadlines"
 )]
-//! Serves the requests that only siblings make: our report, and relayed links.
 
 use std::sync::Arc;
 use std::time::Duration;

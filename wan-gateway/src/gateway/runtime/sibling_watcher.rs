@@ -1,8 +1,8 @@
+//! Follows the report of each sibling by blocking queries, and passes it to the control loop.
 #![allow(
     clippy::disallowed_methods,
     reason = "queries the other gateways, and waits between queries"
 )]
-//! Follows the report of each sibling by blocking queries, and passes it to the control loop.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,8 +1,8 @@
+//! The start of a gateway, step by step.
 #![allow(
     clippy::disallowed_methods,
     reason = "reads the disk, opens sockets, starts the gateway's tasks"
 )]
-//! The start of a gateway, step by step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -1,5 +1,5 @@
-#![allow(clippy::disallowed_methods, reason = "dials, resolves names")]
 //! Races the transports and addresses of a gateway, with staggered starts (Happy Eyeballs).
+#![allow(clippy::disallowed_methods, reason = "dials, resolves names")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;

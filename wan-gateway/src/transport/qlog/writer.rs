@@ -1,8 +1,8 @@
+//! Writes qlog files on a thread of their own.
 #![allow(
     clippy::disallowed_methods,
     reason = "writes files, on a thread of its own"
 )]
-//! Writes qlog files on a thread of their own.
 
 use std::fs::File;
 use std::io::{self, Write};

@@ -1,8 +1,8 @@
+//! Opens the QUIC endpoint, and configures its connections.
 #![allow(
     clippy::disallowed_methods,
     reason = "opens the UDP socket, draws connection IDs"
 )]
-//! Opens the QUIC endpoint, and configures its connections.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};

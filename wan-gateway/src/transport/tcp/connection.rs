@@ -1,8 +1,8 @@
+//! A connection over TLS and TCP.
 #![allow(
     clippy::disallowed_methods,
     reason = "runs TCP connections and measures their round trips"
 )]
-//! A connection over TLS and TCP.
 
 use std::future::poll_fn;
 use std::io;

@@ -2,6 +2,19 @@ use rand::SeedableRng;
 
 use super::*;
 
+impl Relays {
+    fn step(
+        &mut self,
+        now: Instant,
+        table: &Table,
+        links: &[Relay],
+        silent: &BTreeSet<String>,
+    ) -> Vec<RelayAction> {
+        self.track(now, table);
+        self.next_actions(now, table, links, silent)
+    }
+}
+
 fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
 }
@@ -66,19 +79,19 @@ fn the_lesser_dials_at_once_and_the_greater_only_when_that_does_not_come_about()
     let routes = table(&[("b", 20, 2), ("c", 40, 2)]);
     let mut has_lesser_name = relays("a");
     assert_eq!(
-        dials(&has_lesser_name.next_actions(now, &routes, &[], &nobody())),
+        dials(&has_lesser_name.step(now, &routes, &[], &nobody())),
         ["b"]
     );
     assert_eq!(
-        has_lesser_name.next_actions(now, &routes, &[], &nobody()),
+        has_lesser_name.step(now, &routes, &[], &nobody()),
         [],
         "one at a time"
     );
     let mut greater = relays("z");
-    assert_eq!(greater.next_actions(now, &routes, &[], &nobody()), []);
+    assert_eq!(greater.step(now, &routes, &[], &nobody()), []);
     assert_eq!(greater.next_wakeup(now), Some(now + PEER_DIALS_FIRST_DELAY));
     assert_eq!(
-        dials(&greater.next_actions(now + PEER_DIALS_FIRST_DELAY, &routes, &[], &nobody())),
+        dials(&greater.step(now + PEER_DIALS_FIRST_DELAY, &routes, &[], &nobody())),
         ["b"]
     );
 }
@@ -89,7 +102,7 @@ fn a_path_that_fails_is_passed_by_and_tried_again_later() {
     let routes = table(&[("b", 20, 2), ("c", 40, 2)]);
     let mut a = relays("a");
     for round in 0..20 {
-        let actions = a.next_actions(now, &routes, &[], &nobody());
+        let actions = a.step(now, &routes, &[], &nobody());
         for d in &actions {
             let RelayAction::Dial { attempt, via, .. } = d else {
                 panic!("{d:?}")
@@ -107,7 +120,7 @@ fn a_path_that_fails_is_passed_by_and_tried_again_later() {
         now += ms(50);
     }
     assert_eq!(
-        dials(&a.next_actions(now + MAX_PATH_BACKOFF, &routes, &[], &nobody())),
+        dials(&a.step(now + MAX_PATH_BACKOFF, &routes, &[], &nobody())),
         ["b"]
     );
 }
@@ -119,7 +132,7 @@ fn who_closes_links_before_they_work_is_dialled_ever_less_often() {
     let mut a = relays("a");
     let mut dialled = 0;
     for _ in 0..1000 {
-        for actions in a.next_actions(now, &routes, &[], &nobody()) {
+        for actions in a.step(now, &routes, &[], &nobody()) {
             let RelayAction::Dial { attempt, .. } = actions else {
                 panic!("{actions:?}")
             };
@@ -132,10 +145,10 @@ fn who_closes_links_before_they_work_is_dialled_ever_less_often() {
     assert!((8..=20).contains(&dialled), "{dialled} dials in a minute");
     // A working link resets the failures.
     assert_eq!(
-        a.next_actions(now, &routes, &[relay(1, "b", true, 20)], &nobody()),
+        a.step(now, &routes, &[relay(1, "b", true, 20)], &nobody()),
         []
     );
-    assert_eq!(dials(&a.next_actions(now, &routes, &[], &nobody())), ["b"]);
+    assert_eq!(dials(&a.step(now, &routes, &[], &nobody())), ["b"]);
 }
 
 #[test]
@@ -145,7 +158,7 @@ fn a_dial_that_was_too_slow_has_more_time_the_next_time() {
     let mut a = relays("a");
     let mut timeouts = Vec::new();
     for _ in 0..8 {
-        let actions = a.next_actions(now, &routes, &[], &nobody());
+        let actions = a.step(now, &routes, &[], &nobody());
         let [
             RelayAction::Dial {
                 attempt, deadline, ..
@@ -174,12 +187,12 @@ fn a_broken_path_is_left_at_once_and_a_dear_one_when_it_pays() {
 
     // The measured round trip decides, or the reported cost if that is higher.
     assert_eq!(
-        a.next_actions(now, &both, &[relay(1, "b", true, 22)], &nobody()),
+        a.step(now, &both, &[relay(1, "b", true, 22)], &nobody()),
         []
     );
     let near = table(&[("b", 20, 2), ("c", 33, 2)]);
     assert_eq!(
-        a.next_actions(now, &near, &[relay(1, "c", true, 33)], &nobody()),
+        a.step(now, &near, &[relay(1, "c", true, 33)], &nobody()),
         [],
         "within the margin"
     );
@@ -189,7 +202,7 @@ fn a_broken_path_is_left_at_once_and_a_dear_one_when_it_pays() {
         ..relay(1, "b", true, 500)
     };
     assert_eq!(
-        a.next_actions(
+        a.step(
             now,
             &table(&[("b", 20, 2), ("c", 490, 2)]),
             &[direct],
@@ -199,14 +212,14 @@ fn a_broken_path_is_left_at_once_and_a_dear_one_when_it_pays() {
         "b has no other way"
     );
     assert_eq!(
-        dials(&a.next_actions(now, &both, &[relay(1, "b", true, 500)], &nobody())),
+        dials(&a.step(now, &both, &[relay(1, "b", true, 500)], &nobody())),
         ["b"],
         "it may go another way behind b"
     );
 
     let mut a = relays("a");
     assert_eq!(
-        dials(&a.next_actions(
+        dials(&a.step(
             now,
             &table(&[("c", 40, 2), ("b", 300, 2)]),
             &[relay(1, "b", true, 20)],
@@ -217,7 +230,7 @@ fn a_broken_path_is_left_at_once_and_a_dear_one_when_it_pays() {
 
     let mut a = relays("a");
     assert_eq!(
-        dials(&a.next_actions(
+        dials(&a.step(
             now,
             &table(&[("c", 40, 2)]),
             &[relay(1, "b", true, 20)],
@@ -231,10 +244,7 @@ fn a_broken_path_is_left_at_once_and_a_dear_one_when_it_pays() {
         state: State::Suspected,
         ..relay(1, "b", true, 20)
     };
-    assert_eq!(
-        dials(&z.next_actions(now, &both, &[broken], &nobody())),
-        ["b"]
-    );
+    assert_eq!(dials(&z.step(now, &both, &[broken], &nobody())), ["b"]);
 }
 
 #[test]
@@ -245,7 +255,7 @@ fn changes_of_mind_become_rare() {
     for tick in 0..1200_u64 {
         let now = begin + ms(250) * u32::try_from(tick).unwrap();
         // Each new path turns out to be expensive.
-        let actions = a.next_actions(
+        let actions = a.step(
             now,
             &table(&[("c", 20, 2), ("b", 30, 2)]),
             &[relay(tick, "b", true, 400)],
@@ -268,23 +278,17 @@ fn a_direct_link_that_lasts_ends_it_and_one_that_flaps_does_not() {
     let link = [relay(1, "b", true, 20)];
     let direct = table(&[("m", 5, 1), ("b", 20, 2)]);
     let none = table(&[("b", 20, 2)]);
-    assert_eq!(a.next_actions(now, &direct, &link, &nobody()), []);
-    assert_eq!(a.next_actions(now + ms(2900), &none, &link, &nobody()), []);
+    assert_eq!(a.step(now, &direct, &link, &nobody()), []);
+    assert_eq!(a.step(now + ms(2900), &none, &link, &nobody()), []);
+    assert_eq!(a.step(now + ms(3100), &direct, &link, &nobody()), []);
     assert_eq!(
-        a.next_actions(now + ms(3100), &direct, &link, &nobody()),
-        []
-    );
-    assert_eq!(
-        a.next_actions(now + ms(6200), &direct, &link, &nobody()),
+        a.step(now + ms(6200), &direct, &link, &nobody()),
         [RelayAction::Retire(1)]
     );
-    assert_eq!(a.next_actions(now + ms(6300), &direct, &[], &nobody()), []);
+    assert_eq!(a.step(now + ms(6300), &direct, &[], &nobody()), []);
     // Only the other end closes its own links.
     let theirs = [relay(1, "b", false, 20)];
-    assert_eq!(
-        a.next_actions(now + ms(9300), &direct, &theirs, &nobody()),
-        []
-    );
+    assert_eq!(a.step(now + ms(9300), &direct, &theirs, &nobody()), []);
 }
 
 #[test]
@@ -309,8 +313,8 @@ fn of_several_links_one_stays_and_one_end_says_which() {
                 relay(1, "b", own == "a", mine),
                 relay(2, "c", own == "z", other),
             ];
-            assert_eq!(end.next_actions(now, &routes, &links, &nobody()), []);
-            gone.extend(end.next_actions(now + SURPLUS_LINK_DELAY, &routes, &links, &nobody()));
+            assert_eq!(end.step(now, &routes, &links, &nobody()), []);
+            gone.extend(end.step(now + SURPLUS_LINK_DELAY, &routes, &links, &nobody()));
         }
         let goes = if cheaper(ms(theirs), ms(ours)) { 1 } else { 2 };
         assert_eq!(gone, [RelayAction::Retire(goes)], "{ours} {theirs}");
@@ -325,9 +329,9 @@ fn of_several_links_one_stays_and_one_end_says_which() {
         relay(3, "c", false, 50),
     ];
     let routes = table(&[("c", 60, 2)]);
-    a.next_actions(now, &routes, &links, &nobody());
+    a.step(now, &routes, &links, &nobody());
     assert_eq!(
-        a.next_actions(now + SURPLUS_LINK_DELAY, &routes, &links, &nobody()),
+        a.step(now + SURPLUS_LINK_DELAY, &routes, &links, &nobody()),
         [RelayAction::Retire(1), RelayAction::Retire(3)]
     );
 
@@ -339,7 +343,7 @@ fn of_several_links_one_stays_and_one_end_says_which() {
     let mut z = relays("z");
     for i in 0..10 {
         assert_eq!(
-            z.next_actions(
+            z.step(
                 now + ms(500) * i,
                 &routes,
                 &[draining.clone(), relay(2, "c", false, 60)],
@@ -360,14 +364,14 @@ fn each_gateway_of_the_other_datacenter_keeps_one_link() {
     };
     let links = [link(1, "m1"), link(2, "m2"), link(3, "m3"), link(4, "m2")];
     let mut a = relays("a");
-    assert_eq!(a.next_actions(now, &routes, &links, &nobody()), []);
+    assert_eq!(a.step(now, &routes, &links, &nobody()), []);
     assert_eq!(
-        a.next_actions(now + SURPLUS_LINK_DELAY, &routes, &links, &nobody()),
+        a.step(now + SURPLUS_LINK_DELAY, &routes, &links, &nobody()),
         [RelayAction::Retire(4)]
     );
     for turn in 2..6 {
         let later = now + SURPLUS_LINK_DELAY * turn;
-        assert_eq!(a.next_actions(later, &routes, &links[..3], &nobody()), []);
+        assert_eq!(a.step(later, &routes, &links[..3], &nobody()), []);
     }
 }
 
@@ -380,7 +384,7 @@ fn who_waits_for_the_other_end_sees_its_link_come() {
         ..relay(1, "b", false, 20)
     };
     assert_eq!(
-        relays("z").next_actions(
+        relays("z").step(
             now + PEER_DIALS_FIRST_DELAY,
             &routes,
             std::slice::from_ref(&is_greeting),
@@ -389,9 +393,9 @@ fn who_waits_for_the_other_end_sees_its_link_come() {
         []
     );
     let mut z = relays("z");
-    z.next_actions(now, &routes, &[], &nobody());
+    z.step(now, &routes, &[], &nobody());
     assert_eq!(
-        z.next_actions(
+        z.step(
             now + PEER_DIALS_FIRST_DELAY,
             &routes,
             std::slice::from_ref(&is_greeting),
@@ -401,7 +405,7 @@ fn who_waits_for_the_other_end_sees_its_link_come() {
         "nearly there"
     );
     assert_eq!(
-        dials(&relays("a").next_actions(now, &routes, &[is_greeting], &nobody())),
+        dials(&relays("a").step(now, &routes, &[is_greeting], &nobody())),
         ["b"],
         "one end waits for none"
     );
@@ -411,8 +415,8 @@ fn who_waits_for_the_other_end_sees_its_link_come() {
 fn a_datacenter_that_is_gone_is_forgotten() {
     let now = start();
     let mut a = relays("a");
-    a.next_actions(now, &table(&[("b", 20, 2)]), &[], &nobody());
-    assert_eq!(a.next_actions(now, &Table::new(), &[], &nobody()), []);
+    a.step(now, &table(&[("b", 20, 2)]), &[], &nobody());
+    assert_eq!(a.step(now, &Table::new(), &[], &nobody()), []);
     assert!(a.targets.is_empty());
 }
 
@@ -434,14 +438,14 @@ fn of_many_datacenters_only_those_asked_for_are_linked() {
     let few: Table = (0..MAX_EAGER_TARGETS).map(route).collect();
     assert_eq!(
         relays
-            .next_actions(t0 + PEER_DIALS_FIRST_DELAY, &few, &[], &nobody())
+            .step(t0 + PEER_DIALS_FIRST_DELAY, &few, &[], &nobody())
             .len(),
         0,
         "the other end has the lesser name"
     );
     assert_eq!(
         relays
-            .next_actions(t0 + PEER_DIALS_FIRST_DELAY * 2, &few, &[], &nobody())
+            .step(t0 + PEER_DIALS_FIRST_DELAY * 2, &few, &[], &nobody())
             .len(),
         MAX_EAGER_TARGETS
     );
@@ -451,7 +455,7 @@ fn of_many_datacenters_only_those_asked_for_are_linked() {
     for i in 0..10 {
         assert!(
             relays
-                .next_actions(t0 + ms(i * 500), &many, &[], &nobody())
+                .step(t0 + ms(i * 500), &many, &[], &nobody())
                 .is_empty()
         );
     }
@@ -460,7 +464,7 @@ fn of_many_datacenters_only_those_asked_for_are_linked() {
     assert!(promising.len() == 50 && promising.iter().all(|(_, sound)| *sound));
 
     relays.request(now, "s7");
-    let actions = relays.next_actions(now, &many, &[], &nobody());
+    let actions = relays.step(now, &many, &[], &nobody());
     let [
         RelayAction::Dial {
             target, attempt, ..
@@ -478,7 +482,7 @@ fn of_many_datacenters_only_those_asked_for_are_linked() {
         50,
         "the next dial is waited for"
     );
-    relays.next_actions(now + ms(200), &many, &[], &nobody());
+    relays.step(now + ms(200), &many, &[], &nobody());
     relays.failed(now + ms(200), "s7", attempt + 1, "no".into());
     assert_eq!(
         relays.promising(now + ms(200)).count(),
@@ -486,7 +490,7 @@ fn of_many_datacenters_only_those_asked_for_are_linked() {
         "nobody waits for what failed twice just now"
     );
 
-    relays.next_actions(now + ms(600), &many, &[], &nobody());
+    relays.step(now + ms(600), &many, &[], &nobody());
     relays.connected("s7", attempt + 2);
     // Either end's link stays while it is used, and for a while afterwards.
     let link = |idle| Relay {
@@ -497,7 +501,7 @@ fn of_many_datacenters_only_those_asked_for_are_linked() {
     };
     assert!(
         relays
-            .next_actions(
+            .step(
                 now + IDLE_TIMEOUT * 2,
                 &many,
                 &[link(IDLE_TIMEOUT / 2)],
@@ -506,7 +510,7 @@ fn of_many_datacenters_only_those_asked_for_are_linked() {
             .is_empty()
     );
     assert_eq!(
-        relays.next_actions(
+        relays.step(
             now + IDLE_TIMEOUT * 3,
             &many,
             &[link(IDLE_TIMEOUT)],
@@ -526,23 +530,23 @@ fn a_path_is_made_beside_what_is_silent_and_not_over_and_over() {
     };
     let mut a = relays("a");
     assert_eq!(
-        dials(&a.next_actions(now, &both, std::slice::from_ref(&silent), &nobody())),
+        dials(&a.step(now, &both, std::slice::from_ref(&silent), &nobody())),
         ["c"]
     );
 
     let number = a.attempts;
     a.connected("m", number);
     let beside = [silent.clone(), relay(2, "c", true, 40)];
-    assert_eq!(a.next_actions(now + ms(100), &both, &beside, &nobody()), []);
+    assert_eq!(a.step(now + ms(100), &both, &beside, &nobody()), []);
 
     let back = [relay(1, "b", true, 20), relay(2, "c", true, 40)];
-    assert_eq!(a.next_actions(now + ms(200), &both, &back, &nobody()), []);
+    assert_eq!(a.step(now + ms(200), &both, &back, &nobody()), []);
     assert_eq!(
-        a.next_actions(now + ms(1300), &both, &back, &nobody()),
+        a.step(now + ms(1300), &both, &back, &nobody()),
         [RelayAction::Retire(2)]
     );
     assert_eq!(
-        a.next_actions(
+        a.step(
             now + ms(1400),
             &both,
             std::slice::from_ref(&silent),
@@ -552,7 +556,7 @@ fn a_path_is_made_beside_what_is_silent_and_not_over_and_over() {
         "rarer the more there were"
     );
     assert_eq!(
-        dials(&a.next_actions(
+        dials(&a.step(
             now + ms(4400),
             &both,
             std::slice::from_ref(&silent),
@@ -564,15 +568,15 @@ fn a_path_is_made_beside_what_is_silent_and_not_over_and_over() {
     // The relay's own link may be silent as well, and there may be no other.
     let b = BTreeSet::from(["b".to_owned()]);
     assert_eq!(
-        dials(&relays("a").next_actions(now, &both, &[relay(1, "b", true, 20)], &b)),
+        dials(&relays("a").step(now, &both, &[relay(1, "b", true, 20)], &b)),
         ["c"]
     );
     assert_eq!(
-        relays("a").next_actions(now, &table(&[("b", 20, 2)]), &[silent], &nobody()),
+        relays("a").step(now, &table(&[("b", 20, 2)]), &[silent], &nobody()),
         []
     );
     assert_eq!(
-        relays("z").next_actions(
+        relays("z").step(
             now,
             &both,
             &[Relay {
@@ -591,22 +595,19 @@ fn a_path_is_made_beside_a_direct_link_that_is_silent() {
     let routes = table(&[("m", 20, 1), ("c", 40, 2)]);
     let m = BTreeSet::from(["m".to_owned()]);
     let mut a = relays("z");
-    assert_eq!(a.next_actions(now, &routes, &[], &nobody()), []);
-    assert_eq!(
-        dials(&a.next_actions(now + ms(100), &routes, &[], &m)),
-        ["c"]
-    );
+    assert_eq!(a.step(now, &routes, &[], &nobody()), []);
+    assert_eq!(dials(&a.step(now + ms(100), &routes, &[], &m)), ["c"]);
     let number = a.attempts;
     a.connected("m", number);
     let relayed = [relay(2, "c", true, 40)];
-    assert_eq!(a.next_actions(now + ms(200), &routes, &relayed, &m), []);
+    assert_eq!(a.step(now + ms(200), &routes, &relayed, &m), []);
     assert_eq!(
-        a.next_actions(now + ms(3000), &routes, &relayed, &nobody()),
+        a.step(now + ms(3000), &routes, &relayed, &nobody()),
         [],
         "it must last"
     );
     assert_eq!(
-        a.next_actions(now + ms(3300), &routes, &relayed, &nobody()),
+        a.step(now + ms(3300), &routes, &relayed, &nobody()),
         [RelayAction::Retire(2)]
     );
 }
@@ -648,7 +649,7 @@ fn simulate(seed: u64, own: &str) {
             .map(str::to_owned)
             .collect();
 
-        let actions = machine.next_actions(now, &routes, &links, &silent);
+        let actions = machine.step(now, &routes, &links, &silent);
         machine.check_invariants();
         assert!(dials(&actions).len() <= 1, "seed {seed}: {actions:?}");
 
@@ -706,19 +707,16 @@ fn only_datacenters_in_use_count_towards_the_limit() {
         .collect();
     let mut relays = relays("a");
     relays.set_size(FederationSize(1002));
-    assert_eq!(relays.next_actions(now, &routes, &[], &nobody()), []);
+    assert_eq!(relays.step(now, &routes, &[], &nobody()), []);
     assert_eq!(relays.promising(now).count(), 1000);
 
     relays.request(now, "dc999");
-    assert_eq!(
-        dials(&relays.next_actions(now, &routes, &[], &nobody())),
-        ["b"]
-    );
+    assert_eq!(dials(&relays.step(now, &routes, &[], &nobody())), ["b"]);
 
     for name in routes.keys() {
         relays.request(now, name);
     }
-    let actions = relays.next_actions(now, &routes, &[], &nobody());
+    let actions = relays.step(now, &routes, &[], &nobody());
     assert_eq!(dials(&actions).len(), MAX_TARGETS - 1);
     assert_eq!(relays.promising(now).count(), MAX_TARGETS);
     relays.check_invariants();
@@ -729,18 +727,12 @@ fn a_slow_link_of_the_other_end_is_replaced_only_if_its_path_got_shorter() {
     let now = start();
     let accepted = [relay(1, "b", false, 500)];
     let short = table(&[("b", 20, 2)]);
-    assert_eq!(
-        relays("a").next_actions(now, &short, &accepted, &nobody()),
-        []
-    );
+    assert_eq!(relays("a").step(now, &short, &accepted, &nobody()), []);
 
     let mut a = relays("a");
     assert_eq!(
-        a.next_actions(now, &table(&[("b", 500, 3)]), &accepted, &nobody()),
+        a.step(now, &table(&[("b", 500, 3)]), &accepted, &nobody()),
         []
     );
-    assert_eq!(
-        dials(&a.next_actions(now, &short, &accepted, &nobody())),
-        ["b"]
-    );
+    assert_eq!(dials(&a.step(now, &short, &accepted, &nobody())), ["b"]);
 }

@@ -88,7 +88,7 @@ impl RelayedLinks {
         self.track_paths(now, &paths);
         for action in self
             .selection
-            .next_actions_for_tracked(now, &paths.table, &relayed, &silent)
+            .next_actions(now, &paths.table, &relayed, &silent)
         {
             match action {
                 RelayAction::Dial {

@@ -1,9 +1,9 @@
+//! Shares the UDP socket of a gateway with the other gateways of its datacenter, by packet
+//! forwarding.
 #![allow(
     clippy::disallowed_methods,
     reason = "sends and receives packets, and forwards them"
 )]
-//! Shares the UDP socket of a gateway with the other gateways of its datacenter, by packet
-//! forwarding.
 
 use std::collections::HashMap;
 use std::io::{self, IoSliceMut};

@@ -1,12 +1,12 @@
-#![allow(
-    clippy::disallowed_methods,
-    reason = "sends and receives packets, and pauses between reads"
-)]
 //! Sends and receives packets for quinn.
 //!
 //! The runtime wakes up for every event of a registered socket, even if no task waits for it. So
 //! this one is not registered during pauses, and never for writing, of which Linux reports every
 //! packet that has left.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "sends and receives packets, and pauses between reads"
+)]
 
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
