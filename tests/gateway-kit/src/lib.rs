@@ -4,7 +4,7 @@
 //!   them. [`hub`] starts a large federation of them, and [`crowd`] adds minimal spokes to a hub.
 //! * [`load`] and [`scenes`] send calls during network faults; [`usage`] measures the processor.
 //! * [`peer`], [`rogue`] and [`greedy`] play gateways that do not follow the rules.
-//! * [`world`] simulates gateways in virtual time.
+//! * `world` simulates gateways in virtual time.
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
 #![allow(
     missing_docs,
@@ -23,4 +23,5 @@ pub mod support;
 pub mod usage;
 pub mod wan;
 
+#[cfg(feature = "simulation")]
 pub use causeway_gateway::simulation as world;
