@@ -322,7 +322,7 @@ fn a_removed_datacenter_has_no_link_and_no_path() {
     }
 }
 
-/// At 5 % loss no datacenter is considered dead. The nightly run sets `MINUTES=60`.
+/// At 5 % loss no datacenter is considered dead for an hour, or for `MINUTES`.
 #[test]
 fn nobody_is_falsely_dead_at_five_percent_loss() {
     let datacenters = usize::try_from(number("SITES").unwrap_or(6)).unwrap();
@@ -336,7 +336,7 @@ fn nobody_is_falsely_dead_at_five_percent_loss() {
     world.loss = 0.05;
     let mut suspicions = 0;
     world.run(
-        Duration::from_secs(60 * number("MINUTES").unwrap_or(10)),
+        Duration::from_secs(60 * number("MINUTES").unwrap_or(60)),
         |w| {
             for i in 0..datacenters {
                 let reached = w.gateways_reaching(i);
@@ -487,10 +487,10 @@ fn idle_cost(plans: Vec<Plan>) -> (f64, f64) {
     (packets, bytes)
 }
 
-/// `SITES=50` sets the largest size, as the nightly run does.
+/// `SITES=150` sets the largest size.
 #[test]
 fn an_idle_datacenter_costs_the_same_in_a_federation_of_any_size() {
-    let largest = usize::try_from(number("SITES").unwrap_or(32)).unwrap();
+    let largest = usize::try_from(number("SITES").unwrap_or(50)).unwrap();
     let spokes: fn(usize) -> Vec<Plan> = |datacenters| hub(datacenters, 1);
     for (shape, plans) in [("on a hub", spokes), ("all reachable", all_reachable)] {
         println!("{shape}");
