@@ -1,4 +1,4 @@
-//! Drains, shares and the forecast of a loss, as `docs/steering.md` describes them.
+//! Drains, shares and the forecast of a loss, as `docs/resolving.md` describes them.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
