@@ -1,4 +1,4 @@
-//! An operator finds who changed what, and limits who connects, as `docs/auditing.md` says.
+//! An operator finds who changed what, and limits who connects, as the manual says.
 
 use std::fs;
 use std::io::{ErrorKind, Read};

@@ -1,4 +1,5 @@
-//! Every entry point of a process has a row in `docs/permissions.md`, which says who may use it.
+//! Every entry point of a process has a row in `docs/reference/permissions.md`, which says who
+//! may use it.
 //! These tests search all sources of the product, so they do not depend on the file that holds an
 //! entry point, nor on how its lines are wrapped.
 
@@ -107,7 +108,7 @@ fn captures<'a>(texts: impl IntoIterator<Item = &'a String>, pattern: &str) -> V
 
 /// The words in backquotes in the tables of the page.
 fn documented() -> BTreeSet<String> {
-    let page = fs::read_to_string(root().join("docs/permissions.md")).unwrap();
+    let page = fs::read_to_string(root().join("docs/reference/permissions.md")).unwrap();
     let rows = page.lines().filter(|line| line.starts_with('|'));
     rows.flat_map(|row| row.split('`').skip(1).step_by(2))
         .map(str::to_owned)
@@ -185,7 +186,7 @@ fn every_way_into_a_process_has_a_row() {
     }
     assert!(
         missing.is_empty(),
-        "say in docs/permissions.md who may use these, and where that is checked: {missing:#?}"
+        "say in docs/reference/permissions.md who may use these, and where that is checked: {missing:#?}"
     );
 }
 
@@ -205,6 +206,6 @@ fn the_places_of_the_checks_exist() {
         .collect();
     assert!(
         missing.is_empty(),
-        "docs/permissions.md names paths that do not exist: {missing:#?}"
+        "docs/reference/permissions.md names paths that do not exist: {missing:#?}"
     );
 }
