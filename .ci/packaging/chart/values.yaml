@@ -1,4 +1,4 @@
-# docs/kubernetes.md explains these values.
+# "Kubernetes" in docs/containers.md shows how to use these values.
 
 # The name of this datacenter. Required; it cannot be changed later.
 datacenter: ""
@@ -23,7 +23,7 @@ podNetworks: []
 # - name: db                   the name of the Service
 #   service: db.service.dc2    as in a `listeners` block
 #   port: 5432
-#   namespace: shop            default: that of the release
+#   namespace: shop            default: that of the release; any other gets an alias (ExternalName) of db-shop
 #   listenerPort: 15432        the port on the servers' pods; default: port
 imports: []
 
@@ -33,6 +33,7 @@ exports: []
 
 sync:
   # The namespaces whose marked Services appear in the catalog. Default: all.
+  # With a list, the pods get a Role in each namespace, and no ClusterRole.
   namespaces: []
   resources:
     requests: { cpu: 20m, memory: 64Mi }
@@ -44,7 +45,7 @@ gateway:
   serviceType: LoadBalancer
   serviceAnnotations: {}
   loadBalancerClass: ""
-  # Some controllers need None, or a single protocol.
+  # The default controller of AWS needs None and [TCP]. Google's older controller also needs a single protocol.
   sessionAffinity: ClientIP
   protocols: [UDP, TCP]
   # An HTTP proxy for links: http://user:password@host:port.
