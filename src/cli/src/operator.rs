@@ -31,7 +31,7 @@ pub static REMOVE_PEER: Command = Command {
     rest: Rest::Flags,
     about: "Remove a server from the Raft configuration",
     more: "For a server that is gone for good. A live server is added again after a minute: let it leave, or use force-leave. Rejected if\n\
-           the live servers would not be a quorum of those that remain.",
+           the live servers would not be a majority of those that remain.",
     flags: &[
         flag("address", "string", "RPC address of the server."),
         flag("id", "string", "Node ID of the server."),
