@@ -1,6 +1,6 @@
 //! Stand-ins for agents. They hold what a real agent holds at a server: a connection with mutual TLS,
 //! a bundle of views, and the blocking queries for their token and for the failover rules. They do
-//! not gossip, register or time out.
+//! not gossip or register, and only their attempts to connect time out.
 //!
 //! They write HTTP/2 frames themselves and ignore the headers of responses, since a library would
 //! take as much of the machine as the server does.
@@ -18,10 +18,11 @@ use causeway_proto::acl::{ResolveReply, ResolveRequest};
 use causeway_proto::config::{KnownImports, ListRequest};
 use causeway_proto::view::{Batch, SubscribeRequest, TopicKind};
 use causeway_rpc::bundle::SUBSCRIBE;
+use causeway_rpc::dial::CONNECT_TIMEOUT;
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_rustls::TlsConnector;
 
 pub const SERVER_NAME: &str = "server.dc1.consul";
@@ -127,12 +128,16 @@ impl Connection {
     ) -> io::Result<()> {
         let socket = TcpSocket::new_v4()?;
         socket.bind((Ipv4Addr::from(0x7f3f_0001 + number as u32), 0).into())?;
-        let tcp = socket.connect((Ipv4Addr::LOCALHOST, port).into()).await?;
-        tcp.set_nodelay(true)?;
-        let mut tls = shared
-            .tls
-            .connect(SERVER_NAME.try_into().unwrap(), tcp)
-            .await?;
+        let connect = async {
+            let tcp = socket.connect((Ipv4Addr::LOCALHOST, port).into()).await?;
+            tcp.set_nodelay(true)?;
+            shared
+                .tls
+                .connect(SERVER_NAME.try_into().unwrap(), tcp)
+                .await
+        };
+        // A server's queue of connections overflows, and the kernel would retry ever more rarely.
+        let mut tls = timeout(CONNECT_TIMEOUT, connect).await??;
         self.out
             .extend_from_slice(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n");
         self.frame(

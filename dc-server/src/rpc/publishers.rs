@@ -27,7 +27,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::Random;
-use super::view::{Snapshot, Subject, SubjectState, heartbeat};
+use super::view::{Subject, SubjectState, heartbeat};
 use crate::access::frame;
 use crate::heartbeat::{Staleness, timer};
 use crate::store::{State, Store, Watch};
@@ -113,13 +113,24 @@ impl io::Write for ChunkWriter {
 /// The index of an event, and the event with its gRPC prefix.
 type Delta = (u64, Bytes);
 
+#[derive(Debug)]
+struct Published {
+    state: SubjectState,
+    /// Its encoded snapshot, if that is a single event and a second subscriber has asked for it. After
+    /// a restart, thousands of agents ask for the same ones.
+    snapshot: Option<Bytes>,
+}
+
+/// The events with which a subscriber starts.
+type FirstEvents = Box<dyn Iterator<Item = Bytes> + Send>;
+
 /// A subject with subscribers.
 #[derive(Debug)]
 struct Channel {
     subject: Subject,
     /// The state to which the deltas sent so far lead. Locked while sending and subscribing, so
     /// that a subscriber's snapshot and its deltas fit without a gap.
-    state: Mutex<SubjectState>,
+    state: Mutex<Published>,
     deltas: broadcast::Sender<Delta>,
     /// Stops the publisher.
     stop: CancellationToken,
@@ -130,16 +141,29 @@ impl Channel {
     fn advance(&self, store: &Store) {
         let mut current = self.state.lock();
         let state = SubjectState::at(&store.state(), &self.subject);
-        for event in state.since(&current) {
+        let events = state.since(&current.state);
+        if !events.is_empty() || state.index != current.state.index {
+            current.snapshot = None;
+        }
+        for event in events {
             // Fails without subscribers at this moment; the next one starts with the current state.
             let _ = self.deltas.send((event.index, frame::body(&event)));
         }
-        *current = state;
+        current.state = state;
     }
 
-    fn join(&self) -> (SubjectState, broadcast::Receiver<Delta>) {
-        let state = self.state.lock();
-        (state.clone(), self.deltas.subscribe())
+    /// Returns the current index, the snapshot at that index, and the deltas after it.
+    fn join(&self) -> (u64, FirstEvents, broadcast::Receiver<Delta>) {
+        let Published { state, snapshot } = &mut *self.state.lock();
+        if snapshot.is_none() && self.deltas.receiver_count() > 0 && state.is_small() {
+            let whole = state.snapshot().next().filter(|event| event.complete);
+            *snapshot = whole.as_ref().map(frame::body);
+        }
+        let events: FirstEvents = match snapshot {
+            Some(encoded) => Box::new(std::iter::once(encoded.clone())),
+            None => Box::new(state.snapshot().map(|event| frame::body(&event))),
+        };
+        (state.index, events, self.deltas.subscribe())
     }
 }
 
@@ -215,7 +239,10 @@ impl ViewPublishers {
             None => {
                 // Registered before the state is read, so that no change is missed.
                 let watch = self.store.watch(&[subject.topic()]);
-                let state = Mutex::new(SubjectState::at(&self.store.state(), &subject));
+                let state = Mutex::new(Published {
+                    state: SubjectState::at(&self.store.state(), &subject),
+                    snapshot: None,
+                });
                 let deltas = broadcast::Sender::new(MAX_BACKLOG_DELTAS);
                 let stop = self.stop.child_token();
                 let channel = Arc::new(Channel {
@@ -235,13 +262,13 @@ impl ViewPublishers {
         };
 
         drop(channels);
-        let (state, deltas) = channel.join();
+        let (index, snapshot, deltas) = channel.join();
         Ok(Subscriber {
             publishers: Arc::clone(self),
             channel,
             deltas,
-            index: state.index,
-            snapshot: Some(Box::new(state.snapshot())),
+            index,
+            snapshot: Some(snapshot),
             begins: true,
             beat: None,
         })
@@ -274,7 +301,7 @@ pub(super) struct Subscriber {
     /// Index of the last event returned.
     index: u64,
     /// The snapshot, whose rest is returned first.
-    snapshot: Option<Box<Snapshot>>,
+    snapshot: Option<FirstEvents>,
     /// Whether only the snapshot was returned so far.
     begins: bool,
     /// `None`: a bundle sends the heartbeats.
@@ -308,7 +335,7 @@ impl Subscriber {
     async fn next(&mut self, Staleness(last_contact): &Staleness) -> Option<Bytes> {
         loop {
             match self.snapshot.as_mut().and_then(Iterator::next) {
-                Some(event) => return Some(frame::body(&event)),
+                Some(event) => return Some(event),
                 // It would keep an old state of the store in memory.
                 None => self.snapshot = None,
             }
@@ -329,10 +356,10 @@ impl Subscriber {
                     // Too slow for the deltas: start again with a snapshot instead of buffering
                     // without limit.
                     Err(RecvError::Lagged(_)) => {
-                        let (state, deltas) = self.channel.join();
-                        self.index = state.index;
+                        let (index, snapshot, deltas) = self.channel.join();
+                        self.index = index;
                         self.deltas = deltas;
-                        self.snapshot = Some(Box::new(state.snapshot()));
+                        self.snapshot = Some(snapshot);
                     }
                     Err(RecvError::Closed) => return None,
                 },

@@ -104,6 +104,15 @@ impl SubjectState {
         }
     }
 
+    /// Whether its snapshot usually is a single event.
+    pub(super) fn is_small(&self) -> bool {
+        match &self.content {
+            Content::Service(instances) => instances.len() <= MAX_CHUNK_BYTES / 1024,
+            Content::Names(names) => names.len() <= MAX_CHUNK_BYTES / 64,
+            Content::Node(_) => true,
+        }
+    }
+
     /// The state as events. They are created on demand, so that a thousand simultaneous subscribers
     /// of a large service share the store's data.
     pub fn snapshot(&self) -> Snapshot {

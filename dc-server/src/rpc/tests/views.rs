@@ -300,3 +300,17 @@ async fn many_names_come_in_pieces() {
     }
     assert_eq!((names.len(), chunks), (3000, 3));
 }
+
+#[tokio::test]
+async fn a_shared_snapshot_is_not_sent_after_a_change() {
+    let bench = bench();
+    let mut streams = Vec::new();
+    for (node, count) in ["a", "b", "c", "d"].into_iter().zip(1..) {
+        bench.register(node, "web", &[]).await;
+        let mut stream = bench.view(TopicKind::ServiceHealth, "web").await;
+        let mut seen = BTreeMap::new();
+        assert_eq!(follow(&mut stream, &mut seen).await, (true, count));
+        assert!(seen.contains_key(node));
+        streams.push(stream);
+    }
+}
