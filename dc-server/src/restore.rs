@@ -62,6 +62,11 @@ pub(crate) async fn restore<F: Future<Output = Result<Outcome, Status>>>(
     is_dry_run: bool,
     write: impl Fn(Command) -> F,
 ) -> Result<RestoreReply, Status> {
+    let _turn = if is_dry_run {
+        None
+    } else {
+        Some(store.restore_turn.write().await)
+    };
     let (before, now_ms) = (store.state(), with.now_ms);
     let live = Arc::clone(&before);
     let planned = tokio::task::spawn_blocking(move || {
@@ -91,7 +96,7 @@ pub(crate) async fn restore<F: Future<Output = Result<Outcome, Status>>>(
         .zip(bytes.chunks(MAX_CHUNK_BYTES))
     {
         let last = offset + chunk.len() == bytes.len();
-        let _turn = store.facts_turn.write().await;
+
         if last && !still_holds(&before, &store.state()) {
             return Err(refused(
                 "the federation's primary, members or tokens changed meanwhile; start again",

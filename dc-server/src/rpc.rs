@@ -358,7 +358,7 @@ impl<L: Log> Handlers<L> {
             _ => false,
         };
         let _turn = if may_change_facts {
-            Some(self.store.facts_turn.read().await)
+            Some(self.store.restore_turn.read().await)
         } else {
             None
         };

@@ -135,10 +135,10 @@ pub struct Store {
     /// Held while a new state is built: one writer at a time. It has the index that
     /// [`Store::state_at`] waits for.
     writer: Mutex<Option<AwaitedState>>,
-    /// Orders the leader's proposals. One that may change a fact of the federation holds this for
-    /// reading until it is applied. A restore holds it for writing from its last look at the facts
-    /// until it is applied, so that it overwrites none that was still on its way through the log.
-    pub(crate) facts_turn: RwLock<()>,
+    /// Orders the leader's proposals. One that may change what a restore keeps, which is a fact of the
+    /// federation or a replica, holds this for reading until it is applied. A restore holds it for
+    /// writing from before its plan until it is applied, so that it overwrites no such change.
+    pub(crate) restore_turn: RwLock<()>,
 }
 
 impl Default for Store {
@@ -159,7 +159,7 @@ impl Store {
             state: ArcSwap::from_pointee(State::of(datacenter.into())),
             watches: Arc::new(Watches::default()),
             writer: Mutex::new(None),
-            facts_turn: RwLock::default(),
+            restore_turn: RwLock::default(),
         }
     }
 

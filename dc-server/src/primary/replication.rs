@@ -68,11 +68,12 @@ impl Primary {
         propose: impl Fn(Command) -> F,
     ) {
         let store = &self.parts.store;
+        let write = |command| self.write_between_restores(command, &propose);
         loop {
             let record = self.record();
             if let Some(primary) = self.source() {
                 let follower = self.follower(Progress::CONFIG_ENTRIES, &primary);
-                let follow = config::replicator::follow(follower, &self.configs, job, &propose);
+                let follow = config::replicator::follow(follower, &self.configs, job, &write);
                 self.replicate(&record, job, follow).await;
                 continue;
             }
@@ -96,11 +97,12 @@ impl Primary {
             copies_queries,
             ..
         } = &self.parts;
+        let write = |command| self.write_between_restores(command, &propose);
         loop {
             let record = self.record();
             if let Some(primary) = self.source().filter(|_| *copies_queries) {
                 let follower = self.follower(Progress::QUERIES, &primary);
-                let follow = queries::replicator::follow(follower, job, &propose);
+                let follow = queries::replicator::follow(follower, job, &write);
                 self.replicate(&record, job, follow).await;
                 continue;
             }

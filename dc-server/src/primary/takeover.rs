@@ -76,12 +76,12 @@ impl Primary {
     }
 
     /// Writes a command that a restore in progress must not overwrite.
-    async fn write_fact<F: Future<Output = ()>>(
+    pub(super) async fn write_between_restores<F: Future<Output = ()>>(
         &self,
         command: Command,
         propose: impl Fn(Command) -> F,
     ) {
-        let _turn = self.parts.store.facts_turn.read().await;
+        let _turn = self.parts.store.restore_turn.read().await;
         propose(command).await;
     }
 
@@ -109,12 +109,13 @@ impl Primary {
 
         if let Some(primary) = self.source() {
             let follower = |list| self.follower(list, &primary);
-            config::replicator::catch_up(follower(Progress::CONFIG_ENTRIES), &propose).await?;
+            let write = |command| self.write_between_restores(command, &propose);
+            config::replicator::catch_up(follower(Progress::CONFIG_ENTRIES), &write).await?;
             if *copies_queries {
-                queries::replicator::catch_up(follower(Progress::QUERIES), &propose).await?;
+                queries::replicator::catch_up(follower(Progress::QUERIES), &write).await?;
             }
         }
-        self.write_fact(to_command(self.change_for(record, false)), propose)
+        self.write_between_restores(to_command(self.change_for(record, false)), propose)
             .await;
         if store.state().is_superseded_by(record) {
             return Err(Reason::Internal
@@ -136,10 +137,10 @@ impl Primary {
                 taken,
                 ..
             })) if record.governs_all => (record, *taken),
-            _ => return self.write_fact(command, propose).await,
+            _ => return self.write_between_restores(command, propose).await,
         };
         if !taken {
-            self.write_fact(to_command(self.change_for(record, true)), propose)
+            self.write_between_restores(to_command(self.change_for(record, true)), propose)
                 .await;
         } else if let Err(status) = Box::pin(self.take_over(record, propose)).await {
             tracing::warn!(

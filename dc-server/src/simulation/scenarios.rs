@@ -86,3 +86,12 @@ fn a_clone_of_the_primary_removes_nothing() {
         });
     }
 }
+
+#[test]
+fn a_restore_overwrites_no_revocation_that_its_datacenter_is_replicating() {
+    for seed in 1..4 {
+        sweep(seed, 105..125, |time| {
+            [(100, Revoke(STANDBY)), (time, Restore(STANDBY))]
+        });
+    }
+}
