@@ -12,6 +12,7 @@
 //! 3. The store accepts the takeover only in `Holding`, and writes resume only after the log has
 //!    left that phase. So a takeover whose outcome was unknown cannot follow a later write.
 
+pub(crate) mod copies;
 pub(crate) mod late;
 
 use std::sync::Arc;
@@ -43,6 +44,9 @@ pub(crate) struct Progress {
     pub(crate) holding_since: Option<Instant>,
     /// The time for which writes were held.
     pub(crate) held: Option<Duration>,
+
+    /// The warnings of the last comparison of the copies, and what it was made for.
+    pub(crate) copies: Option<(copies::Basis, Vec<String>)>,
 
     /// The signs that Consul was used after the takeover.
     pub(crate) late_uses: Vec<String>,

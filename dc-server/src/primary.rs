@@ -132,6 +132,11 @@ impl std::fmt::Debug for Primary {
 }
 
 impl Primary {
+    /// The access control; `None`: it is off.
+    pub(crate) fn acls(&self) -> Option<&Acls> {
+        self.parts.acls.as_ref()
+    }
+
     pub(crate) fn new(parts: Parts, environment: Environment) -> Self {
         Self {
             continuity: Arc::new(Continuity::new(Arc::clone(&parts.store), environment)),

@@ -2,14 +2,16 @@
 //!
 //! The server decides and `causeway-consul` speaks HTTP, and neither depends on the other.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tonic::Status;
 
+use crate::acl::Kind;
 use crate::catalog::{DeregisterRequest, Node, NodeInventory, RegisterRequest};
 use crate::kv::{ApplyRequest, Entry, KeysRequest};
 use crate::meta::{Meta, ResponseMeta};
-use crate::moving::{Machine, Source};
+use crate::moving::{ConsulItem, Machine, Source};
 use crate::session::Session;
 use crate::txn::{TxnReply, TxnRequest};
 
@@ -19,6 +21,9 @@ pub const MIRROR_META: &str = "causeway-mirror";
 /// The ID of `serfHealth` on a copy. Both products remove a node that has `serfHealth` and is not a
 /// member of their gossip pool.
 pub const MIRRORED_SERF_HEALTH: &str = "mirroredSerfHealth";
+/// The prefix of the keys that hold the [`crate::moving::Manifest`]. The leader deletes the ACL items
+/// that it names, so writing them needs `acl = "write"`.
+pub const MANIFEST_PREFIX: &str = "causeway/import/manifest/";
 
 /// The result of a read, with Consul's index.
 pub type Indexed<T> = Result<(T, ResponseMeta), Status>;
@@ -35,6 +40,15 @@ pub struct ConsulCatalog {
     pub members: Vec<Machine>,
     /// The index of the nodes.
     pub index: u64,
+}
+
+/// Consul's ACL items, prepared queries and service-resolvers.
+#[derive(Debug, Clone, Default)]
+pub struct ConsulItems {
+    /// The items of all kinds.
+    pub items: Vec<ConsulItem>,
+    /// The index of the last change among the ACL items of each kind.
+    pub indexes: BTreeMap<Kind, u64>,
 }
 
 /// A selection of sessions.
@@ -54,6 +68,9 @@ pub enum Sessions<'a> {
 pub trait ConsulServers: Send + Sync {
     /// Checks that they run Consul in the expected datacenter, and that the token may do everything.
     async fn verify(&self) -> Result<(), Status>;
+
+    /// Lists the items that the commands of a move copy. It fails unless every list is complete.
+    async fn items(&self, has_acls: bool) -> Result<ConsulItems, Status>;
 
     /// Reads the whole catalog.
     async fn catalog(&self) -> Result<ConsulCatalog, Status>;

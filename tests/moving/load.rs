@@ -81,8 +81,12 @@ impl<'a> Load<'a> {
     /// Asks one agent for the instance on another.
     fn resolve(&self, at: usize, of: usize) -> Result<(), String> {
         let name = format!("{}.web.service.consul", self.agents[of].name);
+        self.look_up(at, &name)
+    }
+
+    pub(crate) fn look_up(&self, at: usize, name: &str) -> Result<(), String> {
         let timeout = Duration::from_secs(20);
-        let reply = dns::query_at(self.agents[at].at(8600), &name, RecordType::A, timeout);
+        let reply = dns::query_at(self.agents[at].at(8600), name, RecordType::A, timeout);
         match reply {
             Ok(reply) if !reply.answers.is_empty() => Ok(()),
             other => Err(format!("{name} at {}: {other:?}", self.agents[at].name)),
@@ -101,6 +105,41 @@ impl<'a> Load<'a> {
                 if let Some(error) = result.err().filter(|_| before == switches()) {
                     self.violate(&error);
                 }
+            }
+        });
+    }
+
+    /// Looks up names that must have an answer whenever the asking agent runs.
+    pub(crate) fn query_names(&self, at: usize, names: &[&str]) {
+        let mut names = names.iter().cycle();
+        self.repeat(|| {
+            let before = self.switches[at].load(SeqCst);
+            if before % 2 == 1 {
+                return;
+            }
+            let result = self.look_up(at, names.next().unwrap());
+            self.queries.fetch_add(1, SeqCst);
+            if let Some(error) = result
+                .err()
+                .filter(|_| before == self.switches[at].load(SeqCst))
+            {
+                self.violate(&error);
+            }
+        });
+    }
+
+    /// Writes new keys of this datacenter through an agent of another one.
+    pub(crate) fn write_from(&self, agent: &Machine, datacenter: &str) {
+        let mut number = 0;
+        self.repeat(|| {
+            number += 1;
+            let key = format!("remote/{number}");
+            if agent
+                .http("PUT", &format!("/v1/kv/{key}?dc={datacenter}"), APP, "1")
+                .json()
+                == Ok(true.into())
+            {
+                self.written.lock().unwrap().push(key);
             }
         });
     }

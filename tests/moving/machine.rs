@@ -122,6 +122,28 @@ impl Machine {
         answer.json().unwrap_or_default()
     }
 
+    /// Deletes a token, a policy or a role, given the document of its creation.
+    pub(crate) fn delete_acl(&self, kind: &str, token: &str, item: &Value) {
+        let id = item
+            .get("AccessorID")
+            .unwrap_or(&item["ID"])
+            .as_str()
+            .unwrap();
+        self.http("DELETE", &format!("/v1/acl/{kind}/{id}"), token, "")
+            .ok()
+            .unwrap();
+    }
+
+    /// Waits until a token may no longer read keys.
+    pub(crate) fn wait_until_denied(&self, token: &str) {
+        wait("the end of a permission", TEST_TIMEOUT, || {
+            match self.http("GET", "/v1/kv/any", token, "").code {
+                403 => Ok(()),
+                code => Err(format!("{code} at {}", self.name)),
+            }
+        });
+    }
+
     /// Creates a session of this machine.
     pub(crate) fn session(&self, token: &str, settings: &Value) -> String {
         let created = self.put("/v1/session/create", token, settings);
@@ -136,14 +158,19 @@ impl Machine {
             &self.name,
         ) == true
     }
-}
 
-impl Drop for Machine {
-    fn drop(&mut self) {
+    /// Ends the program, if one runs.
+    pub(crate) fn kill(&mut self) {
         if let Some(mut child) = self.process.get_mut().ok().and_then(|it| it.0.take()) {
             let _ = child.kill();
             let _ = child.wait();
         }
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        self.kill();
     }
 }
 

@@ -25,6 +25,10 @@ struct State {
     requests: Vec<String>,
     /// Whether lists of keys are empty, and say that they were filtered.
     hides_keys: bool,
+    /// The start of a first line, and the status and the body with which such requests are answered.
+    canned: Option<(&'static str, u16, &'static str)>,
+    /// The primary datacenter that it names; `None`: that of the server.
+    primary: Option<&'static str>,
     /// Whether requests get no response.
     is_cut: bool,
     /// A member that only this server lists, until it is told to prune it.
@@ -91,6 +95,19 @@ impl Mock {
         self.state.lock().unwrap().is_cut = is_cut;
     }
 
+    /// Answers the requests whose first line starts like this, in place of the server.
+    pub(crate) fn answer(&self, start: &'static str, code: u16, body: &'static str) {
+        self.state.lock().unwrap().canned = Some((start, code, body));
+    }
+
+    pub(crate) fn stop_answering(&self) {
+        self.state.lock().unwrap().canned = None;
+    }
+
+    pub(crate) fn name_primary(&self, name: &'static str) {
+        self.state.lock().unwrap().primary = Some(name);
+    }
+
     pub(crate) fn list_member(&self, member: Value) {
         self.state.lock().unwrap().member = Some(member);
     }
@@ -145,10 +162,21 @@ fn respond(mut stream: &TcpStream, server: SocketAddr, state: &Mutex<State>) -> 
     let mut words = line.split(' ');
     let (method, target) = (words.next()?, words.next()?);
     let token = [("X-Consul-Token", header("x-consul-token").unwrap_or(""))];
-    let mut answer = http::request_at(server, |it| it, method, target, &token, &body);
+    let canned = state.lock().unwrap().canned;
+    let mut answer = match canned.filter(|(start, ..)| line.starts_with(start)) {
+        Some((_, code, body)) => http::Answer {
+            code,
+            headers: Vec::new(),
+            body: body.into(),
+        },
+        None => http::request_at(server, |it| it, method, target, &token, &body),
+    };
     if target == "/v1/agent/self" {
         let mut agent = answer.json().ok()?;
         agent["Config"]["Revision"] = "79cb4d9a".into();
+        if let Some(primary) = state.lock().unwrap().primary {
+            agent["Config"]["PrimaryDatacenter"] = primary.into();
+        }
         answer.body = agent.to_string().into();
     } else if target == "/v1/agent/members" {
         let mut members = answer.json().ok()?;

@@ -23,7 +23,7 @@ const AGENT_RULES: &str =
 const APP_RULES: &str = r#"key_prefix "" { policy = "write" } key_prefix "secret/" { policy = "deny" }
     session_prefix "" { policy = "write" } service_prefix "" { policy = "write" }
     node_prefix "" { policy = "read" } agent_prefix "" { policy = "read" }"#;
-const DNS_RULES: &str =
+pub(crate) const DNS_RULES: &str =
     r#"node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
 
 /// A code block of the manual, to which arguments can be appended.
@@ -38,7 +38,19 @@ pub(crate) struct Size {
     pub(crate) agents: u8,
 }
 
+/// A size with one server of Consul.
+pub(crate) fn size(new_servers: u8, agents: u8) -> Size {
+    Size {
+        old_servers: 1,
+        new_servers,
+        agents,
+    }
+}
+
 pub(crate) struct Site {
+    pub(crate) datacenter: &'static str,
+    /// Consul's servers in its primary datacenter, if that is another one.
+    wan: Vec<Ipv4Addr>,
     pub(crate) old: Vec<Machine>,
     pub(crate) new: Vec<Machine>,
     pub(crate) agents: Vec<Machine>,
@@ -63,7 +75,42 @@ impl Site {
         Self::start(name, size, true, true)
     }
 
+    /// Two datacenters of the real Consul in one WAN federation, of which the first is the primary.
+    pub(crate) fn wan_federation(name: &str, size: &Size) -> [Self; 2] {
+        let [first, mut second] = [(); 2].map(|()| Self::stopped(name, size, false, false));
+        second.datacenter = "dc2";
+        second.wan = first.old.iter().map(|it| it.address).collect();
+        let create = block("move-create-all")
+            .replace(
+                "10.1.0.11,10.1.0.12,10.1.0.13",
+                &first.new_addresses(":8443"),
+            )
+            .replace(
+                "10.2.0.11,10.2.0.12,10.2.0.13",
+                &second.new_addresses(":8443"),
+            );
+        run(&first.dir.0, &create).unwrap();
+        first.start_new_servers();
+        first.start_consul();
+        let copy = format!("cp -r consul dc1 dc2 {}", second.dir.0.display());
+        run(&first.dir.0, &copy).unwrap();
+        second.start_new_servers();
+        second.start_consul();
+        [first, second]
+    }
+
     fn start(name: &str, size: &Size, is_mock: bool, is_federated: bool) -> Self {
+        let site = Self::stopped(name, size, is_mock, is_federated);
+        site.start_primary();
+        site.create_new_servers();
+        site.start_new_servers();
+        site.start_consul();
+        site.wait_for_good_status();
+        site
+    }
+
+    /// The machines, on which nothing runs yet.
+    pub(crate) fn stopped(name: &str, size: &Size, is_mock: bool, is_federated: bool) -> Self {
         let dir = Dir::new(name);
         let (b, c): (u8, u8) = (rand::random_range(128..255), rand::random());
         let machine = |name: &str, d| Machine::new(&dir.0, name, Ipv4Addr::new(127, b, c, d));
@@ -72,27 +119,23 @@ impl Site {
             (1..=count).map(one).collect()
         };
         let old = machines("old", 0, size.old_servers);
-        let site = Self {
+        Self {
+            datacenter: "dc1",
+            wan: Vec::new(),
             mock: is_mock.then(|| Mock::start(old[0].at(8500))),
             old,
             new: machines("new", 10, size.new_servers),
             agents: machines("agent", 20, size.agents),
             primary: is_federated.then(|| machine("primary", 100)),
             dir,
-        };
-        site.start_new_servers();
-        site.start_consul();
-        wait("the new servers", TEST_TIMEOUT, || {
-            site.command("causeway move status")
-        });
-        site
+        }
     }
 
-    fn start_consul(&self) {
+    pub(crate) fn start_consul(&self) {
         fs::write(self.dir.0.join("consul-token"), ROOT).unwrap();
         let certificates = "mkdir consul; cd consul; causeway tls ca create
-            for kind in server client cli; do causeway tls cert create -$kind -dc dc1; done";
-        if self.mock.is_none() {
+            for kind in server client cli; do for dc in dc1 dc2; do causeway tls cert create -$kind -dc $dc; done; done";
+        if self.mock.is_none() && self.wan.is_empty() {
             run(&self.dir.0, certificates).unwrap();
         }
         for machine in &self.old {
@@ -101,6 +144,31 @@ impl Site {
         }
 
         let server = &self.old[0];
+        if self.wan.is_empty() {
+            Self::create_tokens(server);
+        } else {
+            until(server, "/v1/acl/replication", ROOT, |it| {
+                it["ReplicatedTokenIndex"].as_u64() > Some(0)
+            });
+        }
+
+        for machine in &self.agents {
+            self.configure_consul(machine, "client");
+            self.start_consul_on(machine);
+        }
+        if self.mock.is_none() {
+            for machine in &self.agents {
+                let check = json!({"TTL": "1h"});
+                let web =
+                    json!({"Name": "web", "Port": 80, "Tags": [machine.name], "Check": check});
+                machine.put("/v1/agent/service/register", APP, &web);
+                machine.put("/v1/agent/check/pass/service:web", APP, &"");
+            }
+        }
+        self.wait_for_instances(server);
+    }
+
+    fn create_tokens(server: &Machine) {
         for (name, rules, secret) in [("agent", AGENT_RULES, AGENT), ("app", APP_RULES, APP)] {
             server.put(
                 "/v1/acl/policy",
@@ -121,27 +189,14 @@ impl Site {
             ROOT,
             &anonymous,
         );
-
-        for machine in &self.agents {
-            self.configure_consul(machine, "client");
-            self.start_consul_on(machine);
-        }
-        if self.mock.is_none() {
-            for machine in &self.agents {
-                let check = json!({"TTL": "1h"});
-                let web =
-                    json!({"Name": "web", "Port": 80, "Tags": [machine.name], "Check": check});
-                machine.put("/v1/agent/service/register", APP, &web);
-                machine.put("/v1/agent/check/pass/service:web", APP, &"");
-            }
-        }
-        self.wait_for_instances(server);
     }
 
     fn configure_consul(&self, machine: &Machine, kind: &str) {
         let servers: Vec<_> = self.old.iter().map(|it| it.address).collect();
+        let datacenter = self.datacenter;
         let mut config = json!({
-            "datacenter": "dc1", "primary_datacenter": "dc1", "node_name": machine.name,
+            "limits": {"http_max_conns_per_client": 4000},
+            "datacenter": datacenter, "primary_datacenter": "dc1", "node_name": machine.name,
             "bind_addr": machine.address, "client_addr": machine.address,
             "retry_join": servers, "retry_interval": "1s", "disable_update_check": true,
             "encrypt": "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=",
@@ -151,6 +206,11 @@ impl Site {
             config["server"] = true.into();
             config["bootstrap_expect"] = self.old.len().into();
             config["acl"]["tokens"] = json!({"master": ROOT, "agent": ROOT});
+            if !self.wan.is_empty() {
+                config["retry_join_wan"] = json!(self.wan);
+                config["acl"]["enable_token_replication"] = true.into();
+                config["acl"]["tokens"] = json!({"replication": ROOT, "agent": ROOT});
+            }
         }
 
         if self.mock.is_some() {
@@ -162,10 +222,14 @@ impl Site {
         } else {
             for (key, from, to) in [
                 ("ca_file", "consul-agent-ca.pem".to_owned(), "ca.pem"),
-                ("cert_file", format!("dc1-{kind}-consul-0.pem"), "agent.pem"),
+                (
+                    "cert_file",
+                    format!("{datacenter}-{kind}-consul-0.pem"),
+                    "agent.pem",
+                ),
                 (
                     "key_file",
-                    format!("dc1-{kind}-consul-0-key.pem"),
+                    format!("{datacenter}-{kind}-consul-0-key.pem"),
                     "agent-key.pem",
                 ),
             ] {
@@ -215,47 +279,65 @@ impl Site {
         machine.start(&format!("causeway agent -config-dir {datacenter}"));
     }
 
-    /// Starts a federation of the datacenter dc0, and returns a join token for dc1.
-    fn start_federation(&self, primary: &Machine) -> String {
+    /// Starts a federation of the datacenter dc0, if the site has a machine for it.
+    pub(crate) fn start_primary(&self) {
+        let Some(primary) = &self.primary else { return };
         let create = format!("causeway federation create dc0={}", primary.at(8443));
         run(&self.dir.0, &create).unwrap();
         Self::start_server(primary, "dc0", true);
-        let script = format!(
-            ". dc0/env; CONSUL_HTTP_ADDR=https://{} causeway federation token create -datacenter dc1 -format=json >join-token",
-            primary.at(8501)
-        );
-        wait("a join token", TEST_TIMEOUT, || run(&self.dir.0, &script));
+    }
+
+    /// Runs a command with the management token of dc0.
+    pub(crate) fn at_primary(&self, command: &str) -> Result<String, String> {
+        let address = self.primary.as_ref().unwrap().at(8501);
+        run(
+            &self.dir.0,
+            &format!(". dc0/env; export CONSUL_HTTP_ADDR=https://{address}; {command}"),
+        )
+    }
+
+    fn join_token(&self) -> String {
+        let create = "causeway federation token create -datacenter dc1 -format=json >join-token";
+        wait("a join token", TEST_TIMEOUT, || self.at_primary(create));
         let printed = fs::read(self.dir.0.join("join-token")).unwrap();
         let printed: Value = serde_json::from_slice(&printed).unwrap();
         printed["Token"].as_str().unwrap().to_owned()
     }
 
-    /// Follows steps 2 and 4. The gateways get a port that needs no privileges.
-    fn start_new_servers(&self) {
-        let (line, port) = match &self.primary {
-            Some(primary) => {
-                let token = self.start_federation(primary);
-                (block("move-join").replace("TOKEN", &token), "")
-            }
-            None => (block("move-create"), ":8443"),
-        };
+    fn new_addresses(&self, port: &str) -> String {
         let servers: Vec<_> = self
             .new
             .iter()
             .map(|it| format!("{}{port}", it.address))
             .collect();
-        let line = line.replace("10.1.0.11,10.1.0.12,10.1.0.13", &servers.join(","));
+        servers.join(",")
+    }
+
+    /// Writes the directory of step 2. The gateways get a port that needs no privileges.
+    pub(crate) fn create_new_servers(&self) {
+        let (line, port) = match &self.primary {
+            Some(_) => (block("move-join").replace("TOKEN", &self.join_token()), ""),
+            None => (block("move-create"), ":8443"),
+        };
+        let line = line.replace("10.1.0.11,10.1.0.12,10.1.0.13", &self.new_addresses(port));
         run(&self.dir.0, &line).unwrap();
+    }
+
+    /// Follows the rest of step 2, and step 4.
+    pub(crate) fn start_new_servers(&self) {
+        let datacenter = self.datacenter;
         for machine in &self.new {
-            Self::start_server(machine, "dc1", self.primary.is_none());
+            Self::start_server(machine, datacenter, self.primary.is_none());
         }
 
-        let read = fs::read(self.dir.0.join("dc1/agent/agent.json")).unwrap();
-        let mut agent: Value = serde_json::from_slice(&read).unwrap();
-        agent.as_object_mut().unwrap().remove("acl").unwrap();
+        run(
+            &self.dir.0,
+            &block("move-agent-directory").replace("dc1", datacenter),
+        )
+        .unwrap();
+
         for machine in &self.agents {
-            run(&machine.home, "cp -r ../dc1/agent .").unwrap();
-            machine.write("agent/agent.json", &agent);
+            run(&machine.home, &format!("cp -r ../{datacenter}/agent .")).unwrap();
             if self.mock.is_none() {
                 machine.write(
                     "agent/move.json",
@@ -268,7 +350,11 @@ impl Site {
     /// The script that runs a command with the variables of step 3, at a new server that is up.
     fn script(&self, command: &str) -> String {
         let step = block("move-start");
-        let mut variables = step.rsplit_once('\n').unwrap().0.to_owned();
+        let mut variables = step
+            .rsplit_once('\n')
+            .unwrap()
+            .0
+            .replace("dc1", self.datacenter);
         match &self.mock {
             Some(mock) => {
                 variables += &format!(
@@ -287,6 +373,8 @@ impl Site {
         }
         if self.primary.is_some() {
             variables += "\nconsul=\"$consul -token-file dc0/token\"";
+        } else if !self.wan.is_empty() {
+            variables += "\nconsul=\"$consul -token-file dc1/token\"";
         }
         format!(
             "{variables}\nexport CONSUL_HTTP_ADDR=https://{}\nexec {command}",
@@ -327,6 +415,42 @@ impl Site {
         wait(verb, TEST_TIMEOUT, || self.command(&Self::line(verb)))
     }
 
+    /// Waits until `move status` exits with 0.
+    pub(crate) fn wait_for_good_status(&self) {
+        wait("a good status", TEST_TIMEOUT, || {
+            self.command("causeway move status")
+        });
+    }
+
+    /// Waits until `move status` fails with this text.
+    pub(crate) fn wait_for_warning(&self, text: &str) {
+        wait(text, TEST_TIMEOUT, || {
+            match self.command("causeway move status") {
+                Err(output) if output.contains(text) => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        });
+    }
+
+    /// Waits until `move start` or `move finish` fails with this text. It must not succeed.
+    pub(crate) fn expect_refusal(&self, verb: &str, text: &str) {
+        wait(text, TEST_TIMEOUT, || {
+            let output = self.command(&Self::line(verb)).unwrap_err();
+            output.contains(text).then_some(()).ok_or(output)
+        });
+    }
+
+    /// Follows step 8.
+    pub(crate) fn stop_consul(&self) {
+        wait("the last minute", TEST_TIMEOUT, || {
+            match self.command("causeway move status")? {
+                text if text.contains("Stop Consul's servers now") => Ok(()),
+                text => Err(text),
+            }
+        });
+        self.old.iter().for_each(|server| server.stop("KILL"));
+    }
+
     /// Starts `move start` or `move finish` in the background.
     pub(crate) fn begin(&self, verb: &str) -> Child {
         let mut command = shell(&self.dir.0, &self.script(&Self::line(verb)));
@@ -350,10 +474,14 @@ impl Site {
         })
     }
 
+    pub(crate) fn start_causeway_on(&self, machine: &Machine) {
+        machine.start(&below(&machine.home, &block("move-agent")));
+    }
+
     /// Follows step 5. `signal` stops Consul.
     pub(crate) fn switch(&self, machine: &Machine, signal: &str) {
         machine.stop(signal);
-        machine.start(&below(&machine.home, &block("move-agent")));
+        self.start_causeway_on(machine);
         self.wait_until_listed(machine, false);
     }
 
@@ -417,20 +545,14 @@ impl Site {
             agent.put("/v1/agent/check/deregister/service:web", "", &"");
         }
         agent.put("/v1/kv/open", "", &"1");
-        wait("the refusal", TEST_TIMEOUT, || {
-            match self.command(&Self::line("start")) {
-                Err(text) if text.contains("acl.default_policy") => Ok(()),
-                Err(text) => Err(text),
-                Ok(text) => panic!("the move has started: {text}"),
-            }
-        });
+        self.expect_refusal("start", "acl.default_policy");
 
         new.stop("KILL");
         run(&new.home, &block("move-allow")).unwrap();
         new.restart();
         self.step("start");
         agent.stop("TERM");
-        agent.start(&below(&agent.home, &block("move-agent")));
+        self.start_causeway_on(agent);
         until(old, "/v1/health/service/web?passing", "", |found| {
             found.to_string().contains("mirroredSerfHealth")
         });

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::load::Load;
 use crate::machine::Machine;
-use crate::site::APP;
+use crate::site::{APP, ROOT};
 
 pub(crate) struct Vault {
     servers: [Machine; 2],
@@ -104,6 +104,33 @@ impl Vault {
         } else {
             answer.ok()
         }
+    }
+
+    /// Mounts the Consul secrets engine, with a role for the policy of programs.
+    pub(crate) fn enable_consul_secrets(&self, agent: &Machine) {
+        for (path, body) in [
+            ("/v1/sys/mounts/consul", json!({"type": "consul"})),
+            (
+                "/v1/consul/config/access",
+                json!({"address": agent.at(8500), "token": ROOT}),
+            ),
+            ("/v1/consul/roles/app", json!({"consul_policies": ["app"]})),
+        ] {
+            self.send("POST", path, &body).unwrap();
+        }
+    }
+
+    /// Returns the lease of a new ACL token.
+    pub(crate) fn issue_token(&self) -> Value {
+        self.send("GET", "/v1/consul/creds/app", &json!({}))
+            .unwrap()
+            .json()
+            .unwrap()
+    }
+
+    pub(crate) fn revoke(&self, lease: &Value) {
+        let body = json!({"lease_id": lease["lease_id"], "sync": true});
+        self.send("PUT", "/v1/sys/leases/revoke", &body).unwrap();
     }
 
     /// Writes secrets, and checks that the servers are never both active.

@@ -128,13 +128,7 @@ fn a_datacenter_moves_under_load_while_leaders_are_killed() {
         load.wait_for_progress();
 
         step("the end of Consul's servers");
-        wait("the last minute", TEST_TIMEOUT, || {
-            match site.command("causeway move status")? {
-                text if text.contains("Stop Consul's servers now") => Ok(()),
-                text => Err(text),
-            }
-        });
-        site.old.iter().for_each(|server| server.stop("KILL"));
+        site.stop_consul();
         load.wait_for_progress();
         load.end_keeping(&agents[0]);
     });
@@ -352,4 +346,31 @@ fn a_datacenter_goes_back_after_the_finish() {
 #[ignore = "needs Consul"]
 fn a_datacenter_without_acls_moves() {
     Site::with_consul("move-real-open", &SMALLEST).move_without_acls();
+}
+
+#[test]
+#[ignore = "needs clients and Consul"]
+fn vault_issues_and_revokes_tokens_during_and_after_a_move() {
+    let site = Site::with_consul("move-secrets", &SMALLEST);
+    let agent = &site.agents[0];
+    site.step("start");
+    site.switch(agent, "TERM");
+    let vault = Vault::start([agent, &site.new[0]]);
+    vault.enable_consul_secrets(agent);
+    let during = vault.issue_token();
+    site.step("finish");
+
+    for lease in [during, vault.issue_token()] {
+        let token = lease["data"]["token"].as_str().unwrap();
+        agent.put("/v1/kv/leased", token, &"1");
+        assert_eq!(agent.http("PUT", "/v1/kv/secret/key", token, "").code, 403);
+        vault.revoke(&lease);
+        agent.wait_until_denied(token);
+    }
+}
+
+#[test]
+#[ignore = "needs Consul"]
+fn changes_of_acls_are_followed_or_reported() {
+    crate::acls::check_changes(&Site::with_consul("move-real-acls", &SMALLEST));
 }

@@ -7,21 +7,13 @@ use hickory_proto::rr::RecordType;
 use serde_json::json;
 
 use crate::locks;
-use crate::machine::{Machine, column, until};
+use crate::machine::{Machine, column, run, until};
 use crate::mock::Mock;
-use crate::site::{APP, ROOT, Site, Size};
+use crate::site::{APP, DNS_RULES, ROOT, Site, size};
 
 const MOVE: &str = "/v1/operator/move";
 /// The request with which the servers read all keys.
 const ALL_KEYS: &str = "GET /v1/kv/?&recurse";
-
-fn size(new_servers: u8, agents: u8) -> Size {
-    Size {
-        old_servers: 1,
-        new_servers,
-        agents,
-    }
-}
 
 #[test]
 fn keys_sessions_and_locks_have_one_owner_throughout() {
@@ -195,10 +187,13 @@ fn a_machine_and_then_a_datacenter_of_a_federation_go_back() {
     wait("the new token", TEST_TIMEOUT, || read().ok());
     let path = format!("/v1/acl/token/{}", token["AccessorID"].as_str().unwrap());
     assert_eq!(old.http("DELETE", &path, ROOT, "").code, 200);
+    // These servers cannot write in their primary.
+    site.wait_for_warning("still valid in Causeway: token");
     site.step("start");
     wait("its end", TEST_TIMEOUT, || {
         (read().code == 403).then_some(()).ok_or_else(String::new)
     });
+    site.wait_for_good_status();
 
     site.switch_back(agent, "TERM");
     assert_eq!(agent.get("/v1/kv/order?raw", APP), 1);
@@ -411,24 +406,25 @@ fn a_datacenter_joins_a_federation_and_finishes_by_force() {
 }
 
 #[test]
-fn mirrored_nodes_have_a_warning_while_the_mirror_is_cut() {
+fn mirrored_nodes_are_marked_and_keep_their_health_while_the_mirror_is_cut() {
     let site = Site::with_mock("move-cut", &size(1, 2));
     let switched = &site.agents[0];
     site.step("start");
     site.switch(switched, "TERM");
 
     site.mock().cut(true);
-    until(switched, "/v1/health/state/warning", ROOT, |checks| {
+    let marks = "/v1/health/state/any?filter=CheckID==mirrorOutdated";
+    until(switched, marks, ROOT, |checks| {
         column(checks, "/Node") == ["agent2", "old1"]
     });
     wait_for_addresses(switched, "web.service.consul", 2);
+    site.wait_for_instances(switched);
     let status = site.command("causeway move status").unwrap_err();
     assert!(status.contains("NOT current"), "{status}");
     assert!(switched.http("GET", "/v1/kv/any", APP, "").code >= 500);
 
     site.mock().cut(false);
-    site.wait_for_instances(switched);
-    assert_eq!(switched.get("/v1/health/state/warning", ROOT), json!([]));
+    until(switched, marks, ROOT, |checks| *checks == json!([]));
 }
 
 #[test]
@@ -533,6 +529,10 @@ fn a_finish_undoes_no_revocation_and_consul_is_watched_afterwards() {
     site.command(r#"causeway acl policy update -name agent -rules 'operator = "read"'"#)
         .unwrap();
 
+    site.wait_for_warning(&format!(
+        "in Causeway only: token {}, policy agent;",
+        accessor.as_str().unwrap()
+    ));
     site.step("finish");
     assert_eq!(new.http("GET", "/v1/acl/token/self", APP, "").code, 403);
     let policy = |name: &str| new.get(&format!("/v1/acl/policy/name/{name}"), &site.token());
@@ -554,4 +554,128 @@ fn a_finish_undoes_no_revocation_and_consul_is_watched_afterwards() {
 #[test]
 fn a_datacenter_without_acls_moves() {
     Site::with_mock("move-open", &size(1, 1)).move_without_acls();
+}
+
+#[test]
+fn a_switched_machine_that_cannot_register_is_reported() {
+    let site = Site::with_mock("move-missing", &size(1, 1));
+    let agent = &site.agents[0];
+    site.step("start");
+    // This token may not write the node.
+    agent.write(
+        "agent/token.json",
+        &json!({"acl": {"tokens": {"agent": APP}}}),
+    );
+    agent.stop("TERM");
+    site.start_causeway_on(agent);
+    site.wait_for_warning("not registered in the catalog: agent1");
+
+    agent.write("agent/token.json", &json!({}));
+    site.switch(agent, "TERM");
+    site.wait_for_good_status();
+}
+
+#[test]
+fn consul_gets_only_valid_metadata_and_its_status_503_reaches_the_client() {
+    let site = Site::with_mock("move-later", &size(1, 0));
+    let (old, new) = (&site.old[0], &site.new[0]);
+    let meta = json!({"app.version": "1", "consul-a": "1", "long": "x".repeat(513), "team": "a"});
+    let external =
+        json!({"Node": "db", "Address": "192.0.2.1", "Service": {"Service": "db", "Meta": meta}});
+    new.put("/v1/catalog/register", &site.token(), &external);
+    site.step("start");
+    let stored = |at: &Machine| at.get("/v1/catalog/service/db", ROOT)[0]["ServiceMeta"].clone();
+    assert_eq!([old, new].map(stored), [json!({"team": "a"}), meta]);
+
+    site.mock()
+        .answer("PUT /v1/kv/", 503, "rate limit exceeded");
+    assert_eq!(new.http("PUT", "/v1/kv/key", APP, "1").code, 503);
+}
+
+#[test]
+fn the_wrong_order_in_a_wan_federation_is_refused() {
+    let site = Site::with_mock("move-order", &size(1, 0));
+    site.mock().name_primary("dc9");
+    site.expect_refusal("start", "Run `causeway move start` there first");
+    site.mock().name_primary("dc1");
+    site.mock()
+        .answer("GET /v1/catalog/datacenters", 200, r#"["dc1","dc9"]"#);
+    site.expect_refusal("start", "new servers or a gateway first");
+
+    let insist = |verb| {
+        wait(verb, TEST_TIMEOUT, || {
+            site.command(&format!("{} -ignore-blockers", Site::line(verb)))
+        })
+    };
+    insist("start");
+    site.expect_refusal("finish", "dc9: its agents are unknown");
+    insist("finish");
+}
+
+#[test]
+fn a_datacenter_behind_a_gateway_keeps_its_names_until_its_servers_have_data() {
+    const WEB: &str = "web.service.dc1.consul";
+    let site = Site::stopped("move-gateway", &size(1, 1), true, true);
+    let primary = site.primary.as_ref().unwrap();
+    site.start_primary();
+    site.start_consul();
+    let root = std::fs::read_to_string(site.dir.0.join("dc0/token")).unwrap();
+    primary.put(
+        "/v1/acl/policy",
+        root.trim(),
+        &json!({"Name": "names", "Rules": DNS_RULES}),
+    );
+    site.at_primary("causeway acl token update -id anonymous -policy-name names; causeway tls cert create -gateway -dc dc1").unwrap();
+
+    let [a, b, c, _] = primary.address.octets();
+    let gateway = Machine::new(&site.dir.0, "gateway", [a, b, c, 101].into());
+    let config = json!({
+        "datacenter": "dc1", "primary_datacenter": "dc0", "node_name": "gateway", "data_dir": "data",
+        "bind_addr": gateway.address, "client_addr": gateway.address, "ca_file": "../consul-agent-ca.pem",
+        "cert_file": "../dc1-gateway-consul-0.pem", "key_file": "../dc1-gateway-consul-0-key.pem",
+        "gateway": {"listen": "none", "peers": [primary.at(8443)], "consul": site.mock().url, "consul_token": ROOT},
+    });
+    gateway.write("gateway.json", &config);
+    gateway.start("causeway agent -config-file gateway.json");
+    wait_for_addresses(primary, WEB, 1);
+    for flag in ["", "-undo"] {
+        let output = site
+            .at_primary(&format!("causeway federation drain {flag} dc0"))
+            .unwrap();
+        assert!(output.contains("dc1: runs Consul"), "{output}");
+    }
+
+    let refused = site
+        .at_primary("causeway federation token create -datacenter dc1")
+        .unwrap_err();
+    assert!(refused.contains("`causeway leave`"), "{refused}");
+    let assert_resolves = || {
+        let reply = dns::query_at(primary.at(8600), WEB, RecordType::A, TEST_TIMEOUT).unwrap();
+        assert_eq!(reply.answers.len(), 1, "{reply:?}");
+    };
+    run(
+        &site.dir.0,
+        &format!("causeway leave -http-addr {}", gateway.at(8500)),
+    )
+    .unwrap();
+    site.create_new_servers();
+    assert_resolves();
+    site.start_new_servers();
+    let path = "/v1/health/service/web?dc=dc1";
+    wait("the refusal of the new servers", TEST_TIMEOUT, || {
+        assert_resolves();
+        let answer = primary.http("GET", path, "", "");
+        assert_ne!(answer.json(), Ok(json!([])));
+        answer
+            .text()
+            .contains("no data yet")
+            .then_some(())
+            .ok_or(answer.text())
+    });
+
+    site.step("start");
+    assert_resolves();
+    until(primary, path, "", |found| {
+        column(found, "/Node/Node") == ["agent1"]
+    });
 }

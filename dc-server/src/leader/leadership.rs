@@ -366,6 +366,7 @@ impl Leader {
             consensus: &self.consensus,
             store: &self.store,
             job: &d.moving,
+            acls: self.primary.acls(),
         };
         futures::future::join(Box::pin(all), d.moving.run(moving.run())).await;
     }

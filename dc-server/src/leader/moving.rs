@@ -8,6 +8,7 @@
     reason = "this file paces the mirror, and measures the hold"
 )]
 
+mod follow;
 mod mirror;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +32,7 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use self::mirror::{Plan, Push};
+use crate::access::acl::Acls;
 use crate::consensus::Consensus;
 use crate::moving::late::Baseline;
 use crate::moving::{Mover, Progress, some_of, unmirror_checks};
@@ -43,7 +45,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(5);
 /// The time after which an attempt to finish is given up, so that writes go on. It is shorter than
 /// the timeout of a call.
 const MAX_HOLD: Duration = Duration::from_secs(5);
-/// The time without Consul's catalog after which the copies of its nodes get a warning. It is longer
+/// The time without Consul's catalog after which the copies of its nodes are marked. It is longer
 /// than an election among Consul's servers.
 const MAX_CUT: Duration = Duration::from_secs(30);
 /// The time without a response after which Consul counts as stopped, once the move is finished.
@@ -59,13 +61,18 @@ pub(super) struct Duty<'a> {
     pub(super) consensus: &'a Consensus,
     pub(super) store: &'a Store,
     pub(super) job: &'a Job,
+    pub(super) acls: Option<&'a Acls>,
 }
 
 impl Duty<'_> {
     /// Runs until it is dropped.
     pub(super) async fn run(self) {
-        let mut watch = self.store.watch(&[Topic::Configs]);
         *self.mover.progress.lock() = Progress::default();
+        futures::future::join(self.advance(), Box::pin(self.follow_copies())).await;
+    }
+
+    async fn advance(&self) {
+        let mut watch = self.store.watch(&[Topic::Configs]);
         loop {
             let record = self.store.state().moving().cloned();
             let is_over = |it: &Move| it.phase() == Phase::Finished && it.source.is_none();
@@ -248,7 +255,7 @@ impl Duty<'_> {
         Ok(())
     }
 
-    /// Adds a warning to the copies of Consul's nodes. The next comparison removes it.
+    /// Marks the copies of Consul's nodes. The next comparison removes the mark.
     async fn mark_outdated(&self) -> Result<(), Status> {
         let rows = self.store.state().inventory("").0;
         let copies = rows.iter().filter(|row| row.is_mirrored());

@@ -25,6 +25,7 @@ use tonic::{Request, Response, Status};
 
 use super::{Handlers, Log, time_left};
 use crate::access::acl::Credential;
+use crate::moving::copies::Basis;
 use crate::moving::{NO_MOVE, some_of, unmirror_checks};
 use crate::store::{KeyedWrite, Topic};
 
@@ -60,7 +61,12 @@ impl<L: Log> Handlers<L> {
         let held_so_far = (progress.holding_since)
             .filter(|_| record.phase() == Phase::Finished)
             .map(|since| since.elapsed());
+        let copies = progress
+            .copies
+            .filter(|(basis, _)| *basis == Basis::of(&state));
+        let mirrored_at = progress.mirrored_at.filter(|_| copies.is_some());
         let mut status = MoveStatus {
+            warnings: copies.map(|(_, warnings)| warnings).unwrap_or_default(),
             phase: record.phase,
             addresses: (record.source.iter())
                 .filter(|_| !state.are_move_delays_over())
@@ -72,13 +78,25 @@ impl<L: Log> Handlers<L> {
             ..MoveStatus::default()
         };
         if state.is_moving() {
-            status.mirror_age_ms = progress.mirrored_at.map(|at| millis(at.elapsed()));
+            status.mirror_age_ms = mirrored_at.map(|at| millis(at.elapsed()));
             status.error = progress.error;
             status.obstacles = progress.obstacles;
             status.machines = progress.consul_members;
             let left = MemberStatus::Left.as_str();
             status.machines.retain(|member| member.status != left);
-            status.machines.extend(self.mover.machines(&state));
+
+            let switched = self.mover.machines(&state);
+            let missing = switched.iter().filter(|it| {
+                !it.is_server
+                    && it.status == MemberStatus::Alive.as_str()
+                    && state
+                        .node(&it.name)
+                        .is_none_or(|row| !row.is_written_by_agent())
+            });
+            if let Some(names) = some_of(missing.map(|it| it.name.as_str())) {
+                status.warnings.push(format!("These switched machines have not registered in the catalog: {names}; read their logs, and check that their agent tokens may write their nodes"));
+            }
+            status.machines.extend(switched);
         }
         status
     }

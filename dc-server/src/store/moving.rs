@@ -38,6 +38,12 @@ impl NodeRow {
         self.node.meta.contains_key(MIRROR_META) && !self.checks.contains_key(SERF_CHECK)
     }
 
+    /// Whether an agent has registered this node. The leader creates a bare one for every member, but
+    /// only the agent adds its version and removes the mark of a copy.
+    pub(crate) fn is_written_by_agent(&self) -> bool {
+        self.node.meta.contains_key("consul-version") && !self.node.meta.contains_key(MIRROR_META)
+    }
+
     /// Whether this is the copy of a node in Consul that has no agent.
     pub fn is_mirrored_external(&self) -> bool {
         self.is_mirrored() && !self.checks.contains_key(MIRRORED_SERF_HEALTH)
@@ -81,6 +87,12 @@ impl State {
     /// Whether Consul owns the keys and sessions.
     pub fn is_moving(&self) -> bool {
         !matches!(self.move_phase(), Phase::None | Phase::Finished)
+    }
+
+    /// Whether a move has brought Consul's catalog, which always has the nodes of its servers.
+    pub(crate) fn has_data_of_consul(&self) -> bool {
+        self.move_phase() == Phase::Finished
+            || self.is_moving() && self.nodes.values().any(|row| row.is_mirrored())
     }
 
     /// Whether Consul owns this key or prefix.

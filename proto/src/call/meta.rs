@@ -58,6 +58,8 @@ pub const INTERRUPTED: HeaderName = HeaderName::from_static("causeway-interrupte
 pub const NOT_EXPORTED: HeaderName = HeaderName::from_static("causeway-not-exported");
 /// Error: present if access control is off in the datacenter.
 pub const ACL_DISABLED: HeaderName = HeaderName::from_static("causeway-acl-disabled");
+/// Error: present if Consul has answered with status 503.
+pub const UNAVAILABLE: HeaderName = HeaderName::from_static("causeway-unavailable");
 /// Error: present if the target datacenter was removed from the federation.
 pub const REMOVED: HeaderName = HeaderName::from_static("causeway-removed");
 /// Error: present if the datacenter has no tokens yet.

@@ -136,6 +136,23 @@ impl Interruption {
     }
 }
 
+/// Error for a request that Consul wants repeated later: a [`Reason::Refused`] that
+/// [`is_unavailable`] recognises.
+pub fn unavailable(text: &str) -> Status {
+    let mut status = Reason::Refused.status(text);
+    let mut headers = std::mem::take(status.metadata_mut()).into_headers();
+    headers.insert(super::meta::UNAVAILABLE, HeaderValue::from_static("true"));
+    *status.metadata_mut() = tonic::metadata::MetadataMap::from_headers(headers);
+    status
+}
+
+/// Whether Consul has answered with status 503.
+pub fn is_unavailable(status: &Status) -> bool {
+    status
+        .metadata()
+        .contains_key(super::meta::UNAVAILABLE.as_str())
+}
+
 /// Error for ACL calls while access control is off: a [`Reason::Refused`] that [`is_acl_disabled`]
 /// recognises.
 pub fn acl_disabled() -> Status {

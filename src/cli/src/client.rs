@@ -13,6 +13,7 @@ use causeway_api::documents::federation::FederationStatus;
 use causeway_api::documents::nullable;
 use causeway_certs::material::{Files, Material};
 use causeway_proto::member::{MemberStatus, tag};
+use causeway_proto::rejection::Reason;
 use causeway_rpc::dial::http1;
 use causeway_util::boolean;
 pub use causeway_util::percent::encode as escape;
@@ -69,6 +70,8 @@ pub struct Answer {
     pub index: u64,
     /// Whether the agent says that it omitted what the token may not read.
     pub is_filtered: bool,
+    /// Whether a rule has refused the request, by `X-Causeway-Reason`.
+    pub is_refused: bool,
     /// Body.
     pub body: Bytes,
 }
@@ -487,6 +490,14 @@ impl Api {
             .collect())
     }
 
+    /// Whether a datacenter is known to run Consul. Only the gateway of such a one refuses to list drains.
+    pub async fn is_consul_gateway(&self, datacenter: &str) -> bool {
+        let path = format!("/v1/operator/drain?dc={}", escape(datacenter, false));
+        self.request_async("GET", &path, "")
+            .await
+            .is_ok_and(|answer| answer.is_refused)
+    }
+
     /// `PUT`.
     pub fn put(&self, path: &str, body: impl Into<Bytes>) -> Result<Bytes, ApiError> {
         self.request("PUT", path, body)?.ok()
@@ -636,6 +647,10 @@ async fn buffer_response(begun: StreamedResponse) -> Result<Answer, hyper::Error
         code: head.status.as_u16(),
         index,
         is_filtered,
+        is_refused: head
+            .headers
+            .get("x-causeway-reason")
+            .is_some_and(|reason| reason == Reason::Refused.as_str()),
         body: body.collect().await?.to_bytes(),
     })
 }

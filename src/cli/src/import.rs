@@ -12,9 +12,11 @@ pub(super) mod end;
 pub(super) mod error;
 pub(super) mod flags;
 pub(super) mod item;
+mod manifest;
 pub(super) mod permissions;
 pub(super) mod read;
 mod record;
+pub(super) mod replicas;
 mod report;
 mod scope;
 mod write;
@@ -109,6 +111,7 @@ fn run(input: &Input) -> ExitCode {
 pub(super) fn for_move(input: &Input, own: &Api, consul: &Api) -> Result<bool, ImportError> {
     let options = Options {
         is_for_move: true,
+        ignore_conflicts: input.bool("ignore-conflicts"),
         delete: true,
         ..options(input)
     };
@@ -118,6 +121,7 @@ pub(super) fn for_move(input: &Input, own: &Api, consul: &Api) -> Result<bool, I
 fn options(input: &Input) -> Options {
     Options {
         is_for_move: false,
+        ignore_conflicts: false,
         diff: input.bool("diff"),
         delete: input.bool("delete"),
         overwrite: input.bool("overwrite"),

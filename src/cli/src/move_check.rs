@@ -6,6 +6,7 @@
 
 mod agents;
 mod data;
+mod federation;
 mod findings;
 
 use std::process::ExitCode;
@@ -119,11 +120,26 @@ pub(super) fn report_blockers(input: &Input, consul: &Api, own: &Api) -> Result<
         );
     }
 
+    federation::inspect_start(&end, own, &mut findings)?;
+    Ok(print_blockers(findings))
+}
+
+/// Prints what a finish would break in Consul's other datacenters, and returns whether there is any.
+pub(super) fn report_blockers_of_finish(consul: &Api) -> Result<bool, ImportError> {
+    let mut findings = Findings::default();
+    federation::inspect_finish(
+        &End::open(consul, true, "-other-token", None)?,
+        &mut findings,
+    )?;
+    Ok(print_blockers(findings))
+}
+
+fn print_blockers(mut findings: Findings) -> bool {
     findings.keep_blockers();
     if findings.has_blockers() {
         print_out(&findings.to_string());
     }
-    Ok(findings.has_blockers())
+    findings.has_blockers()
 }
 
 /// What an agent does with a request that no rule covers.

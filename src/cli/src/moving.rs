@@ -14,7 +14,7 @@ use super::args::{Command, FORMAT, Flag, Input, Rest, columns, flag, pretty, pri
 use super::client::{self, Api, ApiError};
 use super::import::error::ImportError;
 use super::import::{self, flags};
-use super::move_check::report_blockers;
+use super::move_check::{report_blockers, report_blockers_of_finish};
 
 const PATH: &str = "/v1/operator/move";
 /// The time for which a command waits for the servers.
@@ -59,7 +59,7 @@ pub static START: Command = Command {
         flag(
             "ignore-blockers",
             "",
-            "Start although `causeway move check` would report blockers, or the default policies differ.",
+            "Start although `causeway move check` would report blockers, the default policies differ, or Consul's other datacenters are not ready.",
         ),
     ],
     http: true,
@@ -72,7 +72,8 @@ pub static STATUS: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Show the machines that still run Consul, and the state of the mirror",
-    more: "Exit code 2: the mirror is not current, or Consul was used after the move was finished.",
+    more: "Exit code 2: the mirror or a copy is not current, a switched machine is missing from the catalog, or Consul was used after\n\
+           the move was finished.",
     flags: &[FORMAT],
     http: true,
     run: |input| run(input, "Error reading the state of the move", status),
@@ -103,6 +104,11 @@ pub static FINISH: Command = Command {
             "force",
             "",
             "Finish although services are registered on Consul's servers. They disappear.",
+        ),
+        flag(
+            "ignore-blockers",
+            "",
+            "Finish although other datacenters of Consul's federation still have Consul agents, or do not answer.",
         ),
     ],
     http: true,
@@ -263,17 +269,22 @@ fn status(input: &Input, api: &Api) -> Result<ExitCode, MoveError> {
     }
     let is_behind = status.phase == MovePhase::Mirroring && !is_current(&status);
     let is_still_used = status.phase == MovePhase::Finished && !status.obstacles.is_empty();
-    Ok(ExitCode::from(if is_behind || is_still_used {
-        2
-    } else {
-        0
-    }))
+    Ok(ExitCode::from(
+        if is_behind || is_still_used || !status.warnings.is_empty() {
+            2
+        } else {
+            0
+        },
+    ))
 }
 
 fn finish(input: &Input, api: &Api) -> Result<ExitCode, MoveError> {
     match api.read::<MoveStatus>(PATH)?.phase {
         MovePhase::None | MovePhase::Aborting => return Err(MoveError::NoMove),
         MovePhase::Mirroring => {
+            if !input.bool("ignore-blockers") && report_blockers_of_finish(&consul(input)?)? {
+                return Err(MoveError::Blockers);
+            }
             copy(input, api)?;
             let order = json!({"Action": "finish", "Force": input.bool("force")});
             api.put(PATH, order.to_string())?;
@@ -319,11 +330,11 @@ fn print_finished(status: &MoveStatus) {
     if let Some(ms) = status.held_ms {
         say(&format!("Writes were held for {ms} ms."));
     }
-    for late in &status.obstacles {
+    for late in status.obstacles.iter().chain(&status.warnings) {
         say(&format!("WARNING: {}.", cell(late)));
     }
     say(if status.addresses.is_empty() {
-        "Stop Consul's servers now, and keep their data."
+        "Stop Consul's servers now, and keep their data. In a WAN federation, finish the other datacenters first."
     } else {
         "Consul's servers are asked for their lock delays for one minute. Stop them when `causeway move status` says so."
     });
@@ -377,7 +388,10 @@ fn print_mirroring(status: &MoveStatus) {
     for obstacle in &status.obstacles {
         say(&format!("{}.", cell(obstacle)));
     }
-    if status.obstacles.is_empty() && is_current(status) {
+    for warning in &status.warnings {
+        say(&format!("WARNING: {}.", cell(warning)));
+    }
+    if status.obstacles.is_empty() && status.warnings.is_empty() && is_current(status) {
         say("No Consul agent is left. Run `causeway move finish`.");
     }
     say(

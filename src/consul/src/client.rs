@@ -8,7 +8,7 @@ use bytes::Bytes;
 use causeway_certs::tls_config::https_client_from_pem;
 use causeway_proto::meta::{Consistency, Meta, ResponseMeta, direct_caller};
 use causeway_proto::moving::Source;
-use causeway_proto::rejection::Reason;
+use causeway_proto::rejection::{Reason, unavailable};
 use causeway_util::quota::{QuotaGuard, RequestBytes};
 use http::response::Parts;
 use http::{HeaderName, HeaderValue, Method, StatusCode, Uri};
@@ -488,15 +488,17 @@ const FORWARDED: &str = "rpc error making call: ";
 
 /// Converts an error response to a status.
 pub(super) fn refusal(status: StatusCode, body: &[u8]) -> Status {
+    let text = String::from_utf8_lossy(body);
+    let text = text.trim().trim_start_matches(FORWARDED);
     let reason = match status {
+        StatusCode::SERVICE_UNAVAILABLE => return unavailable(text),
         StatusCode::BAD_REQUEST => Reason::Invalid,
         StatusCode::FORBIDDEN => Reason::Denied,
         StatusCode::PAYLOAD_TOO_LARGE => Reason::TooLarge,
         StatusCode::TOO_MANY_REQUESTS => Reason::Overloaded,
         _ => Reason::Refused,
     };
-    let text = String::from_utf8_lossy(body);
-    reason.status(text.trim().trim_start_matches(FORWARDED))
+    reason.status(text)
 }
 
 #[cfg(test)]

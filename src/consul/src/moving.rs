@@ -1,5 +1,6 @@
 //! Consul's servers, as Causeway's servers use them during a move.
 
+pub mod items;
 mod json;
 mod locks;
 
@@ -14,7 +15,7 @@ use causeway_api::documents::catalog::NodeServices;
 use causeway_api::documents::kv::Entry as EntryJson;
 use causeway_proto::access::GLOBAL_MANAGEMENT_ID;
 use causeway_proto::catalog::{DeregisterRequest, Node, RegisterRequest};
-use causeway_proto::consul::{ConsulCatalog, ConsulServers, Indexed, Sessions};
+use causeway_proto::consul::{ConsulCatalog, ConsulItems, ConsulServers, Indexed, Sessions};
 use causeway_proto::kv::{ApplyRequest, Entry, KeysRequest, Verb};
 use causeway_proto::member::{MemberStatus, tag};
 use causeway_proto::meta::{Consistency, Meta, ResponseMeta};
@@ -185,6 +186,10 @@ impl ConsulServers for Servers {
             ));
         }
         Ok(())
+    }
+
+    async fn items(&self, has_acls: bool) -> Result<ConsulItems, Status> {
+        items::list(&self.consul, has_acls).await
     }
 
     async fn catalog(&self) -> Result<ConsulCatalog, Status> {

@@ -342,7 +342,7 @@ impl FederationBackend for GatewayAdapter {
             && self.0.is_federated_with(&request.datacenter)
         {
             let text = format!(
-                "there is a datacenter {0} already, and a new one of that name would take its place. To add a machine to it, start an agent with its settings; for another gateway with certificates of its own, say -gateway; for new certificates of its machines, say -renew. If it is lost, free its name with `causeway federation remove {0}` and then `causeway federation remove -undo {0}`",
+                "there is a datacenter {0} already, and a new one of that name would take its place. To add a machine to it, start an agent with its settings; for another gateway with certificates of its own, say -gateway; for new certificates of its machines, say -renew. If it runs Consul behind a gateway, run `causeway leave` on that gateway, after starting it if it is stopped. If it is lost, free its name with `causeway federation remove {0}` and then `causeway federation remove -undo {0}`",
                 request.datacenter
             );
             return Box::pin(std::future::ready(Err(BackendError::Invalid(text))));

@@ -185,6 +185,7 @@ fn config(plan: &Plan, node_id: &str, acl: Option<Settings>) -> ServerConfig {
     config.limits.call = call_timeout(plan);
     config.write_limits.max_value = body_size(plan, &t::LIMITS_KV_MAX_VALUE_SIZE);
     config.write_limits.session_ttl_only = s.bool(&t::SESSION_TTL_ONLY);
+    config.limits.await_move = s.bool(&t::AWAIT_MOVE);
     let ttl = s.duration(&t::SESSION_TTL_MIN).as_millis();
     config.write_limits.session_ttl_min_ms =
         u64::try_from(ttl).unwrap_or(u64::MAX).clamp(1, 86_400_000);

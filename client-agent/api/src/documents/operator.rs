@@ -315,6 +315,8 @@ pub struct MoveStatus {
     pub failure: String,
     /// Milliseconds for which writes were held; `None` if another leader finished the move.
     pub held_ms: Option<u64>,
+    /// Copies that are out of date, and switched machines that the catalog lacks.
+    pub warnings: Vec<String>,
 }
 
 /// A machine in a move from Consul.

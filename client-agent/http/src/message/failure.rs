@@ -1,7 +1,9 @@
 //! Failed requests: Consul's texts, and the mapping from reasons to status codes.
 
 use causeway_proto::access::DISABLED;
-use causeway_proto::rejection::{NO_PATH, Reason, is_acl_disabled, is_not_exported};
+use causeway_proto::rejection::{
+    NO_PATH, Reason, is_acl_disabled, is_not_exported, is_unavailable,
+};
 use http::StatusCode;
 use tonic::Status;
 
@@ -95,6 +97,11 @@ impl Failure {
             _ => message.to_owned(),
         };
         Self {
+            code: if is_unavailable(status) {
+                StatusCode::SERVICE_UNAVAILABLE
+            } else {
+                code(reason)
+            },
             not_exported: is_not_exported(status),
             ..Self::of(reason, text)
         }

@@ -19,6 +19,7 @@ use causeway_proto::catalog::{
 use causeway_proto::config::{
     ApplyRequest as ConfigApply, EntriesReply, ListRequest as ConfigList,
 };
+use causeway_proto::consul::MANIFEST_PREFIX;
 use causeway_proto::coordinate::{NodeRequest, NodesReply as CoordinatesReply, UpdateRequest};
 use causeway_proto::event::FireRequest;
 use causeway_proto::health::{ChecksReply, ServiceHealthReply};
@@ -433,10 +434,19 @@ fn require_write(
     }
 }
 
+/// The manifest of a move decides which ACL items the leader deletes.
+fn to_write_key(key: &str) -> Permission<'_> {
+    if key.starts_with(MANIFEST_PREFIX) {
+        Permission::Acl(Access::Write)
+    } else {
+        Permission::Of(Kind::Key, key, Access::Write)
+    }
+}
+
 fn to_apply(decoded: &kv::ApplyRequest) -> Permission<'_> {
     match decoded.verb() {
         kv::Verb::DeleteTree => Permission::KeyTree(&decoded.key),
-        _ => Permission::Of(Kind::Key, &decoded.key, Access::Write),
+        _ => to_write_key(&decoded.key),
     }
 }
 

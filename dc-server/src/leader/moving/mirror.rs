@@ -30,6 +30,10 @@ use crate::store::SERF_CHECK;
 const SERVERS: &str = "consul";
 /// The ID of the check that a copy has while its original cannot be read.
 const OUTDATED: &str = "mirrorOutdated";
+/// Consul's limits for the metadata of a service.
+const MAX_META_PAIRS: usize = 64;
+const MAX_META_KEY_BYTES: usize = 128;
+const MAX_META_VALUE_BYTES: usize = 512;
 
 /// A write to Consul.
 #[derive(Debug, Clone, PartialEq)]
@@ -135,8 +139,9 @@ impl<'a> Nodes<'a> {
     }
 }
 
-/// Adds the warning that a copy's health is outdated; `None`: it has that warning. A critical check
-/// would empty DNS answers whenever Consul's servers are down, although the instances still run.
+/// Adds the check that says that a copy's health is outdated; `None`: it has that check. Any status
+/// but `passing` would empty load balancers whenever Consul's servers are down, although the
+/// instances still run.
 pub(super) fn outdated(mut copy: NodeInventory) -> Option<NodeInventory> {
     if check(&copy, OUTDATED).is_some() {
         return None;
@@ -144,7 +149,7 @@ pub(super) fn outdated(mut copy: NodeInventory) -> Option<NodeInventory> {
     copy.checks.push(Check {
         id: OUTDATED.to_owned(),
         name: "Mirror of Consul's catalog".to_owned(),
-        status: "warning".to_owned(),
+        status: "passing".to_owned(),
         output: "The servers cannot read Consul's catalog, so the other checks of this node show their last known status. Run `causeway move status`.".to_owned(),
         ..Check::default()
     });
@@ -175,6 +180,15 @@ fn comparable(mut entry: NodeInventory) -> NodeInventory {
     entry
 }
 
+/// Whether Consul accepts a pair of a service's metadata. Causeway's catalog accepts any.
+fn is_valid_in_consul((key, value): &(String, String)) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    (1..=MAX_META_KEY_BYTES).contains(&key.len())
+        && key.bytes().all(is_allowed)
+        && !key.starts_with("consul-")
+        && value.len() <= MAX_META_VALUE_BYTES
+}
+
 /// Removes what not every release of Consul stores, and what only the agent of a check needs.
 fn portable(mut entry: NodeInventory) -> NodeInventory {
     entry.node.get_or_insert_default().locality = None;
@@ -182,6 +196,11 @@ fn portable(mut entry: NodeInventory) -> NodeInventory {
         service.locality = None;
         service.ports.clear();
         service.socket_path.clear();
+        let pairs = std::mem::take(&mut service.meta).into_iter();
+        service.meta = pairs
+            .filter(is_valid_in_consul)
+            .take(MAX_META_PAIRS)
+            .collect();
     }
     for check in &mut entry.checks {
         check.definition = None;

@@ -41,6 +41,8 @@ pub struct Limits {
     pub hold: Duration,
     /// Longest timeout of calls, except blocking queries (`rpc_client_timeout`).
     pub call: Duration,
+    /// Whether other datacenters get no data until a move has brought Consul's (`await_move`).
+    pub await_move: bool,
 }
 
 impl Default for Limits {
@@ -51,11 +53,40 @@ impl Default for Limits {
             body: 8 << 20,
             hold: Duration::from_secs(7),
             call: DEFAULT_CALL_TIMEOUT,
+            await_move: false,
         }
     }
 }
 
+/// The methods that use the data that a move brings, by the start of their paths.
+const MOVED_DATA: [&str; 7] = [
+    "/causeway.catalog.",
+    "/causeway.health.",
+    "/causeway.kv.",
+    "/causeway.query.v1.Queries/Execute",
+    "/causeway.session.",
+    "/causeway.txn.",
+    "/causeway.view.",
+];
+
 impl Router {
+    /// Refuses another datacenter's call while these servers wait for Consul's data. The caller keeps
+    /// its last answers, which an empty response would replace.
+    pub(super) fn check_has_data(&self, method: &Method) -> Result<(), Status> {
+        if self.limits.await_move
+            && MOVED_DATA
+                .iter()
+                .any(|start| method.path.starts_with(start))
+            && !self.store.state().has_data_of_consul()
+        {
+            return Err(Reason::Unreachable.status(format!(
+                "the servers of {} have no data yet; run `causeway move start` there, or restart them without await_move",
+                self.datacenter
+            )));
+        }
+        Ok(())
+    }
+
     /// Whether another server of this datacenter has this address. Without TLS, that is how
     /// forwarded calls are recognised.
     pub(super) fn is_server_address(&self, from: IpAddr) -> bool {

@@ -156,6 +156,7 @@ impl Router {
         from: &str,
         proof: Proof,
     ) -> Result<Attempt, Status> {
+        self.check_has_data(call.method)?;
         loop {
             let mut changes = self.exports.watch();
             let rights = changes.borrow_and_update().rights(from, &self.datacenter);

@@ -117,17 +117,22 @@ fn ask_all(
 ) -> ExitCode {
     let requests = datacenters.iter().map(|datacenter| async move {
         let path = format!("{PATH}?dc={}{params}", percent::encode(datacenter, false));
-        (
-            datacenter,
-            api.request_async(method, &path, body.to_owned()).await,
-        )
+        let answer = api.request_async(method, &path, body.to_owned()).await;
+        let runs_consul = answer.as_ref().is_ok_and(|answer| answer.is_refused)
+            && api.is_consul_gateway(datacenter).await;
+        (datacenter, answer, runs_consul)
     });
     let mut answers = futures::stream::iter(requests).buffer_unordered(MAX_PARALLEL);
 
     let mut failures = 0;
     api.block_on(async {
-        while let Some((datacenter, answer)) = answers.next().await {
-            if let Err(error) = answer.and_then(|answer| take(datacenter, answer)) {
+        while let Some((datacenter, answer, runs_consul)) = answers.next().await {
+            if runs_consul {
+                eprintln!(
+                    "{}: runs Consul, whose lookups follow no drains",
+                    cell(datacenter)
+                );
+            } else if let Err(error) = answer.and_then(|answer| take(datacenter, answer)) {
                 failures += 1;
                 eprintln!("{}", cell(&format!("{datacenter}: failed: {error}")));
             }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use causeway_api::documents::acl::Token;
 use causeway_proto::access::{ANONYMOUS, GLOBAL_READ_ONLY_ID};
+use causeway_proto::moving::Manifest;
 use causeway_util::uuid;
 
 use super::decide::{Conflict, Decision, decide, obstacle};
@@ -16,8 +17,8 @@ use super::permissions::{Scope, adapt, grants, merged_anonymous};
 use super::read::{NOT_A_UUID, config_kinds, read, secret};
 use super::record::Record;
 use super::report::{Report, progress};
-use super::scope;
 use super::write::{MAX_OPERATIONS, Write, delete, write, write_keys};
+use super::{manifest, replicas, scope};
 use crate::args::printable::cell;
 use crate::client::ApiError;
 
@@ -30,6 +31,8 @@ const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) struct Options {
     /// Leaves keys and external services to the servers, and deletes only what an import wrote.
     pub(super) is_for_move: bool,
+    /// Lets a move count its copy as complete in spite of conflicts.
+    pub(super) ignore_conflicts: bool,
     pub(super) diff: bool,
     pub(super) delete: bool,
     pub(super) overwrite: bool,
@@ -70,6 +73,10 @@ pub(super) struct Import<'a> {
     /// Items that were not copied. A token that named such a policy would get the permissions of
     /// the destination's policy of that name.
     failed: BTreeSet<(Kind, String)>,
+    /// The items that the source has from its primary; `None`: all items are copied.
+    replicas: Option<BTreeSet<(Kind, String)>>,
+    /// `None`: this is no move.
+    manifest: Option<manifest::Update>,
     report: Report,
 }
 
@@ -98,6 +105,8 @@ impl<'a> Import<'a> {
             secrets: BTreeMap::new(),
             refused_tokens: BTreeMap::new(),
             failed: BTreeSet::new(),
+            replicas: None,
+            manifest: None,
             report: Report::new(options.diff),
         };
         let desired = import.prepare()?;
@@ -105,7 +114,18 @@ impl<'a> Import<'a> {
         let copied = import.copy_all(&desired);
         let saved = import.save();
         copied.and(saved)?;
-        Ok(import.report.finish(&options.kinds()))
+        let code = import.report.finish(&options.kinds());
+        if let Some(mut manifest) = import.manifest {
+            let is_complete = code == ExitCode::SUCCESS || options.ignore_conflicts;
+            manifest.add_copies(&import.record, &import.existing, is_complete);
+            let head = Manifest {
+                items: Vec::new(),
+                has_acls: source.token.is_some(),
+                skips_shared: import.replicas.is_some(),
+            };
+            manifest.save(destination, head)?;
+        }
+        Ok(code)
     }
 
     /// Reads both ends completely, so that anything hidden stops the import before its first write.
@@ -115,6 +135,12 @@ impl<'a> Import<'a> {
         for kind in self.options.kinds() {
             desired.insert(kind, read(self.source, kind)?);
             self.existing.insert(kind, read(self.destination, kind)?);
+        }
+
+        if self.options.is_for_move {
+            let manifest = manifest::Update::begin(self.destination, &desired)?;
+            manifest.note_deletions(&mut self.record, &desired, &self.existing);
+            self.manifest = Some(manifest);
         }
 
         let named = if self.options.is_for_move {
@@ -159,6 +185,18 @@ impl<'a> Import<'a> {
             eprintln!("{}", cell(note));
         }
         self.refused_tokens = remarks.refused_tokens;
+        if let Some(primary) =
+            replicas::owner(self.source, self.destination, self.options.is_for_move)?
+        {
+            eprintln!(
+                "Policies, roles, global tokens and config entries are left out, because they come from {}.",
+                cell(&primary)
+            );
+            self.replicas = Some(replicas::keys(&desired));
+            // Without that record, every difference counts as a conflict.
+            let of_primary = Record::of_other(self.destination, &primary).unwrap_or_default();
+            self.failed = replicas::namesakes(&desired, &self.existing, &of_primary);
+        }
 
         if self.destination.token.is_some() {
             self.prepare_tokens(desired.entry(Kind::Token).or_default())?;
@@ -323,6 +361,13 @@ impl<'a> Import<'a> {
             item,
             replaces,
         } = write;
+        if self
+            .replicas
+            .as_ref()
+            .is_some_and(|replicas| replicas.contains(&(kind, key.to_owned())))
+        {
+            return false;
+        }
         if let Some(reason) = self.refused_tokens.get(key).filter(|_| kind == Kind::Token) {
             self.report.refused(kind, &item.name, reason);
             return false;
@@ -338,7 +383,9 @@ impl<'a> Import<'a> {
                 && replaces.is_none_or(|copy| copy.version != entry.destination)
         });
         if edited.is_some_and(|entry| {
-            replaces.is_none() || (entry.source == item.version && !is_anonymous)
+            replaces.is_none_or(|copy| {
+                entry.source == item.version && !is_anonymous && !item.equals(copy)
+            })
         }) {
             let done = if replaces.is_some() {
                 "changed"
@@ -362,6 +409,10 @@ impl<'a> Import<'a> {
             missing,
         ) {
             (Decision::Same, None) => {
+                // Both ends have made the same change, so the item is a plain copy again.
+                if let Some(copy) = replaces.filter(|_| edited.is_some()) {
+                    self.record.wrote(kind, key, item, &copy.version);
+                }
                 self.report.counts(kind).same += 1;
                 return false;
             }

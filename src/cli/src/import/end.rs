@@ -4,6 +4,7 @@
 //! proof therefore reads the token's rules.
 
 use causeway_api::documents::acl::{Link, Policy, Role, Token};
+use causeway_consul::moving::items::lacks_auth_methods;
 use causeway_proto::access::{
     Access, GLOBAL_MANAGEMENT, GLOBAL_MANAGEMENT_ID, Kind as Resource, Ruleset,
 };
@@ -101,7 +102,7 @@ impl<'a> End<'a> {
     }
 
     /// The error for a response that omits items or secrets.
-    pub(super) fn hidden(&self, path: &str) -> ImportError {
+    pub(crate) fn hidden(&self, path: &str) -> ImportError {
         ImportError::Hidden {
             end: self.name(),
             flag: self.flag,
@@ -136,17 +137,24 @@ impl<'a> End<'a> {
         Ok(rules)
     }
 
+    /// The primary datacenter of this end, if that is another one.
+    pub(crate) fn primary(&self) -> Result<Option<String>, ApiError> {
+        let agent = self.api.get("/v1/agent/self")?;
+        // Consul 1.8 has it only in the second place.
+        let mut places = ["Config", "DebugConfig"].into_iter();
+        let name = places.find_map(|place| agent[place]["PrimaryDatacenter"].as_str());
+        Ok(name
+            .map(str::to_lowercase)
+            .filter(|name| !name.is_empty() && *name != self.datacenter))
+    }
+
     /// Reads a list, and fails if the agent says that it omitted something.
     pub(crate) fn list(&self, path: &str) -> Result<Vec<Value>, ImportError> {
         let answer = self.api.request("GET", path, "")?;
         if answer.is_filtered {
             return Err(self.hidden(path));
         }
-        // A secondary of Consul that replicates no tokens has no auth methods and no binding rules.
-        if answer.code == 500
-            && String::from_utf8_lossy(&answer.body)
-                .contains("Token replication is required for auth methods")
-        {
+        if lacks_auth_methods(answer.code, &answer.body) {
             return Ok(Vec::new());
         }
         // A prefix without keys.

@@ -42,7 +42,7 @@ pub(crate) const OVERWRITE_SHARED: Flag = flag(
 pub(crate) const VALID_DATACENTER: Flag = flag(
     "valid-datacenter",
     "name",
-    "Datacenter in which imported permissions are valid; repeatable; * for all. Default: the destination, if it is one of several.",
+    "Datacenter in which imported permissions are valid; repeatable; * for all. Default: the destination, if it is one of several; in a move, the datacenters of Consul's federation.",
 );
 
 /// The text of the file that a flag names.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use causeway_consul::moving::items::indexes_of;
 use ring::digest::SHA256;
 use serde_json::Value;
 
@@ -86,8 +87,9 @@ pub(crate) struct Item {
     pub(crate) body: Value,
     /// The digest of the contents as they were read, before they were adapted to the destination.
     pub(super) version: String,
-    /// The modify index of a key, for check-and-set.
+    /// The index of its last change.
     pub(super) index: u64,
+    pub(super) create_index: u64,
     /// The reason why no flag lets `import` change this item at the destination.
     pub(super) protected: Option<&'static str>,
 }
@@ -100,8 +102,24 @@ impl Item {
             version: digest(&body),
             body,
             index: 0,
+            create_index: 0,
             protected: None,
         }
+    }
+
+    /// Takes the indexes from the item's entry in a list.
+    pub(super) fn listed_as(self, entry: &Value) -> Self {
+        let [create_index, index] = indexes_of(entry);
+        Self {
+            create_index,
+            index,
+            ..self
+        }
+    }
+
+    /// Whether the primary datacenter manages this item.
+    pub(super) fn is_shared(&self, kind: Kind) -> bool {
+        kind.is_shared() && self.body["Local"] != true
     }
 
     /// Whether both have the same contents, apart from empty fields, which one end may omit and the

@@ -55,11 +55,14 @@ fn policies(at: &End<'_>) -> Result<Vec<Item>, ImportError> {
             continue;
         }
         let whole = at.api.get(&format!("/v1/acl/policy/{id}"))?;
-        all.push(Item::new(
-            name,
-            id,
-            pick(&whole, &["Name", "Description", "Rules", "Datacenters"]),
-        ));
+        all.push(
+            Item::new(
+                name,
+                id,
+                pick(&whole, &["Name", "Description", "Rules", "Datacenters"]),
+            )
+            .listed_as(&listed),
+        );
     }
     Ok(all)
 }
@@ -113,6 +116,7 @@ fn roles(at: &End<'_>) -> Result<Vec<Item>, ImportError> {
             text(role, "ID"),
             with_grants(role, &["Name", "Description"]),
         )
+        .listed_as(role)
     };
     Ok(at.list("/v1/acl/roles")?.iter().map(read).collect())
 }
@@ -137,7 +141,7 @@ fn auth_methods(at: &End<'_>) -> Result<Vec<Item>, ImportError> {
             "TokenNameFormat",
             "Config",
         ];
-        all.push(Item::new(name.clone(), name, pick(&whole, &fields)));
+        all.push(Item::new(name.clone(), name, pick(&whole, &fields)).listed_as(&method));
     }
     Ok(all)
 }
@@ -159,7 +163,7 @@ fn binding_rules(at: &End<'_>) -> Result<Vec<Item>, ImportError> {
                 "Selector",
             ],
         );
-        Item::new(name.trim_end().to_owned(), text(rule, "ID"), body)
+        Item::new(name.trim_end().to_owned(), text(rule, "ID"), body).listed_as(rule)
     };
     Ok(at.list("/v1/acl/binding-rules")?.iter().map(read).collect())
 }
@@ -190,7 +194,7 @@ fn tokens(at: &End<'_>) -> Result<Vec<Item>, ImportError> {
         if let Some(expiry) = time::parse(&text(&body, "ExpirationTime")) {
             body["ExpirationTime"] = time::format(expiry - expiry % 1_000_000).into();
         }
-        all.push(Item::new(id.clone(), id, body));
+        all.push(Item::new(id.clone(), id, body).listed_as(&token));
     }
     Ok(all)
 }
@@ -280,7 +284,7 @@ fn queries(at: &End<'_>) -> Result<Vec<Item>, ImportError> {
             ),
             name => name,
         };
-        all.push(Item::new(name, text(&query, "ID"), body));
+        all.push(Item::new(name, text(&query, "ID"), body).listed_as(&query));
     }
     Ok(all)
 }
@@ -347,12 +351,13 @@ pub(super) fn config_kinds() -> impl Iterator<Item = &'static str> {
 fn config_entries(at: &End<'_>) -> Result<Vec<Item>, ImportError> {
     let mut all = Vec::new();
     for kind in config_kinds() {
-        for mut entry in entries_of(at, kind)? {
+        for listed in entries_of(at, kind)? {
+            let mut entry = listed.clone();
             if let Some(fields) = entry.as_object_mut() {
                 fields.retain(|name, _| !GENERATED.contains(&name.as_str()));
             }
             let name = format!("{kind}/{}", text(&entry, "Name"));
-            all.push(Item::new(name.clone(), name, without_unset(&entry)));
+            all.push(Item::new(name.clone(), name, without_unset(&entry)).listed_as(&listed));
         }
     }
     Ok(all)

@@ -57,11 +57,33 @@ impl Record {
         direction: &str,
         datacenter: &str,
     ) -> Result<Self, ImportError> {
+        Self::read(keeper, direction, datacenter, "")
+    }
+
+    /// Loads the record that another datacenter has of its own move or import.
+    pub(super) fn of_other(own: &End<'_>, datacenter: &str) -> Result<Self, ImportError> {
+        Self::read(
+            own,
+            "from",
+            datacenter,
+            &format!("&dc={}", escape(datacenter, false)),
+        )
+    }
+
+    fn read(
+        keeper: &End<'_>,
+        direction: &str,
+        datacenter: &str,
+        params: &str,
+    ) -> Result<Self, ImportError> {
         let mut record = Self {
             prefix: format!("{IMPORT_PREFIX}{direction}/{datacenter}/"),
             ..Self::default()
         };
-        for stored in keeper.list(&format!("/v1/kv/{}?recurse", escape(&record.prefix, true)))? {
+        for stored in keeper.list(&format!(
+            "/v1/kv/{}?recurse{params}",
+            escape(&record.prefix, true)
+        ))? {
             let key = text(&stored, "Key");
             let damaged = || ImportError::DamagedRecord(key.clone());
             let bytes = STANDARD
@@ -156,7 +178,7 @@ impl Record {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.entries.is_empty()
+        self.entries.keys().all(|id| id == SERVERS)
     }
 
     pub(super) fn get(&self, kind: Kind, key: &str) -> Option<&Entry> {
@@ -172,6 +194,17 @@ impl Record {
             destination: shown.to_owned(),
         };
         self.entries.insert(id(kind, key), entry);
+    }
+
+    /// Notes that the destination shows an item differently although nobody has written it, so that it
+    /// is compared and sent anew.
+    pub(super) fn shifted(&mut self, kind: Kind, key: &str, shown: &str) {
+        if let Some(entry) = self.entries.get_mut(&id(kind, key))
+            && entry.destination != shown
+        {
+            shown.clone_into(&mut entry.destination);
+            shown.clone_into(&mut entry.sent);
+        }
     }
 
     pub(super) fn deleted(&mut self, kind: Kind, key: &str) {

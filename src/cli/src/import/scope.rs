@@ -28,7 +28,17 @@ pub(super) fn of_move(
             vec![own.datacenter.clone()]
         } else {
             // In Consul, the permissions were valid in its whole WAN federation.
-            consul.api.read("/v1/catalog/datacenters")?
+            let theirs: Vec<String> = consul.api.read("/v1/catalog/datacenters")?;
+            if own
+                .api
+                .datacenters()?
+                .iter()
+                .all(|name| theirs.contains(name))
+            {
+                vec!["*".to_owned()]
+            } else {
+                theirs
+            }
         };
         scope.sort();
     }

@@ -11,6 +11,7 @@ use causeway_proto::name::{IMPORT_PREFIX, is_reserved_key};
 use causeway_util::{hcl, uuid};
 use serde_json::Value;
 
+use super::federation::others;
 use super::findings::{Findings, Topic};
 use crate::client::{ApiError, text};
 use crate::import::end::End;
@@ -42,14 +43,7 @@ pub(super) fn inspect(
     ] {
         step(consul, findings)?;
     }
-    let others = consul
-        .api
-        .read::<Vec<String>>("/v1/catalog/datacenters")?
-        .into_iter();
-    findings.extend(
-        Topic::OtherDatacenters,
-        others.filter(|name| !name.eq_ignore_ascii_case(&consul.datacenter)),
-    );
+    findings.extend(Topic::OtherDatacenters, others(consul)?);
     Ok(())
 }
 

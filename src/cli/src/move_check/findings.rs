@@ -25,6 +25,9 @@ pub(super) enum Topic {
     Windows,
     Refused,
     DefaultPolicy,
+    MissingDatacenters,
+    PrimaryFirst,
+    AgentsElsewhere,
     CloudJoin,
     InvalidConfiguration,
     ConfigurationWarnings,
@@ -72,6 +75,18 @@ impl Topic {
                 Blocker,
                 "A caller without a token would have other permissions on a switched machine. Change acl.default_policy in server.json of the new servers, and restart them.",
             ),
+            Self::MissingDatacenters => (
+                Blocker,
+                "Switched machines could not resolve the names of these datacenters of Consul. Give each of them new servers or a gateway first.",
+            ),
+            Self::PrimaryFirst => (
+                Blocker,
+                "Consul's primary datacenter owns the policies and the global tokens, and their replicas here may be old. Run `causeway move start` there first.",
+            ),
+            Self::AgentsElsewhere => (
+                Blocker,
+                "Consul agents in these datacenters would read a frozen catalog of this one, and their writes to it would be lost. Switch their machines first.",
+            ),
             Self::InvalidConfiguration => (
                 Blocker,
                 "Causeway does not start with this configuration. Correct it and check again, since further errors may follow.",
@@ -98,7 +113,7 @@ impl Topic {
             ),
             Self::OtherDatacenters => (
                 Note,
-                "Causeway does not join Consul's WAN gossip. Each of these datacenters needs a gateway until it is moved, and a check of its own.",
+                "Causeway does not join Consul's WAN gossip. Each of these datacenters needs a check of its own, and a started move or a gateway before any machine is switched.",
             ),
             Self::LargeValues => (
                 Unchecked,

@@ -284,6 +284,7 @@ options! {
     AUTOPILOT_REDUNDANCY_ZONE_TAG = "autopilot.redundancy_zone_tag", Text, "", None, Unsupported, "Enterprise: stored and shown; every server votes.";
     AUTOPILOT_UPGRADE_VERSION_TAG = "autopilot.upgrade_version_tag", Text, "", None, Unsupported, "Enterprise: stored and shown; servers are never moved for their version.";
     SESSION_TTL_MIN = "session_ttl_min", Duration, "10s", None, Used, "Minimum TTL of a session, 1ms to 24h.";
+    AWAIT_MOVE = "await_move", Flag, "false", None, Used, "Let other datacenters treat this one as unreachable until `causeway move start` has brought Consul's catalog. Set it on all new servers of a datacenter that moves.";
     SESSION_TTL_ONLY = "session_ttl_only", Flag, "false", None, Used, "Let only the TTL end a session, as the members of a quorum must: sessions need a TTL, `serfHealth` is dropped from them, other checks are refused, and a node that leaves or is replaced stays in the catalog while it has sessions. Set it on all servers.";
     DEFAULT_QUERY_TIME = "default_query_time", Duration, "300s", Some("default-query-time"), Used, "Wait of blocking queries to this agent that do not set `wait`.";
     MAX_QUERY_TIME = "max_query_time", Duration, "600s", Some("max-query-time"), Used, "Maximum wait of blocking queries to this agent; servers limit it to `600s`.";

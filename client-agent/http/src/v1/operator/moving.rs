@@ -83,5 +83,6 @@ pub(crate) async fn moving(call: &Call<'_>) -> Result<Reply, Failure> {
         obstacles: status.obstacles,
         failure: status.failure,
         held_ms: status.held_ms,
+        warnings: status.warnings,
     })
 }

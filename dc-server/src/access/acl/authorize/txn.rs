@@ -154,7 +154,7 @@ fn authorize_op(authorizer: &Authorizer, op: &Op, state: &State) -> Result<Acces
                     require(authorizer, Permission::Of(Kind::Key, key, Read))
                 }
                 "delete-tree" => require(authorizer, Permission::KeyTree(key)),
-                _ => require(authorizer, Permission::Of(Kind::Key, key, Write)),
+                _ => require(authorizer, super::to_write_key(key)),
             }
         }
         Some(op::Op::Node(op)) => {
