@@ -7,6 +7,9 @@ use causeway_proto::federation::v1::GatewayState;
 use super::network::end_of;
 use super::{Process, World};
 
+/// Gateways whose paths one check follows.
+const CALLERS_PER_CHECK: usize = 9;
+
 /// The incarnation and the version of a record.
 type Version = (u64, u64);
 /// The name and the identity of a datacenter, and the name of a gateway.
@@ -87,11 +90,13 @@ impl World {
         (seen, true)
     }
 
-    /// Checks that no call of a gateway goes in circles. The gateways take turns.
+    /// Checks that no call goes in circles. In a large federation, the gateways take turns.
     pub fn check_circles(&mut self) {
-        self.observed.followed = (self.observed.followed + 1) % self.gateways.len();
-        for other in &self.gateways {
-            self.follow(self.observed.followed, &other.plan.datacenter);
+        for _ in 0..self.gateways.len().min(CALLERS_PER_CHECK) {
+            self.observed.followed = (self.observed.followed + 1) % self.gateways.len();
+            for other in &self.gateways {
+                self.follow(self.observed.followed, &other.plan.datacenter);
+            }
         }
     }
 

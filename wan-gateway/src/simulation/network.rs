@@ -1,7 +1,7 @@
 //! A model of the connections between gateways.
 //!
 //! Messages arrive in order. Whatever was lost arrives with the next transmission that gets through.
-//! The datagrams of QUIC may be lost or overtake each other.
+//! The datagrams of QUIC may be lost or overtake each other. QUIC discards duplicates, so there are none.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;

@@ -13,18 +13,13 @@ use causeway_testkit::disturbance::assert_timely;
 const DATACENTERS: usize = 24;
 
 /// Starts a hub, `dc0`, and datacenters that know only its address.
-async fn start(are_reachable: bool) -> (Federation, Vec<TestDatacenter>) {
+async fn start() -> (Federation, Vec<TestDatacenter>) {
     let names: Vec<String> = (0..DATACENTERS).map(|n| format!("dc{n}")).collect();
     let federation = Federation::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
     let mut all = vec![federation.datacenter("dc0").start().await];
     for name in &names[1..] {
         let plan = federation.datacenter(name).dials(&[all[0].addr()]);
-        let plan = if are_reachable {
-            plan
-        } else {
-            plan.outbound_only()
-        };
-        all.push(plan.start().await);
+        all.push(plan.outbound_only().start().await);
     }
     for datacenter in &all {
         all_linked(datacenter, DATACENTERS - 1).await;
@@ -61,7 +56,7 @@ async fn clock_results(at: &TestDatacenter, requested: &str, subject: &str) -> V
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_spoke_has_one_link_and_reaches_all_others() {
     let _machine = exclusive_machine();
-    let (_federation, mut all) = start(false).await;
+    let (_federation, mut all) = start().await;
     // The first ones began in a small federation, with standbys and relayed links.
     until("one link each", || {
         all[1..].iter().all(|spoke| links(spoke) == 1)
@@ -112,35 +107,6 @@ async fn an_idle_spoke_has_one_link_and_reaches_all_others() {
     let is_idle = until("one link", || links(&all[5]) == 1);
     let outcome = tokio::time::timeout(TEST_TIMEOUT / 2, is_idle).await;
     outcome.expect("replication opened a standby");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_reachable_datacenter_is_measured_and_dialled_on_demand() {
-    let _machine = exclusive_machine();
-    let (_federation, all) = start(true).await;
-    // The first one began in a full mesh.
-    let caller = &all[1];
-    let measured = || {
-        let mut idle = others(caller).into_iter().filter(|s| s.links.is_empty());
-        idle.find(|s| s.path == "quic, when asked for" && s.rtt_us > 0)
-    };
-    let mut callee = None;
-    until("links that are not needed are closed", || {
-        callee = measured();
-        callee.is_some() && links(caller) < DATACENTERS / 2
-    })
-    .await;
-
-    let callee = name(&callee.unwrap());
-    let (by, _) = send_request(&caller.channel(), GET, &callee, "x")
-        .await
-        .unwrap();
-    assert_eq!(by, callee);
-    let gateway = format!("gw-{callee}");
-    until("a direct link with a standby", || {
-        caller.is_up(&gateway, "quic") && caller.is_up(&gateway, "tcp")
-    })
-    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -223,31 +189,4 @@ fn first_calls_wait_while_idle_links_change_to_tcp() {
         });
         futures::future::join_all(calls).await;
     });
-}
-
-/// All datacenters of a hub are linked again after it restarts.
-#[tokio::test(flavor = "multi_thread")]
-async fn all_are_back_after_the_hub_restarts() {
-    const COUNT: usize = 16;
-    let _crowd = exclusive_machine();
-    let names: Vec<String> = (0..=COUNT).map(|n| format!("dc{n}")).collect();
-    let federation = Federation::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
-    let dir = Dir::new();
-    let hub = federation
-        .datacenter("dc0")
-        .with(|c| c.advertise = vec!["127.0.0.1:1".into()]);
-    let hub = hub.with(|c| c.data_dir = Some(dir.0.clone())).start().await;
-    // All dial it at the same time, as after a power cut.
-    let plans = names[1..].iter().map(|name| {
-        federation
-            .datacenter(name)
-            .outbound_only()
-            .dials(&[hub.addr()])
-    });
-    let plans: Vec<Plan> = plans.collect();
-    let datacenters = futures::future::join_all(plans.iter().map(Plan::start)).await;
-    all_linked(&hub, COUNT).await;
-    let hub = hub.kill().await.start().await;
-    all_linked(&hub, COUNT).await;
-    answered(&datacenters[COUNT - 1], "dc0").await;
 }

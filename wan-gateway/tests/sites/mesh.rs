@@ -12,53 +12,6 @@ use causeway_proto::federation::v1::{DirectoryRequest, GatewayState, GatewayStat
 use causeway_proto::member::{Member, MemberStatus};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_datacenter_learns_of_another_through_a_third_and_dials_it() {
-    let federation = Federation::new(&["dc1", "dc2", "dc3"]);
-    let two = federation.datacenter("dc2").start().await;
-    let one = federation
-        .datacenter("dc1")
-        .dials(&[two.addr()])
-        .start()
-        .await;
-    let three = federation
-        .datacenter("dc3")
-        .dials(&[two.addr()])
-        .start()
-        .await;
-    one.linked("dc3").await;
-    three.linked("dc1").await;
-    assert_eq!(
-        send_request(&one.channel(), GET, "dc3", "x")
-            .await
-            .unwrap()
-            .0,
-        "dc3"
-    );
-    assert_eq!(
-        send_request(&three.channel(), GET, "dc1", "x")
-            .await
-            .unwrap()
-            .0,
-        "dc1"
-    );
-    // Once there is a direct link, the datacenter that introduced them is not needed any more.
-    until("a direct link", || {
-        ["quic", "tcp"].contains(&one.path("dc3").as_str())
-    })
-    .await;
-    two.kill().await;
-    one.state("dc2", Some(GatewayState::Unreachable), TEST_TIMEOUT)
-        .await;
-    assert_eq!(
-        send_request(&one.channel(), GET, "dc3", "x")
-            .await
-            .unwrap()
-            .0,
-        "dc3"
-    );
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn datacenters_that_cannot_be_dialled_are_known_and_unreachable_to_each_other() {
     let federation = Federation::new(&["dc1", "dc2", "dc3"]);
     // The datacenter in the middle does not relay either.

@@ -78,37 +78,6 @@ async fn spoke(federation: &Federation, datacenter: &str, peers: &[SocketAddr]) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn relayed_links_to_a_datacenter_with_several_gateways_last() {
-    let federation = Federation::new(&["dc1", "dc2", "dc3"]);
-    let hub = federation.datacenter("dc2").start().await;
-    let one = spoke(&federation, "dc1", &[hub.addr()]).await;
-    let names = ["a", "b", "c"];
-    let mut gateways = Vec::new();
-    for name in names {
-        let plan = federation
-            .datacenter("dc3")
-            .outbound_only()
-            .dials(&[hub.addr()]);
-        let plan = plan.with(|config| config.node_name = name.into());
-        gateways.push(plan.start().await);
-    }
-
-    // A surplus link is closed after a second, so these have outlived several such decisions.
-    until("dc1 has had a link to each gateway of dc3 for 5 s", || {
-        let statuses = one.gateway().statuses().borrow().clone();
-        names.iter().all(|name| {
-            let mut links = statuses.iter().flat_map(|status| &status.links);
-            links.any(|link| link.gateway == *name && link.state == "up" && link.age_ms >= 5000)
-        })
-    })
-    .await;
-    for gateway in &gateways {
-        asks(gateway, "dc1").await;
-    }
-    asks(&one, "dc3").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn two_spokes_are_linked_through_their_hub() {
     let federation = Federation::new(&["dc1", "dc2", "dc3"]);
     let two = federation.datacenter("dc2").start().await;
@@ -158,25 +127,6 @@ async fn two_spokes_are_linked_through_their_hub() {
         .await
         .unwrap();
     assert!(answer.1 == large);
-}
-
-/// The round trip of a relayed link covers the whole path.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_relayed_link_shows_its_whole_round_trip() {
-    let federation = Federation::new(&["dc1", "dc2", "dc3"]);
-    let two = federation.datacenter("dc2").start().await;
-    let left = Wan::to(two.addr()).await;
-    let right = Wan::to(two.addr()).await;
-    left.delay(ms(20), ms(0));
-    right.delay(ms(30), ms(0));
-    let one = spoke(&federation, "dc1", &[left.addr]).await;
-    let _three = spoke(&federation, "dc3", &[right.addr]).await;
-    path(&one, "dc3", "relay via dc2").await;
-    until("a round trip of both ways together", || {
-        status(&one, "dc3").rtt_us >= 95_000
-    })
-    .await;
-    asks(&one, "dc3").await;
 }
 
 /// A path through two relaying datacenters. Gateways can dial their neighbours only.
@@ -312,82 +262,6 @@ async fn a_path_that_becomes_dear_is_left() {
     let left = |c: &Candidate| c.via == "dc2" && !c.chosen && !c.reason.is_empty();
     shows(&one, "dc3", "why it is not by dc2", |s| {
         s.candidates.iter().any(left)
-    })
-    .await;
-}
-
-/// A new direct link takes over the calls and the relayed link closes. When the direct link fails,
-/// the relayed one returns.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_direct_link_wins() {
-    let federation = Federation::new(&["dc1", "dc2", "dc3"]);
-    let two = federation.datacenter("dc2").start().await;
-    let nowhere = |c: &mut causeway_gateway::Config| c.advertise = vec!["127.0.0.1:9".into()];
-    let three = federation
-        .datacenter("dc3")
-        .with(nowhere)
-        .dials(&[two.addr()])
-        .start()
-        .await;
-    let wan = Wan::to(three.addr()).await;
-    wan.blackout(true);
-    let one = spoke(&federation, "dc1", &[two.addr(), wan.addr]).await;
-    path(&one, "dc3", "relay via dc2").await;
-    asks(&one, "dc3").await;
-    wan.blackout(false);
-    path(&one, "dc3", "quic").await;
-    asks(&one, "dc3").await;
-    let relayed = |datacenter: &TestDatacenter, dc: &str| {
-        status(datacenter, dc)
-            .candidates
-            .iter()
-            .filter(|c| !c.gateway.is_empty() && !c.via.is_empty())
-            .count()
-    };
-    until("the relayed link goes", || {
-        relayed(&one, "dc3") + relayed(&three, "dc1") == 0
-    })
-    .await;
-    wan.blackout(true);
-    path(&one, "dc3", "relay via dc2").await;
-    asks(&one, "dc3").await;
-}
-
-/// When both ends dial a relayed link at once, one of the two links remains, and calls continue
-/// meanwhile.
-#[tokio::test(flavor = "multi_thread")]
-async fn many_spokes_on_one_hub_reach_each_other() {
-    let names = ["dc0", "dc1", "dc2", "dc3", "dc4", "dc5"];
-    let federation = Federation::new(&names);
-    let hub = federation.datacenter("dc0").start().await;
-    let mut spokes = Vec::new();
-    for name in &names[1..] {
-        spokes.push(spoke(&federation, name, &[hub.addr()]).await);
-    }
-    for from in &spokes {
-        for to in names
-            .iter()
-            .filter(|n| **n != "dc0" && **n != from.plan.config.datacenter)
-        {
-            path(from, to, "relay via dc0").await;
-            asks(from, to).await;
-        }
-    }
-    // No dial failed for good, and one link remains for each pair.
-    let links = |s: &TestDatacenter, dc: &str| {
-        status(s, dc)
-            .candidates
-            .iter()
-            .filter(|c| !c.gateway.is_empty())
-            .count()
-    };
-    until("one link for each pair", || {
-        spokes.iter().all(|s| {
-            names[1..]
-                .iter()
-                .filter(|n| **n != s.plan.config.datacenter)
-                .all(|n| links(s, n) == 1)
-        })
     })
     .await;
 }

@@ -8,6 +8,8 @@
     reason = "reads SEED and SEEDS, and says how long it took"
 )]
 
+mod paths;
+
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -521,6 +523,10 @@ fn a_call_opens_a_link_that_is_watched_closely_and_closed_when_idle() {
     // The condition is checked every quarter of a second.
     let ms = |n: u64| Duration::from_millis(n + 1);
 
+    let idle = world.gateways[1].status(&name).unwrap();
+    assert_eq!(idle.path, "quic, when asked for");
+    assert!(idle.rtt_us > 0);
+
     let began = world.now;
     assert_eq!(call(&mut world), Ok(callee));
     assert!(world.now - began < ms(500));
@@ -820,20 +826,4 @@ fn a_clone_takes_no_call_until_its_original_is_gone() {
             assert_eq!(world.call(caller, "dc03"), Ok(clone), "{}", world.at());
         }
     }
-}
-
-#[test]
-fn a_direct_link_over_tcp_replaces_the_relayed_one_after_a_cut() {
-    let mut world = at_rest(1, all_reachable(3), BTreeSet::new());
-    let takes = |path| move |w: &mut World| w.gateways[1].status("dc02").unwrap().path == path;
-    world.block_udp(1, 2, Duration::from_secs(600));
-    world.cut(1, 2, Duration::from_secs(20));
-    wait(&mut world, 20);
-    assert!(takes("relay via dc00")(&mut world));
-    expect(
-        &mut world,
-        "a direct link",
-        Duration::from_secs(3),
-        takes("tcp"),
-    );
 }
