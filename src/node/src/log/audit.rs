@@ -21,6 +21,11 @@ use super::stream::Stream;
 
 /// Capacity of the queue. Refusals may fill only half, since anybody can cause them.
 const MAX_QUEUED_BYTES: usize = 16 << 20;
+/// Lines are written together up to this size, which a pipe takes in one piece even after the note
+/// about a gap.
+const BATCH_BYTES: usize = 3968;
+/// The writer rests this long when it has caught up, so that it is not woken for each line.
+const REST: Duration = Duration::from_millis(5);
 /// Longest name or reason in a line. Clients choose them.
 const MAX_TEXT_CHARS: usize = 4200;
 /// Minimum interval between errors in the process's log.
@@ -71,7 +76,10 @@ pub(crate) fn start(settings: &Settings) -> Result<(), ConfigError> {
     thread
         .spawn(move || {
             loop {
-                queue.write_next(|line| output.write_all(line.as_bytes()));
+                queue.write_next(|lines| output.write_all(lines.as_bytes()));
+                if queue.state.lock().lines.is_empty() {
+                    std::thread::sleep(REST);
+                }
             }
         })
         .map_err(failed)?;
@@ -192,7 +200,7 @@ struct Queue {
 #[derive(Default)]
 struct QueueState {
     lines: VecDeque<String>,
-    /// Size of the lines, including the one that is being written.
+    /// Size of the lines, including those that are being written.
     bytes: usize,
     /// Lost lines that the file does not mention yet.
     lost: u64,
@@ -209,20 +217,28 @@ impl Queue {
         let mut state = self.state.lock();
         if state.bytes + line.len() > limit {
             drop(state);
-            return self.lose("the disk does not keep up");
+            return self.lose(1, "the disk does not keep up");
         }
         state.bytes += line.len();
         state.lines.push_back(line);
         self.filled.notify_one();
     }
 
-    /// Waits for a line and writes it, after a note about any lines that were lost.
+    /// Waits for lines and writes a batch of them, after a note about any lines that were lost.
     fn write_next(&self, write: impl FnOnce(&str) -> io::Result<()>) {
-        let (mut text, lost) = {
+        let (mut text, mut count) = (String::new(), 0);
+        let lost = {
             let mut state = self.state.lock();
             self.filled
                 .wait_while(&mut state, |state| state.lines.is_empty());
-            (state.lines.pop_front().unwrap_or_default(), state.lost)
+            while let Some(line) = state.lines.front()
+                && (count == 0 || text.len() + line.len() <= BATCH_BYTES)
+            {
+                text.push_str(line);
+                state.lines.pop_front();
+                count += 1;
+            }
+            state.lost
         };
         let size = text.len();
         if lost > 0 {
@@ -231,16 +247,16 @@ impl Queue {
         }
         match write(&text) {
             Ok(()) => self.state.lock().lost -= lost,
-            Err(error) => self.lose(&error.to_string()),
+            Err(error) => self.lose(count, &error.to_string()),
         }
         self.state.lock().bytes -= size;
         self.emptied.notify_all();
     }
 
-    fn lose(&self, error: &str) {
-        count_lost(1);
+    fn lose(&self, lines: u64, error: &str) {
+        count_lost(lines);
         let mut state = self.state.lock();
-        state.lost += 1;
+        state.lost += lines;
         if state
             .last_error
             .is_none_or(|at| at.elapsed() >= ERROR_INTERVAL)
@@ -285,11 +301,12 @@ mod tests {
     #[test]
     fn a_gap_is_noted_once_when_the_disk_has_room_again() {
         let queue = Queue::default();
-        for object in ["a", "b", "two\nlines", "d"] {
+        for object in ["a", "b"] {
             queue.push(record(object, Outcome::Ok));
         }
-        for _ in 0..2 {
-            queue.write_next(|_| Err(ErrorKind::StorageFull.into()));
+        queue.write_next(|_| Err(ErrorKind::StorageFull.into()));
+        for object in ["two\nlines", &"d".repeat(BATCH_BYTES)] {
+            queue.push(record(object, Outcome::Ok));
         }
         let lines = written(&queue);
         assert_eq!(lines[0]["Lines"], 2);

@@ -92,7 +92,7 @@ pub(super) fn is_same_file(first: &Metadata, second: &Metadata) -> bool {
     (first.dev(), first.ino()) == (second.dev(), second.ino())
 }
 
-/// The log file. Each write must be one line.
+/// The log file. Each write must be whole lines.
 #[derive(Debug)]
 pub struct LogFile {
     names: Names,
