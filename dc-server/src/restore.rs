@@ -62,12 +62,18 @@ pub(crate) async fn restore<F: Future<Output = Result<Outcome, Status>>>(
     is_dry_run: bool,
     write: impl Fn(Command) -> F,
 ) -> Result<RestoreReply, Status> {
+    let restored = store.state().restored_at();
     let _turn = if is_dry_run {
         None
     } else {
         Some(store.restore_turn.write().await)
     };
     let (before, now_ms) = (store.state(), with.now_ms);
+    if before.restored_at() != restored {
+        return Err(refused(
+            "another snapshot was restored meanwhile; check the data before you start again",
+        ));
+    }
     let live = Arc::clone(&before);
     let planned = tokio::task::spawn_blocking(move || {
         let mut bytes = saved;

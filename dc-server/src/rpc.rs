@@ -358,7 +358,13 @@ impl<L: Log> Handlers<L> {
             _ => false,
         };
         let _turn = if may_change_facts {
-            Some(self.store.restore_turn.read().await)
+            let restored = self.store.state().restored_at();
+            let turn = self.store.restore_turn.read().await;
+            // The command was made for the earlier state. The router repeats its call.
+            if self.store.state().restored_at() != restored {
+                return Err(Reason::Draining.status("a snapshot was just restored; retry"));
+            }
+            Some(turn)
         } else {
             None
         };

@@ -82,7 +82,7 @@ impl State {
         noted
             .hashes
             .drain(..noted.hashes.len().saturating_sub(MAX_NOTED));
-        Some(self.write_between_restores(NOTED_SECRETS, &noted))
+        Some(self.write_fact(NOTED_SECRETS, &noted))
     }
 
     /// Whether `federation create`, `join` or `rotate tokens` made a token. These commands give a

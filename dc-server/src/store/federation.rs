@@ -62,7 +62,7 @@ impl State {
     }
 
     /// The command that replaces such a record, unless it changes first.
-    pub(super) fn write_between_restores(&self, name: &str, value: &impl Message) -> Command {
+    pub(super) fn write_fact(&self, name: &str, value: &impl Message) -> Command {
         let request = ApplyRequest {
             verb: Verb::Cas.into(),
             key: format!("{FEDERATION_PREFIX}{name}"),

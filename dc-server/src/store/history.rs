@@ -202,7 +202,7 @@ impl State {
 
     /// The command that replaces the history, unless it changes first.
     pub(crate) fn write_history(&self, history: &History) -> Command {
-        self.write_between_restores(HISTORY, history)
+        self.write_fact(HISTORY, history)
     }
 
     /// The progress of a list. A promotion voids the position: the operator chose the new source.
@@ -220,7 +220,7 @@ impl State {
 
     /// The command that stores the progress of a list.
     pub(crate) fn write_progress(&self, progress: &Progress) -> Command {
-        self.write_between_restores(&format!("{POSITIONS}{}", progress.list), progress)
+        self.write_fact(&format!("{POSITIONS}{}", progress.list), progress)
     }
 
     /// Whether the promoted primary is known to have taken over once. It does so before anybody else

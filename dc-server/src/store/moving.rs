@@ -62,7 +62,7 @@ impl State {
 
     /// The command that records their end.
     pub(crate) fn end_move_delays(&self) -> causeway_proto::command::Command {
-        self.write_between_restores(DELAYS_OVER, &self.moving().map_or(0, |it| it.finished_at))
+        self.write_fact(DELAYS_OVER, &self.moving().map_or(0, |it| it.finished_at))
     }
 
     /// The record of the move; `None`: none was started, or it was aborted.
