@@ -214,10 +214,16 @@ fn what_was_saved_comes_back() {
         node.put("/v1/agent/reload", "").ok().unwrap();
     }
 
-    let restored = outcome(&run(
+    let output = run(
         agent,
         &["snapshot", "restore", "-datacenter=dc2", &file("a.snap")],
-    ));
+    );
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        said.contains("has the data of dc1, and not of dc2"),
+        "{said}"
+    );
+    let restored = outcome(&output);
     assert_eq!(restored, (true, "Restored snapshot\n".to_owned()));
     everywhere(&federation, "dc2", "kept", Some("before"));
     let put = federation.agent("dc2").put("/v1/kv/kept", "on").ok();

@@ -10,6 +10,7 @@ use causeway_proto::name::STARTUP_SNAPSHOT_FILE;
 use causeway_util::files;
 
 use super::{describe, origin, read};
+use crate::args::printable::cell;
 use crate::args::{Input, columns, fail, print_out};
 use crate::client;
 
@@ -37,6 +38,7 @@ pub(super) fn run(input: &Input) -> ExitCode {
     }
 
     client::run(input, "Error restoring snapshot", |api| {
+        warn_of_other_origin(input, api, &bytes);
         if is_dry_run {
             let answer = api.request(
                 "PUT",
@@ -73,6 +75,29 @@ pub(super) fn run(input: &Input) -> ExitCode {
         }
         Ok(ExitCode::SUCCESS)
     })
+}
+
+/// Servers accept another datacenter's snapshot unless others replicate them, since programs copy
+/// production into test clusters. The restore itself reports a damaged file or a missing agent.
+fn warn_of_other_origin(input: &Input, api: &client::Api, bytes: &[u8]) {
+    let Ok((meta, state)) = archive::unpack_ours(bytes) else {
+        return;
+    };
+    let [(_, saved_in), ..] = origin(&meta, &state);
+    let named = input.value("datacenter").filter(|name| !name.is_empty());
+    let target = named
+        .map(str::to_owned)
+        .or_else(|| Some(api.agent_config().ok()?.datacenter));
+    if let Some(target) = target
+        && !saved_in.is_empty()
+        && !saved_in.eq_ignore_ascii_case(&target)
+    {
+        eprintln!(
+            "Warning: this snapshot has the data of {}, and not of {}.",
+            cell(&saved_in),
+            cell(&target)
+        );
+    }
 }
 
 fn summary(summary: &RestoreSummary) -> String {
