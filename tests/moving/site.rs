@@ -148,7 +148,10 @@ impl Site {
             Self::create_tokens(server);
         } else {
             until(server, "/v1/acl/replication", ROOT, |it| {
-                it["ReplicatedTokenIndex"].as_u64() > Some(0)
+                // The policies may arrive after the tokens.
+                ["ReplicatedIndex", "ReplicatedTokenIndex"]
+                    .iter()
+                    .all(|list| it[list].as_u64() > Some(0))
             });
         }
 
