@@ -62,11 +62,23 @@ pub(crate) async fn restore<F: Future<Output = Result<Outcome, Status>>>(
     is_dry_run: bool,
     write: impl Fn(Command) -> F,
 ) -> Result<RestoreReply, Status> {
+    let id = format!("{:032x}", rand::random::<u128>());
     let restored = store.state().restored_at();
     let _turn = if is_dry_run {
         None
     } else {
-        Some(store.restore_turn.write().await)
+        let turn = store.restore_turn.write().await;
+        // A writer whose caller has left gives up its turn before its entry is applied. This entry
+        // comes after all such ones, and the store refuses it.
+        let barrier = RestoreRequest {
+            id: id.clone(),
+            offset: u64::MAX,
+            ..RestoreRequest::default()
+        };
+        match write(Command::Restore(barrier)).await {
+            Err(status) if Reason::from_status(&status) != Reason::Refused => return Err(status),
+            _ => Some(turn),
+        }
     };
     let (before, now_ms) = (store.state(), with.now_ms);
     if before.restored_at() != restored {
@@ -96,7 +108,6 @@ pub(crate) async fn restore<F: Future<Output = Result<Outcome, Status>>>(
         return Ok(reply);
     }
 
-    let id = format!("{:032x}", rand::random::<u128>());
     for (offset, chunk) in (0..)
         .step_by(MAX_CHUNK_BYTES)
         .zip(bytes.chunks(MAX_CHUNK_BYTES))
@@ -126,4 +137,42 @@ pub(crate) async fn restore<F: Future<Output = Result<Outcome, Status>>>(
         })?;
     }
     Ok(reply)
+}
+
+#[cfg(test)]
+mod tests {
+    use causeway_proto::command;
+    use causeway_proto::kv::{ApplyRequest, Verb};
+    use causeway_proto::name::FEDERATION_PREFIX;
+    use parking_lot::Mutex;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_removal_whose_caller_has_left_before_it_was_applied_is_kept() {
+        let store = Store::of("dc1");
+        let mut saved = Vec::new();
+        Store::write_snapshot(&store.state(), &mut saved).unwrap();
+        let key = format!("{FEDERATION_PREFIX}sites/dc2");
+        let in_the_log = Mutex::new(Some(Command::Kv(ApplyRequest {
+            verb: Verb::Set.into(),
+            key: key.clone(),
+            ..ApplyRequest::default()
+        })));
+        let write = |next| {
+            for entry in in_the_log.lock().take().into_iter().chain([next]) {
+                let entry = command::Command {
+                    call: None,
+                    command: Some(entry),
+                };
+                store.apply(store.state().index() + 1, &entry);
+            }
+            std::future::ready(Ok(Outcome::default()))
+        };
+
+        restore(&store, saved, Circumstances::default(), false, write)
+            .await
+            .unwrap();
+        assert_eq!(store.state().federation_list(&key).0.len(), 1);
+    }
 }
