@@ -95,9 +95,11 @@ impl Primary {
     }
 
     async fn announce_forever(&self, record: &PrimaryRecord, job: &Job) {
+        let began = Instant::now();
+        // The times at which the datacenters that have answered are asked again.
         let mut answered: BTreeMap<String, Instant> = BTreeMap::new();
         loop {
-            answered.retain(|_, at| at.elapsed() < RECHECK_INTERVAL);
+            answered.retain(|_, at| Instant::now() < *at);
             let listed = match self.source() {
                 // A primary that has lost its data must not take over a second time.
                 Some(_) if self.parts.store.state().is_promotion_complete() => Ok(Vec::new()),
@@ -126,7 +128,7 @@ impl Primary {
             while let Some((datacenter, result)) = results.next().await {
                 let Err(status) = result else {
                     self.refusals.lock().remove(&datacenter);
-                    answered.insert(datacenter, Instant::now());
+                    answered.insert(datacenter, Instant::now() + RECHECK_INTERVAL);
                     continue;
                 };
                 let error = status.message();
@@ -148,7 +150,9 @@ impl Primary {
                             "a datacenter does not accept the new primary"
                         );
                     }
-                    answered.insert(datacenter, Instant::now());
+                    // A refusal fails the verdict, and one that comes soon after a promotion seldom lasts.
+                    let delay = RECHECK_INTERVAL.min(began.elapsed() / 4);
+                    answered.insert(datacenter, Instant::now() + delay);
                 }
             }
 
