@@ -248,7 +248,7 @@ impl Continuity {
         let is_of_primary = progress.term.is_some();
 
         if let Some(position) = &progress.position
-            && let Err(divergence) = history.continues(position, index)
+            && let Err(divergence) = history.admits(progress, index)
         {
             if let Some(leadership) = self.leadership.lock().as_mut()
                 && leadership.epoch == position.epoch
@@ -323,15 +323,9 @@ impl Continuity {
     /// datacenter may ask that, so the refusal leaves no trace.
     fn may_vouch(&self, progress: &Progress) -> Result<(), Status> {
         let state = self.store.state();
-        let check = |position| {
-            state
-                .history()
-                .continues(position, state.replicated_index())
-        };
-        progress
-            .position
-            .iter()
-            .try_for_each(check)
+        state
+            .history()
+            .admits(progress, state.replicated_index())
             .map_err(|divergence| hold(explain(state.datacenter(), divergence, true)))
     }
 
@@ -349,9 +343,7 @@ impl Continuity {
         let state = self.store.state();
         let history = state.history();
         let holder = |datacenter: &String, progress: &Progress| {
-            let divergence = history
-                .continues(progress.position.as_ref()?, state.replicated_index())
-                .err()?;
+            let divergence = history.admits(progress, state.replicated_index()).err()?;
             let is_current = progress
                 .term
                 .is_none_or(|term| term >= state.primary_term());

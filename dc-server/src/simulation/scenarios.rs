@@ -2,12 +2,15 @@
 
 use std::ops::Range;
 
+use super::operator::perform;
 use super::plan::Action::{
-    self, Duplicate, Force, HandOver, Partition, Restore, RestoreForeign, Revoke, RollBack, Rotate,
-    Wipe, Write,
+    self, Duplicate, Force, HandOver, Partition, Rebuild, Restore, RestoreForeign, Revoke,
+    RollBack, Rotate, Wipe, Write,
 };
 use super::plan::Step;
-use super::{BRANCH, FOUNDER, STANDBY, run};
+use super::promises::primary_of;
+use super::world::{World, pause};
+use super::{BRANCH, FOUNDED, FOUNDER, STANDBY, run};
 
 /// Runs the actions once for each of these times, in milliseconds.
 fn sweep<const N: usize>(
@@ -94,4 +97,61 @@ fn a_restore_overwrites_no_revocation_that_its_datacenter_is_replicating() {
             [(100, Revoke(STANDBY)), (time, Restore(STANDBY))]
         });
     }
+}
+
+#[test]
+fn replicas_do_not_follow_a_restore_from_before_the_handover() {
+    for seed in 1..4 {
+        sweep(seed, 100..110, |time| {
+            [
+                (
+                    60,
+                    HandOver {
+                        at: FOUNDER,
+                        to: STANDBY,
+                    },
+                ),
+                (time + 90, Write(STANDBY)),
+                (time + 175, Rebuild(STANDBY)),
+            ]
+        });
+    }
+}
+
+#[test]
+fn a_datacenter_that_refused_a_promotion_is_no_longer_reported_soon_after_it_follows() {
+    let within = async |seconds: u64, condition: &dyn Fn() -> bool| {
+        for _ in 0..10 * seconds {
+            pause(100).await;
+            if condition() {
+                return true;
+            }
+        }
+        false
+    };
+    let scenario = async |world: &World| {
+        let is_reported = || world.server(STANDBY).primary.dissent().is_some();
+        let cut = Partition {
+            dc: FOUNDER,
+            from: None,
+            ms: 5000,
+        };
+        let promote = async {
+            // An empty branch cannot verify the promotion, and learns of it from the old primary.
+            perform(world, Wipe(BRANCH)).await;
+            perform(
+                world,
+                Force {
+                    at: STANDBY,
+                    to: STANDBY,
+                },
+            )
+            .await;
+            assert!(within(2, &is_reported).await);
+        };
+        futures::future::join(perform(world, cut), promote).await;
+        assert!(within(10, &|| primary_of(&world.server(BRANCH).state()) == STANDBY).await);
+        assert!(within(6, &|| !is_reported()).await);
+    };
+    World::run(1, false, FOUNDED[0].clone(), scenario).unwrap();
 }

@@ -38,6 +38,9 @@ pub(crate) struct History {
     /// The oldest comes first.
     #[prost(message, repeated, tag = "4")]
     epochs: Vec<Epoch>,
+    /// The term of the primary that the data knew of after its last restore.
+    #[prost(uint64, tag = "5")]
+    pub(crate) restored_term: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -87,6 +90,8 @@ pub(crate) enum Divergence {
     OtherData,
     #[error("has gone back to older data without a restore")]
     OlderData,
+    #[error("was restored from a snapshot that is older than its promotion")]
+    BeforePromotion,
 }
 
 impl History {
@@ -142,6 +147,20 @@ impl History {
 
         let is_contained = self.generation == replica.generation && self.contains(replica, index);
         is_contained.then_some(()).ok_or(Divergence::OlderData)
+    }
+
+    /// As [`Self::continues`], for one list. A restore that did not know of the source's promotion
+    /// was that of a secondary, so no operator has chosen it for the primary's lists.
+    pub(crate) fn admits(&self, progress: &Progress, index: u64) -> Result<(), Divergence> {
+        let Some(replica) = &progress.position else {
+            return Ok(());
+        };
+        self.continues(replica, index)?;
+        let is_restored = (self.accepted..self.generation).contains(&replica.generation);
+        if is_restored && progress.term.is_some_and(|term| term > self.restored_term) {
+            return Err(Divergence::BeforePromotion);
+        }
+        Ok(())
     }
 
     /// Whether a source that is at this index has passed through a position.

@@ -309,7 +309,8 @@ fn merge_facts(
         }
     }
 
-    let history = next_history(live.history(), saved, relation, with);
+    let mut history = next_history(live.history(), saved, relation, with);
+    history.restored_term = new.primary_term();
     if !history.identity.is_empty() {
         let entry = kv::Entry {
             key: format!("{FEDERATION_PREFIX}{HISTORY}"),
