@@ -238,6 +238,7 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
             .into_iter()
             .chain(encryption.warnings)
             .chain(script_checks_warning(s))
+            .chain(standby_warning(s, server))
             .chain(bootstrap_warning(s, server)),
     );
     for warning in warnings {
@@ -321,6 +322,16 @@ fn bootstrap(s: &Settings, server: bool) -> Result<(bool, usize), ConfigError> {
 fn bootstrap_warning(s: &Settings, server: bool) -> Option<String> {
     let text = "has no effect without \"server\": true";
     (s.bool(&t::BOOTSTRAP) && !server).then(|| s.error(&t::BOOTSTRAP, text).to_string())
+}
+
+/// Warns of a standby as release 0.3.0 generated it: a secondary with the CA key and no secrets.
+fn standby_warning(s: &Settings, server: bool) -> Option<String> {
+    let primary = s.optional_string(&t::PRIMARY_DATACENTER)?;
+    s.optional_string(&t::GATEWAY_CA_KEY_FILE)?;
+    let is_secondary = !primary.eq_ignore_ascii_case(&s.string(&t::DATACENTER));
+    let text = "makes this datacenter a standby, but a promotion by force would leave it without the secrets of tokens; list it and the primary in \"acl.standby_datacenters\" on the servers of both";
+    (server && is_secondary && s.bool(&t::ACL_ENABLED) && !s.is_set(&t::ACL_STANDBY_DATACENTERS))
+        .then(|| s.error(&t::GATEWAY_CA_KEY_FILE, text).to_string())
 }
 
 /// Warns if any client of the HTTP API can run commands.

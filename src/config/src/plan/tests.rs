@@ -443,3 +443,23 @@ fn gateways() {
         "{error}"
     );
 }
+
+#[test]
+fn a_standby_without_the_secrets_of_tokens_is_a_warning() {
+    for (datacenter, standbys, is_warned) in [
+        ("dc2", "", true),
+        ("dc2", r#","standby_datacenters":["dc1","dc2"]"#, false),
+        ("dc1", "", false),
+    ] {
+        let plan = plan_of(&format!(
+            r#"{{"data_dir":"/d","bind_addr":"127.0.0.1","server":true,"datacenter":"{datacenter}","primary_datacenter":"dc1",
+                "gateway":{{"enabled":false,"ca_key_file":"key"}},"acl":{{"enabled":true{standbys}}}}}"#
+        ));
+        let warnings = plan.unwrap().settings.warnings().join("\n");
+        assert_eq!(
+            warnings.contains("acl.standby_datacenters"),
+            is_warned,
+            "{warnings}"
+        );
+    }
+}
