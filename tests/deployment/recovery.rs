@@ -61,9 +61,15 @@ fn replicas_hold_against_an_empty_primary_until_it_is_accepted() {
 
     until("the list of losses", || {
         let listed = world.run("dc1", &code_block("accept-preview")).unwrap_err();
-        ["service-resolver/kept", "keys shared/", &token.accessor]
-            .iter()
-            .try_for_each(|name| contains(&listed, name))
+        let generated_again = r#"token "dc2-replication""#;
+        [
+            "service-resolver/kept",
+            "keys shared/",
+            &token.accessor,
+            generated_again,
+        ]
+        .iter()
+        .try_for_each(|name| contains(&listed, name))
     });
     world.assert_replicas_are_whole();
 

@@ -32,13 +32,11 @@ pub enum ApiError {
     #[error("{0}")]
     Settings(String),
     /// No response.
-    #[error(
-        "cannot reach the agent at {addr}: {reason}; is it running? set -http-addr or CONSUL_HTTP_ADDR to use another"
-    )]
+    #[error("cannot reach the agent at {addr}: {reason}")]
     Unreachable {
         /// Address of the agent.
         addr: String,
-        /// The cause.
+        /// The cause, and what to do.
         reason: String,
     },
     /// An error response. Worded like Consul's client, since scripts match on it.
@@ -511,6 +509,13 @@ impl Api {
     }
 
     fn unreachable(&self, reason: impl std::fmt::Display) -> ApiError {
+        self.advise(format!(
+            "{reason}; is it running? set -http-addr or CONSUL_HTTP_ADDR to use another"
+        ))
+    }
+
+    /// As [`Self::unreachable`], for a reason that ends with advice of its own.
+    fn advise(&self, reason: impl std::fmt::Display) -> ApiError {
         ApiError::Unreachable {
             addr: self.shown.clone(),
             reason: reason.to_string(),
@@ -557,11 +562,7 @@ impl Api {
                             .connect(name, stream)
                             .await
                             .map_err(|e| {
-                                if speaks_no_tls(&e) {
-                                    fail(&NO_TLS)
-                                } else {
-                                    fail(&e)
-                                }
+                                handshake_advice(&e).map_or_else(|| fail(&e), |it| self.advise(it))
                             })?;
                         self.send(stream, request).await
                     }
@@ -584,7 +585,7 @@ impl Api {
             match self.tls {
                 // The alert arrives after the handshake, and may be lost when the agent closes the
                 // connection.
-                Some(_) => self.unreachable(format!("{cause}: {}", certificate_advice(&e))),
+                Some(_) => self.advise(format!("{cause}: {}", certificate_advice(&e))),
                 None => self.unreachable(e),
             }
         })
@@ -616,17 +617,17 @@ fn certificate_advice(error: &(dyn std::error::Error + 'static)) -> &'static str
     }
 }
 
-/// Whether the response was not TLS.
-fn speaks_no_tls(error: &std::io::Error) -> bool {
-    let cause = error
-        .get_ref()
-        .and_then(|inner| inner.downcast_ref::<rustls::Error>());
-    matches!(
-        cause,
-        Some(rustls::Error::InvalidMessage(
-            rustls::InvalidMessage::InvalidContentType
-        ))
-    )
+/// Explains a handshake that failed although the agent answered.
+fn handshake_advice(error: &std::io::Error) -> Option<String> {
+    match error.get_ref()?.downcast_ref()? {
+        rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType) => {
+            Some(NO_TLS.to_owned())
+        }
+        rustls::Error::InvalidCertificate(_) => Some(format!(
+            "{error}; check that the agent's certificate is current, comes from the CA in -ca-file (CONSUL_CACERT), and names this address or -tls-server-name"
+        )),
+        _ => None,
+    }
 }
 
 /// A response with a streamed body.

@@ -517,7 +517,7 @@ fn uplink(dialled: &[DialResult], linked: &BTreeSet<String>) -> Option<Finding> 
 }
 
 /// Advice at the end of a conflict between two datacenters of one name.
-pub(crate) const RENAME_ADVICE: &str = "Give one of them another name, or stop it";
+pub(crate) const RENAME_ADVICE: &str = "If it was just rebuilt, wait a few seconds; otherwise give one of the two another name, or stop it";
 const NAME_TAKEN_ADVICE: &str = "give one of the two datacenters another name, or stop it; this check passes within two minutes after that. If the datacenter was just rebuilt, wait a few seconds instead";
 /// Advice at the end of a conflict between two processes of one gateway.
 pub(crate) const CLONE_ADVICE: &str = "Stop the copy, and delete its data directory";

@@ -2,6 +2,7 @@
 //! the role of the primary datacenter. `federation accept` ends a hold of replicas. Consul has no such
 //! commands.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -123,6 +124,42 @@ fn writes(all: &[LostWrite]) -> String {
     )
 }
 
+/// The losses of an acceptance. An empty primary generates its tokens and policies again, and these
+/// pairs of an addition and a deletion would bury the other losses in the table.
+fn accepted_losses(all: &[LostWrite]) -> String {
+    let mut by_name: BTreeMap<_, Vec<&LostWrite>> = BTreeMap::new();
+    for it in all {
+        let name = match it.name.split_once(' ') {
+            Some((_accessor, description)) if it.kind == "token" => description,
+            _ => &it.name,
+        };
+        by_name
+            .entry((&it.datacenter, &it.kind, name))
+            .or_default()
+            .push(it);
+    }
+
+    let (mut lost, mut replaced) = (Vec::new(), Vec::new());
+    for ((_, kind, name), changes) in by_name {
+        let has = |change: &str| changes.iter().any(|it| it.change == change);
+        if changes.len() == 2 && has("added") && has("deleted") {
+            replaced.push(format!("{kind} {name:?}"));
+        } else {
+            lost.extend(changes.into_iter().cloned());
+        }
+    }
+    replaced.sort();
+    replaced.dedup();
+    if replaced.is_empty() {
+        return writes(&lost);
+    }
+    format!(
+        "{}These are replaced by this datacenter's items of the same name, whose rules or secrets may differ: {}.\n",
+        writes(&lost),
+        replaced.join(", ")
+    )
+}
+
 fn views(all: &[PrimaryView]) -> String {
     let head = ["Datacenter", "Primary", "Move", "Problem"]
         .map(str::to_owned)
@@ -208,7 +245,7 @@ fn accept(input: &Input) -> ExitCode {
     };
     client::run(input, "Error accepting this datacenter's data", |api| {
         let (accepted, is_refused) = request_change(api, &format!("{PATH}?accept-source{switch}"))?;
-        let losses = writes(&accepted.losses);
+        let losses = accepted_losses(&accepted.losses);
         if is_refused {
             return Ok(fail(&format!(
                 "Nothing was changed. The replicas have these changes, which this datacenter lacks:\n{losses}To undo them in all datacenters, add -accept-loss."
