@@ -1,4 +1,4 @@
-//! The list of intended differences from Consul; `docs/differences.md` is generated from it.
+//! The list of intended differences from Consul; `docs/reference/differences.md` is generated from it.
 //!
 //! A script step refers to a [`Difference`] and has the responses of both products. A general
 //! difference affects so many responses that `client.rs` normalizes it everywhere instead. A
@@ -157,7 +157,7 @@ const DESIGNS: &[Design] = &[
     design(Area::Agents, "`serf_lan_allowed_cidrs`", "The list applies to the source addresses of packets and connections. It does not apply to members that other members report"),
     design(Area::Agents, "Certificates", "The name in a certificate is verified on every connection, so `verify_server_hostname` has no effect. Clocks may differ by up to an hour"),
     design(Area::Agents, "`auto_encrypt`", "An agent finds the servers by gossip, proves that it knows the gossip key, and receives a certificate. The servers create a separate CA for these certificates, and store it in the Raft log and in snapshots. That CA is never trusted for a server or gateway. `auto_config` is rejected"),
-    design(Area::Dns, "Encryption", "Agents serve [DNS over TLS, HTTPS and QUIC](dns.md), and can query recursors over TLS and HTTPS. Consul supports only unencrypted DNS"),
+    design(Area::Dns, "Encryption", "Agents serve [DNS over TLS, HTTPS and QUIC](../dns.md), and can query recursors over TLS and HTTPS. Consul supports only unencrypted DNS"),
     design(Area::Dns, "An agent that is cut off", "The agent returns its last answer for names that it knows. For other names it returns SERVFAIL, as Consul does"),
     design(Area::Dns, "UDP clients outside `dns_config.udp_trusted`", "An answer is truncated if it is more than ten times as large as the query, if it exceeds 500 answers per second to one /24 or /56 network, if it is larger than 1232 bytes, or if the query has the type ANY. With a DNS cookie, only the limit of 1232 bytes applies. See `causeway reference dns`"),
     design(Area::Dns, "TCP", "An agent accepts 512 connections, and 128 from one public address. At either limit, it closes the connection that has been idle longest. The settings are `dns_config.tcp_max_connections`, `tcp_max_connections_per_client` and `tcp_idle_timeout`"),
@@ -178,7 +178,7 @@ const DESIGNS: &[Design] = &[
     design(Area::Http, "`?cached`", "A cached response of `catalog/datacenters` is at most 3 s old. With `max-age=0`, any cached list is read from the servers again"),
     design(Area::Http, "Service mesh", "There is no service mesh. `catalog/connect`, `connect/intentions`, `discovery-chain` and `connect/ca/roots` respond as Consul does with an empty mesh, so that Consul's UI and clients work. The root certificate signs nothing. Changes are rejected with an error that names the feature. The `Connect` and `Proxy` fields of a service are accepted but not stored, with a notice in the header `X-Causeway-Notice` and in the log"),
     design(Area::Http, "Cluster peering", "Every linked datacenter acts as a peer, so `?peer=dc2`, `web.service.dc2.peer.consul` and `/v1/peerings` work. Use `causeway federation` to link datacenters"),
-    design(Area::Http, "`Subsets`, `DefaultSubset`, `Redirect` and `Failover` of a `service-resolver`", "These fields apply to [DNS, `/v1/health/service` and connections](resolving.md) instead of proxies. Namespaces, partitions and sameness groups are rejected"),
+    design(Area::Http, "`Subsets`, `DefaultSubset`, `Redirect` and `Failover` of a `service-resolver`", "These fields apply to [DNS, `/v1/health/service` and connections](../resolving.md) instead of proxies. Namespaces, partitions and sameness groups are rejected"),
     design(Area::Http, "Config entries of the mesh", "`service-defaults`, `proxy-defaults`, `service-intentions` and the other kinds are stored and returned without validation, and have no effect. A write says so in the header `X-Causeway-Notice`, in the output of `config write` and in the agent's log. The proxy settings of a `service-resolver` get the same notice"),
     design(Area::Commands, "Flags without effect", "Causeway rejects these flags, which Consul ignores: `-modify-index` without `-cas`; `kv put -session` without `-acquire` or `-release`; `kv get -separator` without `-keys`; and a remote `-datacenter` for `services register`, `services deregister`, `acl set-agent-token`, `catalog datacenters` and `watch -type event`"),
 ];

@@ -401,16 +401,17 @@ pub fn anonymous(text: &str) -> String {
     out
 }
 
-/// `docs/differences.md` is generated from the list.
+/// `docs/reference/differences.md` is generated from the list.
 #[test]
 fn the_docs_show_every_difference() {
-    let page =
-        fs::read_to_string(PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("docs/differences.md"))
-            .unwrap();
+    let page = fs::read_to_string(
+        PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("docs/reference/differences.md"),
+    )
+    .unwrap();
     let expected = differences::page();
     assert!(
         page.starts_with(&expected),
-        "docs/differences.md is to begin so:\n\n{expected}"
+        "docs/reference/differences.md is to begin so:\n\n{expected}"
     );
 }
 

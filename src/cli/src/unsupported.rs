@@ -28,7 +28,7 @@ refused! {
 
 fn mesh(_: &Input) -> ExitCode {
     eprintln!(
-        "The service mesh (connect, intentions) is not in this product: services are found, not proxied. See docs/differences.md."
+        "The service mesh (connect, intentions) is not in this product: services are found, not proxied. See docs/reference/differences.md."
     );
     ExitCode::FAILURE
 }
