@@ -69,10 +69,10 @@ while read -r executable; do
   tests[${name#causeway_}]=$(realpath "$executable")
 done < <(sed -n 's/^ *Executable .*(\(.*\))$/\1/p' <<<"$built")
 
-missed=()
-for line in "${asked[@]}"; do
-  read -r name where test with <<<"$line"
-  log=$here/target/mutations-$name.log
+try() {
+  local name where test with log says said
+  read -r name where test with <<<"${asked[$1]}"
+  log=$here/target/mutations-$name-$1.log
   says=$(sed -n 's/^it says: //p' "$here/tests/mutations/$name.patch")
   # shellcheck disable=SC2086  # several variables
   env BROKEN="$name" $with "${tests[$where]}" --include-ignored --exact "$test" >"$log" 2>&1 </dev/null
@@ -80,9 +80,20 @@ for line in "${asked[@]}"; do
     said=$([[ $says ]] && grep -aEm1 "$says" "$log" || grep -aA1 -m1 'panicked at' "$log" | tail -n +2)
     echo "found  $name ($test${with:+ $with}): $(cut -c1-160 <<<"$said")"
   else
-    missed+=("$name is not found by $test: see $log")
-    echo "MISSED $name ($test)"
+    echo "MISSED $name ($test): see $log"
   fi
-done
-if ((${#missed[@]})); then printf '%s\n' "${missed[@]}"; exit 1; fi
-echo "all were found"
+}
+
+# Many tests fail only at the end of a long wait, so as many run at a time as in `cargo test`.
+results=$here/target/mutations.log
+{
+  for number in "${!asked[@]}"; do
+    while (($(jobs -rp | wc -l) >= ${RUST_TEST_THREADS:-5})); do wait -n; done
+    try "$number" &
+  done
+  wait
+} | tee "$results"
+found=$(grep -ac '^found ' "$results")
+echo "$found of ${#asked[@]} were found"
+grep -a '^MISSED ' "$results"
+((found == ${#asked[@]}))
