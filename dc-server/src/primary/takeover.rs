@@ -1,6 +1,8 @@
 //! Writes the record of a promotion to this datacenter's log: takes over the role, gives it up, or
 //! follows another primary.
 
+use std::collections::BTreeSet;
+
 use causeway_proto::acl::{Change, Difference, PrimaryRecord};
 use causeway_proto::command::{Command, command};
 use causeway_proto::rejection::Reason;
@@ -73,6 +75,27 @@ impl Primary {
             keeps_queries: !self.parts.copies_queries,
             ..Change::default()
         }
+    }
+
+    /// Refuses another datacenter's order to take over by force if data was lost here since the
+    /// operator's comparison, which is the record's baseline, or if no token could manage this primary.
+    pub(crate) fn require_compared_items(&self, record: &PrimaryRecord) -> Result<(), Status> {
+        let state = self.parts.store.state();
+        let keys: BTreeSet<u64> = inventory::list(&state)
+            .iter()
+            .map(|ours| inventory::key(&ours.item))
+            .collect();
+        let fault = if record.baseline.iter().any(|it| !keys.contains(&it.key)) {
+            "has lost items since they were compared"
+        } else if self.parts.acls.is_some() && state.acl_tokens().all(|token| token.local) {
+            "has not replicated any token yet"
+        } else {
+            return Ok(());
+        };
+        Err(Reason::Refused.status(format!(
+            "Nothing was changed. {} {fault}: run the command again, or promote another datacenter",
+            self.parts.datacenter
+        )))
     }
 
     /// Writes a command that a restore in progress must not overwrite.

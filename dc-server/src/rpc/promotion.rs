@@ -391,8 +391,8 @@ impl<L: Log> Service<L> {
 
         self.sign(&mut next, meta, &others).await?;
         if to != own {
-            primary.announce(to, next.clone()).await?;
             next.baseline = inventory::fingerprints(kept.items.iter().chain(&kept.local_items));
+            primary.announce(to, next.clone()).await?;
         }
         let written = self
             .write(call, Command::Acl(primary.change_for(&next, false)))
@@ -572,6 +572,9 @@ impl<L: Log> Service<L> {
                 "{DENIED}: the token of the promotion is unknown in {own}, or lacks 'acl:write' there. In {own}, run `causeway federation promote -force {}`",
                 next.datacenter
             )));
+        }
+        if next.datacenter == *own {
+            primary.require_compared_items(&next)?;
         }
         self.write(None, Command::Acl(primary.change_for(&next, false)))
             .await?;

@@ -155,3 +155,23 @@ fn a_datacenter_that_refused_a_promotion_is_no_longer_reported_soon_after_it_fol
     };
     World::run(1, false, FOUNDED[0].clone(), scenario).unwrap();
 }
+
+#[test]
+fn a_datacenter_that_is_wiped_during_its_promotion_by_force_does_not_take_over() {
+    for seed in [1, 2, 3, 2551] {
+        sweep(seed, 100..115, |time| {
+            [
+                (50, Restore(FOUNDER)),
+                (76, Restore(FOUNDER)),
+                (
+                    86,
+                    Force {
+                        at: FOUNDER,
+                        to: STANDBY,
+                    },
+                ),
+                (time, Wipe(STANDBY)),
+            ]
+        });
+    }
+}
