@@ -248,7 +248,7 @@ impl Continuity {
         let is_of_primary = progress.term.is_some();
 
         if let Some(position) = &progress.position
-            && let Err(divergence) = history.admits(progress, index)
+            && let Err(divergence) = history.admits(progress, &state)
         {
             if let Some(leadership) = self.leadership.lock().as_mut()
                 && leadership.epoch == position.epoch
@@ -325,7 +325,7 @@ impl Continuity {
         let state = self.store.state();
         state
             .history()
-            .admits(progress, state.replicated_index())
+            .admits(progress, &state)
             .map_err(|divergence| hold(explain(state.datacenter(), divergence, true)))
     }
 
@@ -343,7 +343,7 @@ impl Continuity {
         let state = self.store.state();
         let history = state.history();
         let holder = |datacenter: &String, progress: &Progress| {
-            let divergence = history.admits(progress, state.replicated_index()).err()?;
+            let divergence = history.admits(progress, &state).err()?;
             let is_current = progress
                 .term
                 .is_none_or(|term| term >= state.primary_term());

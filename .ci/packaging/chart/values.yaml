@@ -27,8 +27,7 @@ podNetworks: []
 #   listenerPort: 15432        the port on the servers' pods; default: port
 imports: []
 
-# The `exports` blocks of the servers. Without any, other datacenters may read and write what ACLs allow.
-# Blocks with "connect" get podNetworks as their default networks.
+# The `exports` blocks of the servers. Blocks with "connect" get podNetworks as their default networks.
 # Unlike in a configuration file, an empty list sets no limit: other datacenters may read and write whatever their tokens allow.
 exports: []
 

@@ -13,6 +13,10 @@
 //!
 //! Only a complete response deletes anything. Nothing but the data and the position is stored, so a
 //! new leader starts with a full comparison, which also completes a round that was cut short.
+//!
+//! [`crate::store::history`] defines positions and epochs. The position is stored before the data, so
+//! that a replica never has data which a source could lack unnoticed. A *term* counts promotions of
+//! the primary datacenter, and not Raft's elections.
 #![allow(clippy::disallowed_methods, reason = "reads the clock")]
 
 use std::sync::Arc;

@@ -38,7 +38,7 @@ pub(crate) struct History {
     /// The oldest comes first.
     #[prost(message, repeated, tag = "4")]
     epochs: Vec<Epoch>,
-    /// The term of the primary that the data knew of after its last restore.
+    /// The latest term of a primary that the last restore knew of.
     #[prost(uint64, tag = "5")]
     pub(crate) restored_term: u64,
 }
@@ -149,15 +149,17 @@ impl History {
         is_contained.then_some(()).ok_or(Divergence::OlderData)
     }
 
-    /// As [`Self::continues`], for one list. A restore that did not know of the source's promotion
-    /// was that of a secondary, so no operator has chosen it for the primary's lists.
-    pub(crate) fn admits(&self, progress: &Progress, index: u64) -> Result<(), Divergence> {
+    /// As [`Self::continues`], for one list of a source that has this state. A source may take over
+    /// again after a restore that did not know of its promotion. That was the restore of a secondary,
+    /// so no operator has chosen it for the primary's lists.
+    pub(crate) fn admits(&self, progress: &Progress, state: &State) -> Result<(), Divergence> {
         let Some(replica) = &progress.position else {
             return Ok(());
         };
-        self.continues(replica, index)?;
+        self.continues(replica, state.replicated_index())?;
+        let term = state.primary_term();
         let is_restored = (self.accepted..self.generation).contains(&replica.generation);
-        if is_restored && progress.term.is_some_and(|term| term > self.restored_term) {
+        if is_restored && progress.term == Some(term) && term > self.restored_term {
             return Err(Divergence::BeforePromotion);
         }
         Ok(())

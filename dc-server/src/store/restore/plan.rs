@@ -310,7 +310,7 @@ fn merge_facts(
     }
 
     let mut history = next_history(live.history(), saved, relation, with);
-    history.restored_term = new.primary_term();
+    history.restored_term = live.primary_term().max(saved.primary_term());
     if !history.identity.is_empty() {
         let entry = kv::Entry {
             key: format!("{FEDERATION_PREFIX}{HISTORY}"),

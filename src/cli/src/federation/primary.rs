@@ -154,7 +154,7 @@ fn accepted_losses(all: &[LostWrite]) -> String {
         return writes(&lost);
     }
     format!(
-        "{}These are replaced by this datacenter's items of the same name, whose rules or secrets may differ: {}.\n",
+        "{}These are deleted as well, but this datacenter has others of the same name, whose rules or secrets may differ: {}.\n",
         writes(&lost),
         replaced.join(", ")
     )
