@@ -114,12 +114,6 @@ fn commands_say(real: Option<PathBuf>) {
         (vec!["members", "-detailed"], 0, "role=node"),
         (vec!["members", "-status=failed"], 2, ""),
         (
-            vec!["members", "-release"],
-            0,
-            concat!("<default>  ", env!("CARGO_PKG_VERSION"), "+dev"),
-        ),
-        (vec!["members", "-wan", "-release"], 1, "in each datacenter"),
-        (
             vec!["members", "-http-addr=127.0.0.1:1"],
             1,
             "Error retrieving members",
@@ -205,14 +199,20 @@ fn commands_say(real: Option<PathBuf>) {
         }
     }
 
-    // Consul has no such command.
-    for (kind, code, excerpt) in [
-        ("-kind=key", 0, "removed   key a/b\n"),
-        ("-kind=value", 1, "unknown kind \"value\""),
+    // Consul has no such commands or flags.
+    for (args, code, excerpt) in [
+        (&["changes", "-kind=key"][..], 0, "removed   key a/b\n"),
+        (&["changes", "-kind=value"], 1, "unknown kind \"value\""),
+        (
+            &["members", "-release"],
+            0,
+            concat!("<default>  ", env!("CARGO_PKG_VERSION"), "+dev"),
+        ),
+        (&["members", "-wan", "-release"], 1, "in each datacenter"),
     ] {
-        let output = run(&ours, http, &["changes", kind]);
+        let output = run(&ours, http, args);
         if output.code != code || !format!("{}{}", output.out, output.err).contains(excerpt) {
-            wrong.push(format!("changes {kind}: {output:?}"));
+            wrong.push(format!("{args:?}: {output:?}"));
         }
     }
 
