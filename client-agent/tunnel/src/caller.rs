@@ -86,8 +86,8 @@ const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which a datacenter's exports are read again. It grows while the datacenter exports
 /// nothing.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-/// Timeout for reading a datacenter's exports. The first DNS query waits for it, or for a third of
-/// it if the datacenter answers lookups. A periodic refresh may take five times as long.
+/// Timeout for reading a datacenter's exports. The first DNS query waits this long, or three times
+/// as long if the datacenter answers lookups. A periodic refresh may take five times as long.
 const EXPORTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of remote names to listen for.
 const MAX_HOSTS: usize = 4096;

@@ -25,7 +25,7 @@
 //!
 //! Each direction has its own window, which advances when the *program* consumes bytes. So a slow
 //! reader blocks only its own writer, and never the stream. The window and the send buffer grow up
-//! to [`MAX_WINDOW`] while the path can use more ([`window`]) and the caller has memory.
+//! to [`MAX_WINDOW`] while the path can use more ([`window`]) and the memory budget allows it.
 //!
 //! # States
 //!

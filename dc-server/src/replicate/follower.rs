@@ -11,6 +11,9 @@
 //! | was told to [hold](crate::continuity) | compares everything after a backoff; operators see the reason meanwhile |
 //! | failed otherwise | compares everything after a backoff |
 //!
+//! The reason for a hold is shown until a round succeeds. A replica of tokens also reports a hold if
+//! it has worked before and the source denies its replication token twice in a row.
+//!
 //! Only a complete response deletes anything. Nothing but the data and the position is stored, so a
 //! new leader starts with a full comparison, which also completes a round that was cut short.
 //!
@@ -66,11 +69,12 @@ pub(crate) fn consistent_read(source: &str) -> Meta {
 /// The result of one read and its writes.
 #[derive(Debug, Default)]
 pub(crate) struct Round {
-    /// The source's index; 0: the next round compares everything at once.
+    /// The source's index; 0: the next round compares everything without waiting for a change.
     pub(crate) index: u64,
     /// The least delay before the next round.
     pub(crate) pause: Duration,
-    /// The parts that the replica omits, and the remedy; empty: none.
+    /// The parts that the replica omits, and the remedy; empty: none. The job reports them as a
+    /// failure, but the next round follows as after a success.
     pub(crate) lacks: String,
 }
 
@@ -84,11 +88,15 @@ impl Round {
     }
 }
 
-/// The replica of one list from one source, during one term of the primary.
+/// The replica of one list from one source. A list of the primary is followed for one term, and a
+/// prefix of keys has no term.
 ///
-/// The leader owns it, and drops it when the source or the leadership changes. A round reads through
-/// [`Self::gateways`], and calls [`Self::advance`] before its first write, which [`Self::converge`]
-/// does, too. So the stored position is never behind the stored data, wherever the leader fails.
+/// The leader owns it, and drops it when the source, the term or the leadership changes. A round
+/// reads through [`Self::gateways`], which sends the stored position with each request, so that the
+/// source can tell the replica to hold, and remembers the position of each response.
+///
+/// The round then calls [`Self::advance`] before its first write, which [`Self::converge`] does,
+/// too. So the stored position is never behind the stored data, wherever the leader fails.
 pub(crate) struct Follower<'a> {
     continuity: &'a Continuity,
     pub(crate) gateways: Gateways,

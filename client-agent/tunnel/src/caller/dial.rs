@@ -64,7 +64,12 @@ impl Path {
     }
 }
 
-/// A flow that starts here.
+/// The source of the replacement streams of one flow that starts here.
+///
+/// It tries the gateways in order, again and again, until the other end answers, the gateways have
+/// refused for [`REFUSAL_TIMEOUT`], or the flow's task gives up. Each stream begins with `Open`
+/// until the flow has been accepted. After that it begins with `Resume`, which names the `holder`,
+/// so that any gateway of the other datacenter can pass the stream to that node.
 #[derive(Clone)]
 pub(super) struct Dial {
     pub(super) gateways: Gateways,

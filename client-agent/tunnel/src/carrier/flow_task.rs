@@ -119,6 +119,11 @@ async fn next_frame(stream: &mut Option<TunnelStream>) -> Result<Frame, StreamEr
 }
 
 /// One end of a flow and its dependencies.
+///
+/// The task replaces a broken stream, and the program notices nothing. The flow fails if no stream
+/// comes in time, if the other end or a gateway refuses it, if a frame breaks the protocol, or if
+/// either end aborts it. The task then resets the program's connection, so that the program cannot
+/// mistake the failure for the end of the data.
 pub(crate) struct FlowTask<C> {
     pub(crate) flow: Flow,
     pub(crate) streams: C,

@@ -9,6 +9,9 @@
 //! change of those with a command, even one that the loop made. The loop publishes the routes and the
 //! status there. Calls never pass through it: they only read the routes.
 //!
+//! A *large* federation has more than 12 datacenters. There the loop rebuilds paths, routes and the
+//! status only after changes. In a small one it also rebuilds them every second.
+//!
 //! # Parts
 //!
 //! Each part owns its fields, and reaches another part only through an argument. [`ControlLoop`]
@@ -54,6 +57,13 @@
 //! Two orders matter to callers. The status is never ahead of the routes, so a datacenter that is
 //! shown as linked can be called. And calls learn that a link is draining only after it has left
 //! the table of routes.
+//!
+//! # Failures
+//!
+//! No failure ends the loop: each arrives as an event, a command or the result of a write. The
+//! [link state machine](crate::link) decides when a link has failed and when to dial again, and
+//! [`RelayedLinks`] looks for a way through other datacenters. A failed write of the directory is
+//! repeated later.
 
 mod clones;
 mod connections;
@@ -124,7 +134,8 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A request of [`crate::Gateway`] or of one of its tasks to the control loop.
 pub(crate) enum Command {
-    /// Announce that we stop, and signal `done` once no call is in flight.
+    /// Stop dialling, ask all peers for no new calls, and signal `done` once no call is in flight.
+    /// With `leave`, our record also becomes a tombstone.
     Drain {
         leave: bool,
         done: oneshot::Sender<()>,
