@@ -137,7 +137,9 @@ impl Dial {
                         return Ok(joined);
                     }
                     Ok(Err(ended)) => return Err(ended),
-                    Err(StreamError::Refused(text)) => refusal = Some(text),
+                    Err(StreamError::NoPath(text) | StreamError::Refused(text)) => {
+                        refusal = Some(text)
+                    }
                     Err(StreamError::NoGateway(reason) | StreamError::Broken(reason)) => {
                         tracing::trace!(datacenter = %self.datacenter, why = reason, "no connection for a flow yet; retrying");
                         refused_since = None;
@@ -238,6 +240,7 @@ mod tests {
     use crate::carrier::flow_task::FlowTask;
     use crate::carrier::memory_budget::Budgets;
     use crate::carrier::metrics::{Metrics, Side};
+    use crate::carrier::stream::outgoing;
     use crate::flow::Flow;
     use crate::host::{Host, Kind};
 
@@ -283,6 +286,26 @@ mod tests {
             &Metrics::new(Side::Caller, &Host::new("dc2", Kind::Service, "db")),
         )
         .await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_flow_passes_by_a_gateway_that_has_just_started() {
+        let starting = || Channel::closed(Reason::NoPath.status("no path"));
+        let linked = Channel::from_fn(|_| async {
+            let (out, body) = outgoing();
+            let mut frames = bytes::BytesMut::new();
+            Frame::Refuse(Refusal::NotExported, "from dc2".to_owned()).encode(&mut frames);
+            out.try_send(frames.freeze()).unwrap();
+            Ok(http::Response::new(body))
+        });
+        assert_eq!(
+            end_through(vec![starting(), linked]).await,
+            Outcome::Refused(Refusal::NotExported, "from dc2".to_owned())
+        );
+        assert_eq!(
+            end_through(vec![starting(), starting()]).await,
+            Outcome::Refused(Refusal::Other, "no path".to_owned())
+        );
     }
 
     #[tokio::test(start_paused = true)]

@@ -277,7 +277,9 @@ impl<C: StreamSource> FlowTask<C> {
                 frame = next_frame(stream) => match frame {
                     Ok(Frame::Accept(at)) if !self.accepted => {
                         self.accepted = true;
-                        give_up_at = None;
+                        if aborted.is_none() {
+                            give_up_at = None;
+                        }
                         if let Err(error) = self.flow.receive(Frame::Ack(at)) {
                             return Outcome::Lost(error.to_string());
                         }
@@ -324,7 +326,11 @@ impl<C: StreamSource> FlowTask<C> {
                 Some(StreamError::Refused(text)) => {
                     return aborted.unwrap_or(Outcome::Refused(Refusal::Other, text));
                 }
-                Some(StreamError::NoGateway(reason) | StreamError::Broken(reason)) => {
+                Some(
+                    StreamError::NoGateway(reason)
+                    | StreamError::NoPath(reason)
+                    | StreamError::Broken(reason),
+                ) => {
                     tracing::debug!(
                         why = reason,
                         "a flow lost its connection and waits for another"
@@ -423,17 +429,9 @@ mod tests {
         }
     }
 
-    /// Runs an end, and returns its program's connection.
-    async fn start(
-        flow: Flow,
-        stream: TunnelStream,
-    ) -> (TcpStream, tokio::task::JoinHandle<Outcome>) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let program = TcpStream::connect(listener.local_addr().unwrap())
-            .await
-            .unwrap();
-        let (socket, _) = listener.accept().await.unwrap();
-        let end = FlowTask {
+    /// One end of a flow that has been accepted.
+    fn end_of(flow: Flow) -> FlowTask<SingleStream> {
+        FlowTask {
             flow,
             streams: SingleStream,
             accepted: true,
@@ -441,7 +439,19 @@ mod tests {
             withdrawn: CancellationToken::new(),
             is_connected: Arc::default(),
             budget: Budgets::default().for_datacenter("dc2"),
-        };
+        }
+    }
+
+    /// Runs an end, and returns its program's connection.
+    async fn start(
+        end: FlowTask<SingleStream>,
+        stream: TunnelStream,
+    ) -> (TcpStream, tokio::task::JoinHandle<Outcome>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let program = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
+        let (socket, _) = listener.accept().await.unwrap();
         let metrics = Metrics::new(Side::Caller, &Host::new("dc2", Kind::Service, "db"));
         (
             program,
@@ -460,8 +470,8 @@ mod tests {
             out,
             incoming: Incoming::from_body(body),
         };
-        let (mut program, near) = start(near, stream(near_out, far_body)).await;
-        let (mut service, far) = start(far, stream(far_out, near_body)).await;
+        let (mut program, near) = start(end_of(near), stream(near_out, far_body)).await;
+        let (mut service, far) = start(end_of(far), stream(far_out, near_body)).await;
         for _ in 0..3 {
             program.write_all(b"select 1").await.unwrap();
             service.read_exact(&mut [0; 8]).await.unwrap();
@@ -476,13 +486,30 @@ mod tests {
         );
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_flow_that_is_accepted_after_its_abort_ends_soon() {
+        let ((out, _sent), (far, body)) = (outgoing(), outgoing());
+        let mut end = end_of(Flow::new(0));
+        end.flow.open();
+        end.accepted = false;
+        end.withdrawn.cancel();
+        let mut frames = BytesMut::new();
+        Frame::Accept(Position::default()).encode(&mut frames);
+        far.send(frames.freeze()).await.unwrap();
+
+        let incoming = Incoming::from_body(body);
+        let (_program, end) = start(end, TunnelStream { out, incoming }).await;
+        let ended = tokio::time::timeout(3 * LINGER_TIMEOUT, end).await;
+        assert_eq!(ended.unwrap().unwrap(), Outcome::Withdrawn);
+    }
+
     #[tokio::test]
     async fn data_that_arrives_with_a_reset_reaches_the_program() {
         let ((out, _sent), (far, body)) = (outgoing(), outgoing());
         let mut flow = Flow::new(0);
         flow.open();
         let (mut program, end) = start(
-            flow,
+            end_of(flow),
             TunnelStream {
                 out,
                 incoming: Incoming::from_body(body),

@@ -30,7 +30,9 @@ impl Outcome {
                 "no gateway of this datacenter answers this agent: {reason}; let TCP through to gateway.lan_port there, and give this agent \
                  a certificate of its datacenter (auto_encrypt.tls, or cert_file and key_file)"
             )),
-            Some(StreamError::Refused(reason)) => Self::Refused(Refusal::Other, reason),
+            Some(StreamError::NoPath(reason) | StreamError::Refused(reason)) => {
+                Self::Refused(Refusal::Other, reason)
+            }
             Some(StreamError::Broken(reason)) => Self::Lost(format!(
                 "{LOST}: {reason}; `causeway federation doctor` looks for the cause"
             )),

@@ -27,6 +27,9 @@ pub(crate) enum StreamError {
     NoGateway(String),
     /// A gateway, a connection or the other end failed. The flow may continue over another stream.
     Broken(String),
+    /// The gateway does not know the other datacenter. One that has just started knows none yet, so
+    /// the flow may continue later or through another gateway.
+    NoPath(String),
     /// Refused. Other gateways would refuse it as well.
     Refused(String),
 }
@@ -118,16 +121,15 @@ pub(crate) fn refusal(headers: &http::HeaderMap) -> Option<Status> {
     Status::from_header_map(headers).filter(|status| status.code() != tonic::Code::Ok)
 }
 
-/// Classifies a status. Gateways of older releases and unknown datacenters are permanent failures.
+/// Classifies a status. A gateway of an older release is a permanent failure.
 fn lost(status: &Status) -> StreamError {
     let text = status.message().to_owned();
     match Reason::from_status(status) {
         _ if status.code() == tonic::Code::Unimplemented => StreamError::Refused(format!(
             "a gateway on the way is of a release that carries no connections: {text}"
         )),
-        Reason::NoPath | Reason::Denied | Reason::Invalid | Reason::Refused => {
-            StreamError::Refused(text)
-        }
+        Reason::NoPath => StreamError::NoPath(text),
+        Reason::Denied | Reason::Invalid | Reason::Refused => StreamError::Refused(text),
         _ => StreamError::Broken(text),
     }
 }
