@@ -72,8 +72,12 @@ fn explain(source: &str, divergence: Divergence, is_primary: bool) -> String {
     } else {
         "Go"
     };
+    let snapshot = match divergence {
+        Divergence::BeforePromotion => "a snapshot from after the promotion",
+        Divergence::OtherData | Divergence::OlderData => "its last good snapshot",
+    };
     format!(
-        "{source} {divergence}. {first} back to its last good snapshot (`causeway snapshot restore`), or run `causeway federation accept` in {source} to see what its replicas would lose"
+        "{source} {divergence}. {first} back to {snapshot} (`causeway snapshot restore`), or run `causeway federation accept` in {source} to see what its replicas would lose"
     )
 }
 
@@ -523,6 +527,15 @@ mod tests {
                 "{from} {list} {term}"
             );
         }
+    }
+
+    #[test]
+    fn the_advice_for_a_snapshot_from_before_a_promotion_is_not_to_restore_it_again() {
+        let advice = explain("dc2", Divergence::BeforePromotion, true);
+        assert!(
+            advice.contains("back to a snapshot from after the promotion"),
+            "{advice}"
+        );
     }
 
     #[tokio::test]

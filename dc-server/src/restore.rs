@@ -31,7 +31,7 @@ fn refused(reason: impl Into<String>) -> Status {
 /// Gathers this server's part of the circumstances.
 pub(crate) fn circumstances(primary: &Primary) -> Circumstances {
     let parts = &primary.parts;
-    let holders = primary.continuity.holders().into_iter();
+    let holders = primary.continuity.holders();
     Circumstances {
         configured_primary: parts.configured.clone(),
         copies_queries: parts.copies_queries,
@@ -44,7 +44,12 @@ pub(crate) fn circumstances(primary: &Primary) -> Circumstances {
             .acls
             .as_ref()
             .is_some_and(|acls| !acls.settings().initial_tokens.load().is_empty()),
+        awaited_term: holders
+            .iter()
+            .filter_map(|holder| holder.progress.term)
+            .fold(0, u64::max),
         awaited: holders
+            .into_iter()
             .filter_map(|holder| Some(holder.progress.position?.identity))
             .collect(),
         now_ms: (primary.continuity.environment.unix_ms)(),
@@ -141,12 +146,81 @@ pub(crate) async fn restore<F: Future<Output = Result<Outcome, Status>>>(
 
 #[cfg(test)]
 mod tests {
+    use causeway_proto::acl::{Change, PrimaryRecord};
     use causeway_proto::command;
     use causeway_proto::kv::{ApplyRequest, Verb};
     use causeway_proto::name::FEDERATION_PREFIX;
     use parking_lot::Mutex;
 
     use super::*;
+    use crate::store::history::{Divergence, History, Progress};
+
+    fn apply(store: &Store, entry: Command) {
+        let entry = command::Command {
+            call: None,
+            command: Some(entry),
+        };
+        store.apply(store.state().index() + 1, &entry);
+    }
+
+    /// A datacenter from which a replica has read, and the progress of that replica.
+    fn followed(identity: &str, term: u64) -> (Store, Progress) {
+        let store = Store::of("dc1");
+        let mut history = History::default();
+        history.identity = identity.into();
+        history.begin_epoch(1, 0);
+        apply(
+            &store,
+            store.state().write_history(&history).command.unwrap(),
+        );
+        let progress = Progress {
+            term: Some(term),
+            position: Some(history.position(0)),
+            ..Progress::default()
+        };
+        (store, progress)
+    }
+
+    /// A primary loses its disk, gets a new replica, and is restored from a snapshot of term 0 while
+    /// an old replica holds. The result says whether the old and the new replica follow it.
+    async fn restore_for_replica_of(term: u64) -> [Result<(), Divergence>; 2] {
+        let ((lost, old), (store, new)) = (followed("lost", term), followed("empty", 0));
+        let mut saved = Vec::new();
+        Store::write_snapshot(&lost.state(), &mut saved).unwrap();
+        let with = Circumstances {
+            awaited: ["lost".to_owned()].into(),
+            awaited_term: term,
+            ..Circumstances::default()
+        };
+        let write = |entry| {
+            apply(&store, entry);
+            std::future::ready(Ok(Outcome::default()))
+        };
+        restore(&store, saved, with, false, write).await.unwrap();
+
+        let record = PrimaryRecord {
+            term,
+            datacenter: "dc1".into(),
+            governs_all: true,
+            ..PrimaryRecord::default()
+        };
+        let takeover = Change {
+            primary_record: (term > 0).then_some(record),
+            ..Change::default()
+        };
+        apply(&store, Command::Acl(takeover));
+        let state = store.state();
+        [old, new].map(|replica| state.history().admits(&replica, &state))
+    }
+
+    #[tokio::test]
+    async fn a_new_replica_does_not_end_the_hold_for_a_snapshot_from_before_a_promotion() {
+        assert_eq!(restore_for_replica_of(0).await, [Ok(()), Ok(())]);
+        assert_eq!(
+            restore_for_replica_of(1).await,
+            [Err(Divergence::BeforePromotion), Err(Divergence::OtherData)]
+        );
+    }
 
     #[tokio::test]
     async fn a_removal_whose_caller_has_left_before_it_was_applied_is_kept() {
@@ -161,11 +235,7 @@ mod tests {
         })));
         let write = |next| {
             for entry in in_the_log.lock().take().into_iter().chain([next]) {
-                let entry = command::Command {
-                    call: None,
-                    command: Some(entry),
-                };
-                store.apply(store.state().index() + 1, &entry);
+                apply(&store, entry);
             }
             std::future::ready(Ok(Outcome::default()))
         };

@@ -43,6 +43,8 @@ pub(crate) struct Circumstances {
     pub(crate) caller: String,
     /// The identities for which replicas in other datacenters are holding.
     pub(crate) awaited: BTreeSet<String>,
+    /// The latest term in which those replicas have followed this datacenter as their primary.
+    pub(crate) awaited_term: u64,
     /// Whether another cluster's snapshot may replace data that others replicate.
     pub(crate) force: bool,
     /// Whether an empty datacenter starts from the snapshot.
@@ -309,8 +311,7 @@ fn merge_facts(
         }
     }
 
-    let mut history = next_history(live.history(), saved, relation, with);
-    history.restored_term = live.primary_term().max(saved.primary_term());
+    let history = next_history(live, saved, relation, with);
     if !history.identity.is_empty() {
         let entry = kv::Entry {
             key: format!("{FEDERATION_PREFIX}{HISTORY}"),
@@ -339,11 +340,13 @@ fn merge_facts(
 }
 
 fn next_history(
-    live: History,
+    live: &State,
     snapshot: &State,
     relation: Relation,
     with: &Circumstances,
 ) -> History {
+    let term = live.primary_term().max(snapshot.primary_term());
+    let live = live.history();
     // Whatever followed the snapshot in its epoch is not part of the restored data.
     let mut saved = snapshot.history();
     if saved.epoch().is_some() {
@@ -358,7 +361,9 @@ fn next_history(
         && live.epoch().is_some()
         && with.awaited.contains(&saved.identity);
     let mut history = if is_adopted { saved } else { live };
-    if has_other_replicas {
+    history.restored_term = term;
+    // An acceptance would also tell the replicas of a later promotion to give up their data.
+    if has_other_replicas && with.awaited_term <= term {
         history.accept(generation);
     } else {
         history.restore(generation);
