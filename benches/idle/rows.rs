@@ -9,13 +9,13 @@ use causeway_certs::material::{Files, Material};
 use causeway_certs::tls_command::{CertOptions, Kind, create_cert};
 use causeway_gateway_testkit::crowd::Crowd;
 use causeway_testkit::harness::{Dir, Federation, Node, NodeKind, consul, pace_until, wait};
-use causeway_testkit::table::median;
+use causeway_testkit::table::{median, quantile};
 use causeway_testkit::usage;
 use serde_json::json;
 
 pub const HEADER: &str = "\
-| shape | datacenters | all know all, s | % of a core (hub) | MB (hub) | packets a second | kB a second | first call; later, ms | hub restart, s | list; doctor; metrics at the hub, s (kB) |
-|---|---|---|---|---|---|---|---|---|---|";
+| shape | datacenters | all know all, s | % of a core (hub) | MB (hub) | packets a second | kB a second | first call: median, slowest; later, ms | first calls that failed | hub restart, s | list; doctor; metrics at the hub, s (kB) |
+|---|---|---|---|---|---|---|---|---|---|---|";
 /// Time in which the idle federation is measured.
 const WINDOW: Duration = Duration::from_secs(15);
 /// Time for all datacenters to know or to answer each other.
@@ -174,6 +174,30 @@ fn at_rest(nodes: &[Node], count: usize) -> String {
     )
 }
 
+/// The times of the first and the second call of each spoke to the next one, and how many first calls
+/// failed, as cells of the table. No call is repeated.
+fn first_calls(nodes: &[Node]) -> String {
+    let spokes = &nodes[1..];
+    let (mut first, mut later, mut failed) = (Vec::new(), Vec::new(), 0);
+    for (caller, callee) in spokes.iter().zip(spokes.iter().cycle().skip(1)) {
+        let timed = |times: &mut Vec<f64>| {
+            let began = Instant::now();
+            let result = read(caller, callee);
+            times.push(began.elapsed().as_secs_f64() * 1000.0);
+            result.inspect_err(|error| eprintln!("{} calls {}: {error}", caller.dc, callee.dc))
+        };
+        failed += usize::from(timed(&mut first).is_err());
+        timed(&mut later).ok();
+    }
+    format!(
+        "{:.1}, {:.0}; {:.1} | {failed} of {}",
+        median(&first),
+        quantile(&first, 1.0),
+        median(&later),
+        first.len()
+    )
+}
+
 /// The time after the start in which the gateways finish the work that they do only once.
 fn settling_seconds(shape: &str, count: u64) -> u64 {
     20 + match shape {
@@ -245,13 +269,7 @@ pub fn measure(shape: &str, count: usize) {
     );
     std::io::Write::flush(&mut std::io::stdout()).unwrap();
 
-    let milliseconds = |(caller, callee)| {
-        let began = Instant::now();
-        wait("a call", TIMEOUT, || read(caller, callee));
-        began.elapsed().as_secs_f64() * 1000.0
-    };
-    let [first, later] =
-        [(); 2].map(|()| median(&pairs(nodes, 1).map(milliseconds).collect::<Vec<_>>()));
+    print!("{} | ", first_calls(nodes));
 
     nodes[0].kill();
     let began = Instant::now();
@@ -263,10 +281,7 @@ pub fn measure(shape: &str, count: usize) {
     if shape != "consul" {
         wait_for_links(&nodes[0], count);
     }
-    print!(
-        "{first:.1}; {later:.1} | {:.1} | ",
-        began.elapsed().as_secs_f64()
-    );
+    print!("{:.1} | ", began.elapsed().as_secs_f64());
     std::io::Write::flush(&mut std::io::stdout()).unwrap();
     match shape {
         "consul" => println!("|"),
