@@ -118,7 +118,7 @@ options! {
     CERT_FILE = "cert_file", Text, "", None, Reloadable, "PEM file with the certificate of this node.";
     KEY_FILE = "key_file", Text, "", None, Reloadable, "PEM file with the private key of `cert_file`.";
     VERIFY_INCOMING = "verify_incoming", Flag, "false", None, Reloadable, "Require client certificates for RPC and HTTPS.";
-    VERIFY_INCOMING_RPC = "verify_incoming_rpc", Flag, "false", None, Reloadable, "Require client certificates for RPC.";
+    VERIFY_INCOMING_RPC = "verify_incoming_rpc", Flag, "false", None, Reloadable, "Require client certificates for RPC. On the gateway of a Consul datacenter, the default is `true`.";
     VERIFY_INCOMING_HTTPS = "verify_incoming_https", Flag, "false", None, Reloadable, "Require client certificates for HTTPS.";
     VERIFY_OUTGOING = "verify_outgoing", Flag, "false", None, NoEffect, "Always on: with certificates set, RPC uses verified TLS.";
     VERIFY_SERVER_HOSTNAME = "verify_server_hostname", Flag, "false", None, NoEffect, "Always on: the names of servers are verified.";
@@ -403,7 +403,7 @@ options! {
     GATEWAY_CONNECT_FROM = "gateway.connect_from", List, "", None, Used, "Networks (`10.1.2.0/24`) of the machines whose programs may connect to services of other datacenters through this gateway. Default: all.";
     GATEWAY_CONNECT_WITHOUT_TOKEN = "gateway.connect_without_token", Flag, "true", None, Used, "Let members that run release 0.2.0, which send no token with connections, connect to services of other datacenters. Set it to false once all agents are upgraded.";
     GATEWAY_CONSUL = "gateway.consul", Text, "", None, Used, "HTTP API of a Consul agent, such as `http://127.0.0.1:8500`: this gateway represents a datacenter that still runs Consul. Other datacenters read its services, nodes, health, keys and prepared queries as those of any datacenter, and cannot write there.";
-    GATEWAY_CONSUL_TOKEN = "gateway.consul_token", Text, "", None, Used, "Consul ACL token for all these reads: every linked datacenter sees what this token may read.";
+    GATEWAY_CONSUL_TOKEN = "gateway.consul_token", Text, "", None, Used, "Consul ACL token for all these reads: other datacenters see at most what this token may read.";
     GATEWAY_CONSUL_SERVICES = "gateway.consul_services", List, "", None, Used, "Services of other datacenters that are kept in Consul's catalog as external ones, so that its clients find them: `db.service.dc1`, as DNS names them without the domain. Instances that answer are registered with their addresses for other datacenters. `gateway.consul_token` then needs `node:write` and `service:write`.";
     GATEWAY_CERT_FILE = "gateway.cert_file", Text, "", None, Reloadable, "PEM file with the certificate of the gateway. Default: `cert_file`.";
     GATEWAY_KEY_FILE = "gateway.key_file", Text, "", None, Reloadable, "PEM file with the private key of `gateway.cert_file`. Default: `key_file`.";
