@@ -89,6 +89,13 @@ fn hold(text: String) -> Status {
     status
 }
 
+/// The hold for a primary whose data is from before its promotion.
+fn forgot(primary: &str) -> Status {
+    hold(format!(
+        "{primary} has forgotten its promotion to the primary. Restore a snapshot from after the promotion (`causeway snapshot restore`), or promote a datacenter that still follows it (`causeway federation promote -force`)"
+    ))
+}
+
 /// The wall clock and the jitter of replication. The default is the system's.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Environment {
@@ -282,11 +289,6 @@ impl Continuity {
         let Some(term) = progress.term else {
             return Ok(history.position(index));
         };
-        let forgot = |primary: &str| {
-            hold(format!(
-                "{primary} has forgotten its promotion to the primary. Restore a snapshot from after the promotion (`causeway snapshot restore`), or promote another datacenter (`causeway federation promote -force`)"
-            ))
-        };
         if term > state.primary_term() {
             return Err(match progress.position {
                 Some(_) => forgot(own),
@@ -327,10 +329,15 @@ impl Continuity {
     /// datacenter may ask that, so the refusal leaves no trace.
     fn may_vouch(&self, progress: &Progress) -> Result<(), Status> {
         let state = self.store.state();
+        let own = state.datacenter();
         state
             .history()
             .admits(progress, &state)
-            .map_err(|divergence| hold(explain(state.datacenter(), divergence, true)))
+            .map_err(|divergence| hold(explain(own, divergence, true)))?;
+        match progress.term {
+            Some(term) if term > state.primary_term() => Err(forgot(own)),
+            _ => Ok(()),
+        }
     }
 
     /// The replicas that were refused lately, and would be refused again.

@@ -401,6 +401,13 @@ impl<L: Log> Handlers<L> {
     }
 }
 
+/// The refusal of a write that another datacenter has handed to this one, which follows `primary`.
+fn not_the_primary(own: &str, primary: &str) -> Status {
+    Reason::Refused.status(format!(
+        "datacenter {own} was asked as the primary, but follows {primary:?}. During a promotion, ask again in a moment. Otherwise repair what `causeway federation primary` reports, or set the same primary_datacenter on all servers"
+    ))
+}
+
 /// A write's idempotency key and digest.
 fn call_id<Q>(request: &Request<Q>) -> Option<KeyedWrite> {
     let IdempotencyKey { id, age } = IdempotencyKey::from_headers(request.metadata().as_ref())?;

@@ -17,7 +17,7 @@ use causeway_proto::rejection::{Reason, acl_disabled};
 use causeway_util::uuid::v4_from_bits;
 use tonic::{Request, Response, Status};
 
-use super::{Log, Service, call_id, time_left};
+use super::{Log, Service, call_id, not_the_primary, time_left};
 use crate::access::acl::copies::copy_for_datacenter;
 use crate::access::acl::primary::published;
 use crate::access::acl::resolver::{delete_reset_file, now_ms, now_ns, read_reset_index};
@@ -59,10 +59,7 @@ impl<L: Log> Service<L> {
             )));
         }
         if handed_on {
-            return Err(Reason::Refused.status(format!(
-                "datacenter {} was asked as the primary, and takes {primary:?} for it: where the primary is being moved ask again in a moment, else set the same primary_datacenter on all servers",
-                self.datacenter
-            )));
+            return Err(not_the_primary(&self.datacenter, &primary));
         }
         Ok(Some(Meta {
             datacenter: Some(primary),

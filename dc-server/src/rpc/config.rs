@@ -17,7 +17,7 @@ use causeway_util::hcl;
 use tonic::{Request, Response, Status};
 use validate::{ConfigError, check, check_kind};
 
-use super::{Log, Service, call_id, time_left};
+use super::{Log, Service, call_id, not_the_primary, time_left};
 use crate::store::Topic;
 
 /// Timeout for a write that is forwarded to the primary datacenter.
@@ -81,10 +81,7 @@ impl<L: Log> Config for Service<L> {
         let name = entry.name.clone();
         if let Some(primary) = self.primary.as_ref().and_then(|primary| primary.source()) {
             if request.handed_on {
-                return Err(Reason::Refused.status(format!(
-                    "datacenter {} was asked as the primary, and has {primary:?} as its own primary_datacenter: during a promotion ask again in a moment, else set the same on all servers",
-                    self.datacenter
-                )));
+                return Err(not_the_primary(&self.datacenter, &primary));
             }
 
             let meta = Meta {

@@ -350,6 +350,15 @@ impl<L: Log> Service<L> {
         }
         // The few items of an empty primary are no loss. It lists them itself when it yields.
         concerned.retain(|standing| !standing.awaits_restore);
+        // Nor are those of a primary that has gone back to before its promotion, since this
+        // datacenter has replicated later ones from it.
+        if self.store.state().has_followed_promotion() {
+            concerned.retain(|standing| {
+                let theirs = standing.primary_record.as_ref();
+                standing.datacenter != current.datacenter
+                    || theirs.is_some_and(|theirs| theirs.term >= current.term)
+            });
+        }
         let names = concerned.iter().map(|standing| standing.datacenter.clone());
         let mut items = primary
             .items_of(names.chain([to.clone()]).collect(), meta)

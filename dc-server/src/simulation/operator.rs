@@ -28,12 +28,12 @@ use super::{ALL, Dc, FOUNDER, NAMES};
 use crate::access::acl::Credential;
 
 /// The description of the tokens that may be revoked.
-const USER: &str = "user";
+pub(super) const USER: &str = "user";
 /// Long enough for a follower's retry to reach the clone.
 const CLONE_MS: u64 = 300;
 const DRAIN_MS: u64 = 12 * 3_600_000;
 
-fn as_admin<T>(request: T) -> tonic::Request<T> {
+pub(super) fn as_admin<T>(request: T) -> tonic::Request<T> {
     Meta {
         token: Some(ADMIN.into()),
         ..Meta::default()

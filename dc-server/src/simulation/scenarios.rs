@@ -2,7 +2,10 @@
 
 use std::ops::Range;
 
-use super::operator::perform;
+use causeway_proto::acl::MoveRequest;
+use causeway_proto::acl::acl_client::AclClient;
+
+use super::operator::{USER, as_admin, perform};
 use super::plan::Action::{
     self, Duplicate, Force, HandOver, Partition, Rebuild, Restore, RestoreForeign, Revoke,
     RollBack, Rotate, Wipe, Write,
@@ -10,7 +13,8 @@ use super::plan::Action::{
 use super::plan::Step;
 use super::promises::primary_of;
 use super::world::{World, pause};
-use super::{BRANCH, FOUNDED, FOUNDER, STANDBY, run};
+use super::{BRANCH, FOUNDED, FOUNDER, NAMES, STANDBY, run};
+use crate::access::acl::Credential;
 
 /// Runs the actions once for each of these times, in milliseconds.
 fn sweep<const N: usize>(
@@ -116,6 +120,63 @@ fn replicas_do_not_follow_a_restore_from_before_the_handover() {
             ]
         });
     }
+}
+
+/// Hands the role to the standby, revokes a token there, and rebuilds it from a snapshot that is older
+/// than both. Returns the secret of that token.
+async fn forget_a_handover(world: &World) -> String {
+    let state = world.server(FOUNDER).state();
+    let token = state.acl_tokens().find(|it| it.description == USER);
+    let secret = token.unwrap().secret_id.clone();
+    let handover = HandOver {
+        at: FOUNDER,
+        to: STANDBY,
+    };
+    for action in [handover, Revoke(STANDBY), Rebuild(STANDBY)] {
+        pause(5000).await;
+        perform(world, action).await;
+    }
+    pause(5000).await;
+    assert!(world.server(STANDBY).knows(&secret));
+    assert!(!world.server(BRANCH).knows(&secret));
+    secret
+}
+
+#[test]
+fn a_primary_that_has_forgotten_its_promotion_revives_no_token_in_other_datacenters() {
+    let scenario = async |world: &World| {
+        let secret = forget_a_handover(world).await;
+        for dc in [FOUNDER, BRANCH] {
+            let server = world.server(dc);
+            let credential = Credential::new(Some(&secret), false);
+            let result = server.acls().resolve(credential).await;
+            assert!(result.is_err(), "the revoked token works again");
+        }
+    };
+    World::run(1, false, FOUNDED[0].clone(), scenario).unwrap();
+}
+
+#[test]
+fn the_old_data_of_a_primary_that_has_forgotten_its_promotion_is_no_loss() {
+    let scenario = async |world: &World| {
+        forget_a_handover(world).await;
+        for (to, is_done) in [(STANDBY, false), (FOUNDER, true)] {
+            let request = as_admin(MoveRequest {
+                to: NAMES[to].into(),
+                force: true,
+                ..MoveRequest::default()
+            });
+            let mut client = AclClient::new(world.server(FOUNDER).channel());
+            match client.move_primary(request).await {
+                Ok(_) => assert!(is_done),
+                Err(status) => assert!(
+                    !is_done && status.message().contains("would undo"),
+                    "{status}"
+                ),
+            }
+        }
+    };
+    World::run(1, false, FOUNDED[0].clone(), scenario).unwrap();
 }
 
 #[test]

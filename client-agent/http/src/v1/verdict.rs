@@ -212,7 +212,7 @@ async fn of_all(call: &Call<'_>, request: ReportRequest) -> BTreeMap<String, Ans
             );
             report.findings.push(Finding::new("primary", Severity::Note, name, summary).costs(
                 "They share neither tokens nor config entries",
-                "If they should, see `causeway federation primary`, and correct \"primary_datacenter\"",
+                "If they should, repair what `causeway federation primary` reports. If it reports nothing, correct \"primary_datacenter\"",
             ));
         }
     }
