@@ -44,6 +44,7 @@ pub(crate) fn circumstances(primary: &Primary) -> Circumstances {
             .acls
             .as_ref()
             .is_some_and(|acls| !acls.settings().initial_tokens.load().is_empty()),
+        holding: holders.iter().map(|it| it.datacenter.clone()).collect(),
         awaited_term: holders
             .iter()
             .filter_map(|holder| holder.progress.term)

@@ -59,6 +59,13 @@ fn replicas_hold_against_an_empty_primary_until_it_is_accepted() {
         is_found.then_some(()).ok_or(findings.to_string())
     });
 
+    until("the warning of a restore's losses elsewhere", || {
+        let preview = "cat backups/before-loss-* | causeway snapshot restore -dry-run -";
+        contains(
+            &world.run("dc1", preview)?,
+            "replicas in dc2, dc3 hold data",
+        )
+    });
     until("the list of losses", || {
         let listed = world.run("dc1", &code_block("accept-preview")).unwrap_err();
         let generated_again = r#"token "dc2-replication""#;

@@ -12,6 +12,9 @@ pub struct RestoreSummary {
     pub revived_tokens: Vec<String>,
     /// The same for the tokens that stop working.
     pub deleted_tokens: Vec<String>,
+    /// The datacenters whose replicas hold data that this one has lost. The other fields do not
+    /// count that data.
+    pub holding_datacenters: Vec<String>,
 }
 
 /// The effect on one kind of data.

@@ -56,6 +56,7 @@ fn document(summary: Summary) -> RestoreSummary {
         changes: changes.collect(),
         revived_tokens: summary.revived_tokens,
         deleted_tokens: summary.deleted_tokens,
+        holding_datacenters: summary.holding_datacenters,
     }
 }
 

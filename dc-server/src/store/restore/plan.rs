@@ -41,7 +41,9 @@ pub(crate) struct Circumstances {
     pub(crate) has_initial_tokens: bool,
     /// Accessor ID of the token that asks for the restore.
     pub(crate) caller: String,
-    /// The identities for which replicas in other datacenters are holding.
+    /// The other datacenters whose replicas are holding.
+    pub(crate) holding: BTreeSet<String>,
+    /// The identities for which those replicas are holding.
     pub(crate) awaited: BTreeSet<String>,
     /// The latest term in which those replicas have followed this datacenter as their primary.
     pub(crate) awaited_term: u64,
@@ -276,7 +278,10 @@ pub(crate) fn plan(live: &State, saved: &Saved, with: &Circumstances) -> Result<
                 .any(|it| (&it.datacenter, &it.service) == (&drain.datacenter, &drain.service))
     });
     Ok(Plan {
-        summary: summarize(live, &saved.state, &new, drains.len()),
+        summary: Summary {
+            holding_datacenters: with.holding.iter().cloned().collect(),
+            ..summarize(live, &saved.state, &new, drains.len())
+        },
         state: new,
         drains,
     })

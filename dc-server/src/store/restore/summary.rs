@@ -91,5 +91,6 @@ pub(super) fn summarize(live: &State, saved: &State, new: &State, drains: usize)
             holder(live, token).is_none() || was_revoked(token)
         }),
         deleted_tokens: name_tokens(live, |token| holder(new, token).is_none()),
+        holding_datacenters: Vec::new(),
     }
 }

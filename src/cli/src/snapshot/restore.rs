@@ -50,7 +50,8 @@ pub(super) fn run(input: &Input) -> ExitCode {
                     "This agent does not support -dry-run, and nothing was changed. Upgrade it",
                 ));
             }
-            print_out(&match summary(&answer.document()?) {
+            let effect: RestoreSummary = answer.document()?;
+            print_out(&match summary(&effect) {
                 changes if changes.is_empty() => {
                     "Nothing was changed. A restore would change nothing either.\n".to_owned()
                 }
@@ -58,6 +59,12 @@ pub(super) fn run(input: &Input) -> ExitCode {
                     format!("Nothing was changed. A restore would make these changes:\n{changes}")
                 }
             });
+            if !effect.holding_datacenters.is_empty() {
+                print_out(&format!(
+                    "{} To see what they have, run `causeway federation accept`. If this is the primary, `causeway federation promote -force` in another datacenter keeps its tokens and rules.\n",
+                    holding(&effect)
+                ));
+            }
             return Ok(ExitCode::SUCCESS);
         }
 
@@ -70,8 +77,11 @@ pub(super) fn run(input: &Input) -> ExitCode {
             .ok()?;
         // Programs compare the standard output with Consul's. Earlier releases send no summary.
         print_out("Restored snapshot\n");
-        if let Ok(changes) = serde_json::from_slice(&body) {
-            eprint!("{}", summary(&changes));
+        if let Ok(effect) = serde_json::from_slice::<RestoreSummary>(&body) {
+            eprint!("{}", summary(&effect));
+            if !effect.holding_datacenters.is_empty() {
+                eprintln!("{}", holding(&effect));
+            }
         }
         Ok(ExitCode::SUCCESS)
     })
@@ -98,6 +108,14 @@ fn warn_of_other_origin(input: &Input, api: &client::Api, bytes: &[u8]) {
             cell(&target)
         );
     }
+}
+
+/// Warns of the losses in other datacenters, which the table of changes cannot show.
+fn holding(summary: &RestoreSummary) -> String {
+    format!(
+        "\nWarning: the replicas in {} hold data that this datacenter has lost. When they follow the snapshot, they lose the tokens, rules and replicated keys that were written after it.",
+        cell(&summary.holding_datacenters.join(", "))
+    )
 }
 
 fn summary(summary: &RestoreSummary) -> String {
