@@ -142,6 +142,52 @@ fn an_empty_primary_follows_the_standby_and_is_restored_as_a_secondary() {
 }
 
 #[test]
+fn a_primary_from_before_its_handover_revives_no_token_and_is_replaced_without_a_loss() {
+    let mut world = World::start("forgotten-handover");
+    let token = world.deployment.create_token("");
+    world.await_replication();
+    world.back_up("dc2");
+    until("the handover", || {
+        world.run("dc1", "causeway federation promote dc2")
+    });
+    world.primary = "dc2";
+    let revoke = format!("causeway acl token delete -id {}", token.accessor);
+    until("the revocation", || world.run("dc2", &revoke));
+    world.await_replication();
+    for name in ["dc1", "dc3"] {
+        until("the replica to lose the token", || {
+            let listed = world
+                .server(name)
+                .get("/v1/acl/tokens?stale", &world.admin)
+                .ok()?
+                .text();
+            (!listed.contains(&token.accessor))
+                .then_some(())
+                .ok_or(listed)
+        });
+    }
+
+    world.rebuild("dc2");
+    until("the hold", || {
+        let (Ok(shown) | Err(shown)) = world.run("dc3", "causeway federation primary");
+        contains(&shown, "dc2 has forgotten its promotion")
+    });
+    for name in ["dc1", "dc3"] {
+        for path in ["/v1/acl/token/self", "/v1/acl/token/self?stale"] {
+            let answer = world.server(name).get(path, &token.secret).text();
+            assert!(answer.contains("ACL not found"), "{name} {path}: {answer}");
+        }
+    }
+
+    until("the promotion", || {
+        world.run("dc1", "causeway federation promote -force dc1")
+    });
+    world.primary = "dc1";
+    world.await_health();
+    world.assert_replicas_are_whole();
+}
+
+#[test]
 fn three_empty_servers_start_from_a_snapshot_on_one_of_them() {
     let world = World::create(Deployment::on_loopback("from-file", &[3, 1, 1]));
     world.back_up("dc1");

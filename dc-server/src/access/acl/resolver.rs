@@ -23,7 +23,7 @@ use causeway_proto::acl::{
     OwnRequest, ResolveRequest, SetRequest, Token,
 };
 use causeway_proto::channel::{Channel, Request};
-use causeway_proto::meta::Meta;
+use causeway_proto::meta::{Consistency, Meta};
 use causeway_proto::rejection::{Reason, acl_not_bootstrapped};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
@@ -615,8 +615,9 @@ impl Acls {
         );
     }
 
-    /// The gateways for questions about tokens. They carry the replica's position, because a primary
-    /// that has gone back would vouch for revoked tokens.
+    /// The gateways for questions about tokens. They carry the replica's term and position, because a
+    /// primary that has gone back would vouch for revoked tokens. The primary does not check those
+    /// for a stale read, so no question may be one.
     fn lookup_gateways(&self) -> Gateways {
         let state = self.0.store.state();
         let primary = self.primary_of(&state).unwrap_or_default();
@@ -624,9 +625,7 @@ impl Acls {
         self.0.gateways.with(move |channel| {
             let progress = progress.clone();
             Channel::from_fn(move |mut request: Request| {
-                if progress.position.is_some() {
-                    write_header(request.headers_mut(), &progress);
-                }
+                write_header(request.headers_mut(), &progress);
                 let channel = channel.clone();
                 async move { channel.call(request).await }
             })
@@ -707,10 +706,14 @@ impl Acls {
 
     /// Asks the primary for the call's own token.
     pub(crate) async fn forward_own(&self, meta: &Meta) -> Result<ItemReply, Status> {
+        let meta = Meta {
+            consistency: Consistency::Default,
+            ..meta.clone()
+        };
         let gateways = self.lookup_gateways();
         gateways
             .call(
-                meta,
+                &meta,
                 FORWARD_TIMEOUT,
                 OwnRequest {},
                 client!(AclClient::own),
