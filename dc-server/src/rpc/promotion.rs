@@ -351,12 +351,15 @@ impl<L: Log> Service<L> {
         // The few items of an empty primary are no loss. It lists them itself when it yields.
         concerned.retain(|standing| !standing.awaits_restore);
         // Nor are those of a primary that has gone back to before its promotion, since this
-        // datacenter has replicated later ones from it.
+        // datacenter has replicated later ones from it. One that was the primary before, too, may
+        // have accepted writes since.
         if self.store.state().has_followed_promotion() {
             concerned.retain(|standing| {
                 let theirs = standing.primary_record.as_ref();
                 standing.datacenter != current.datacenter
-                    || theirs.is_some_and(|theirs| theirs.term >= current.term)
+                    || theirs.is_some_and(|theirs| {
+                        theirs.term >= current.term || theirs.datacenter == current.datacenter
+                    })
             });
         }
         let names = concerned.iter().map(|standing| standing.datacenter.clone());

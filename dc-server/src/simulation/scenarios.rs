@@ -13,7 +13,7 @@ use super::plan::Action::{
 use super::plan::Step;
 use super::promises::primary_of;
 use super::world::{World, pause};
-use super::{BRANCH, FOUNDED, FOUNDER, NAMES, STANDBY, run};
+use super::{BRANCH, Dc, FOUNDED, FOUNDER, NAMES, STANDBY, run};
 use crate::access::acl::Credential;
 
 /// Runs the actions once for each of these times, in milliseconds.
@@ -122,6 +122,20 @@ fn replicas_do_not_follow_a_restore_from_before_the_handover() {
     }
 }
 
+/// Promotes by force without accepting a loss, and returns whether that is refused for one.
+async fn promotion_would_lose(world: &World, at: Dc, to: Dc) -> bool {
+    let request = as_admin(MoveRequest {
+        to: NAMES[to].into(),
+        force: true,
+        ..MoveRequest::default()
+    });
+    let mut client = AclClient::new(world.server(at).channel());
+    let result = client.move_primary(request).await;
+    result
+        .inspect_err(|status| assert!(status.message().contains("would undo"), "{status}"))
+        .is_err()
+}
+
 /// Hands the role to the standby, revokes a token there, and rebuilds it from a snapshot that is older
 /// than both. Returns the secret of that token.
 async fn forget_a_handover(world: &World) -> String {
@@ -160,21 +174,24 @@ fn a_primary_that_has_forgotten_its_promotion_revives_no_token_in_other_datacent
 fn the_old_data_of_a_primary_that_has_forgotten_its_promotion_is_no_loss() {
     let scenario = async |world: &World| {
         forget_a_handover(world).await;
-        for (to, is_done) in [(STANDBY, false), (FOUNDER, true)] {
-            let request = as_admin(MoveRequest {
-                to: NAMES[to].into(),
-                force: true,
-                ..MoveRequest::default()
-            });
-            let mut client = AclClient::new(world.server(FOUNDER).channel());
-            match client.move_primary(request).await {
-                Ok(_) => assert!(is_done),
-                Err(status) => assert!(
-                    !is_done && status.message().contains("would undo"),
-                    "{status}"
-                ),
-            }
+        assert!(promotion_would_lose(world, FOUNDER, STANDBY).await);
+        assert!(!promotion_would_lose(world, FOUNDER, FOUNDER).await);
+    };
+    World::run(1, false, FOUNDED[0].clone(), scenario).unwrap();
+}
+
+#[test]
+fn the_new_writes_of_a_founder_that_has_forgotten_its_return_are_a_loss() {
+    let scenario = async |world: &World| {
+        let [away, back] =
+            [(FOUNDER, STANDBY), (STANDBY, FOUNDER)].map(|(at, to)| HandOver { at, to });
+        for action in [away, back, Rebuild(FOUNDER), Write(FOUNDER)] {
+            pause(5000).await;
+            perform(world, action).await;
         }
+        pause(5000).await;
+        assert!(world.server(FOUNDER).items().len() > world.server(STANDBY).items().len());
+        assert!(promotion_would_lose(world, STANDBY, STANDBY).await);
     };
     World::run(1, false, FOUNDED[0].clone(), scenario).unwrap();
 }
