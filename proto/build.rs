@@ -55,7 +55,7 @@ fn unary(text: &str) -> Option<String> {
     let server_call = "grpc.unary(method, req)";
     if [client_call, server_call]
         .iter()
-        .any(|of| text.matches(of).count() != calls)
+        .any(|pattern| text.matches(pattern).count() != calls)
     {
         return None;
     }

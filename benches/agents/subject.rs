@@ -176,7 +176,8 @@ impl Subject {
 
     pub fn cost(&self, work: impl FnOnce()) -> Cost {
         let servers = self.nodes("dc1", NodeKind::Server);
-        let sum = |of: fn(&Node) -> f64| servers.iter().map(|server| of(server)).sum::<f64>();
+        let sum =
+            |metric: fn(&Node) -> f64| servers.iter().map(|server| metric(server)).sum::<f64>();
         let link = || self.wan.as_ref().map(|wan| wan.udp_bytes() as f64 / 1e3);
         let before = (sum(rpc_kb), link(), sum(cpu_ms), Instant::now());
         work();

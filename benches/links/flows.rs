@@ -265,7 +265,7 @@ fn bulk(subject: &Subject, route: &Route, flows: usize, loss: u32, table: &mut T
     let used = usage.since().per(bytes / 1e9);
     subject.pair.lose(0);
     let dropped = f64::from(after.0 - before.0) / f64::from((after.1 - before.1).max(1));
-    let of = format!(
+    let scenario = format!(
         "{flows} flow{}, {}.{} % loss",
         if flows == 1 { "" } else { "s" },
         loss / 10,
@@ -277,12 +277,12 @@ fn bulk(subject: &Subject, route: &Route, flows: usize, loss: u32, table: &mut T
         (_, 10) => Goal(3, "80"),
         _ => Goal(3, "90"),
     };
-    table.add(rate, &format!("{of}: Mbit/s"), route, mbit);
-    let small = format!("{of}: 256 bytes beside, p99, ms");
+    table.add(rate, &format!("{scenario}: Mbit/s"), route, mbit);
+    let small = format!("{scenario}: 256 bytes beside, p99, ms");
     if flows > 1 {
         table.add(
             Goal(3, "0.95"),
-            &format!("{of}: fairness (Jain)"),
+            &format!("{scenario}: fairness (Jain)"),
             route,
             fairness,
         );
@@ -299,14 +299,14 @@ fn bulk(subject: &Subject, route: &Route, flows: usize, loss: u32, table: &mut T
     if loss == 0 {
         table.add(
             Goal(6, "2"),
-            &format!("{of}: dropped by the queue, %"),
+            &format!("{scenario}: dropped by the queue, %"),
             route,
             dropped * 100.0,
         );
         if !route.pids.is_empty() {
             table.add(
                 Goal(7, "3 times HAProxy"),
-                &format!("{of}: CPU-s for a GB, both ends"),
+                &format!("{scenario}: CPU-s for a GB, both ends"),
                 route,
                 used.cpu(),
             );

@@ -70,14 +70,14 @@ impl Table {
         for key in &self.order {
             let row = &self.rows[key];
             let name = key.split_once(' ').map_or("", |(_, name)| name);
-            let of = |kind| row.values.get(&kind).and_then(median);
+            let median_for = |kind| row.values.get(&kind).and_then(median);
             let text = |found: &Option<(f64, String)>| match found {
                 None => "–".to_owned(),
                 Some((value, summary)) if summary.is_empty() => number(*value),
                 Some((value, summary)) => format!("{} ({summary})", number(*value)),
             };
-            let ours = of(Kind::Causeway);
-            let theirs = of(Kind::Consul);
+            let ours = median_for(Kind::Causeway);
+            let theirs = median_for(Kind::Consul);
             let ratio = match (&ours, &theirs) {
                 (Some((a, _)), Some((b, _))) if *a > 0.0 && *b > 0.0 => {
                     let ratio = a / b;

@@ -122,7 +122,8 @@ mod tests {
             node_name: "n".into(),
             datacenter: "dc1".into(),
         }];
-        let of = |dc: &str| compile(dc, &policies, &services, &nodes, DefaultPolicy::Deny).unwrap();
+        let authorizer_in =
+            |dc: &str| compile(dc, &policies, &services, &nodes, DefaultPolicy::Deny).unwrap();
         let seen = |a: &Authorizer| {
             let key = |key| a.key(key, Access::Read);
             [
@@ -133,8 +134,14 @@ mod tests {
                 a.node("n", Access::Write),
             ]
         };
-        assert_eq!(seen(&of("dc1")), [true, true, false, false, true]);
-        assert_eq!(seen(&of("dc2")), [true, false, true, true, false]);
+        assert_eq!(
+            seen(&authorizer_in("dc1")),
+            [true, true, false, false, true]
+        );
+        assert_eq!(
+            seen(&authorizer_in("dc2")),
+            [true, false, true, true, false]
+        );
         assert!(
             compile(
                 "dc1",

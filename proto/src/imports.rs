@@ -42,9 +42,16 @@ mod tests {
         let imports = Imports {
             rules: vec![rule("dc2", &["*"]), rule("*", &["Geo-*", "time"])],
         };
-        let of = |dc, service| is_imported(Some(&imports), dc, service);
-        assert!(of("dc2", "shop") && of("DC2", "shop") && of("dc3", "geo-eu") && of("dc3", "TIME"));
-        assert!(!of("dc3", "shop") && !of("dc3", "times") && !of("dc3", "geo"));
+        let is_wanted = |dc, service| is_imported(Some(&imports), dc, service);
+        assert!(
+            is_wanted("dc2", "shop")
+                && is_wanted("DC2", "shop")
+                && is_wanted("dc3", "geo-eu")
+                && is_wanted("dc3", "TIME")
+        );
+        assert!(
+            !is_wanted("dc3", "shop") && !is_wanted("dc3", "times") && !is_wanted("dc3", "geo")
+        );
         assert!(
             is_imported(None, "dc3", "shop")
                 && !is_imported(Some(&Imports::default()), "dc2", "shop")

@@ -12,11 +12,11 @@ use serde_json::{Value, json};
 const UNKNOWN: &str = "9f2b7c1e-0000-4000-8000-000000000001";
 
 /// Whether a refusal names the missing permission and its resource; empty: any.
-pub(super) fn lacks(answer: &http::Answer, permission: &str, of: &str) -> bool {
-    let on = if of.is_empty() {
+pub(super) fn lacks(answer: &http::Answer, permission: &str, resource: &str) -> bool {
+    let on = if resource.is_empty() {
         String::new()
     } else {
-        format!(" on \"{of}\"")
+        format!(" on \"{resource}\"")
     };
     let text = answer.text();
     answer.code == 403

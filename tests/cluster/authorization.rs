@@ -301,17 +301,17 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
 
     let endpoints = endpoints();
     // An unknown token always gets the same response, whether or not the object exists.
-    let all_alike = |of: &str, tokens: &dyn Fn(usize) -> String| {
+    let all_alike = |token_kind: &str, tokens: &dyn Fn(usize) -> String| {
         for (at, (method, path, body)) in endpoints.iter().enumerate() {
             for node in [server, agent] {
                 let answer = node.request(method, path, &tokens(at), body);
                 if PUBLIC_PATHS.contains(&path.as_str()) {
-                    assert_eq!(answer.code, 200, "{of}: {method} {path}");
+                    assert_eq!(answer.code, 200, "{token_kind}: {method} {path}");
                 } else {
                     assert_eq!(
                         status_and_text(&answer),
                         (403, "ACL not found".into()),
-                        "{of}: {method} {path} at {}",
+                        "{token_kind}: {method} {path} at {}",
                         node.name
                     );
                 }

@@ -147,12 +147,12 @@ async fn an_agent_is_given_a_certificate_and_nobody_anything_else() {
 
     // The certificate's identity, and the additional names under which the agent serves HTTPS.
     let own = issued(&federation);
-    let of = |role| Identity {
+    let identity_for = |role| Identity {
         role,
         datacenter: "dc1".into(),
         domain: "consul".into(),
     };
-    assert_eq!(own.identities(), [of(Role::Agent)]);
+    assert_eq!(own.identities(), [identity_for(Role::Agent)]);
     let trusting = Material::load(
         Files {
             ca: vec![file.to_path_buf()],

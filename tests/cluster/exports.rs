@@ -126,8 +126,8 @@ fn a_datacenter_sees_what_is_exported_to_it_and_no_more() {
     );
 
     // The hub's servers and the size of its catalog are hidden as well.
-    let servers = |of: &Node| {
-        let members = of.get("/v1/agent/members?wan=1").json().unwrap();
+    let servers = |observer: &Node| {
+        let members = observer.get("/v1/agent/members?wan=1").json().unwrap();
         members
             .as_array()
             .unwrap()
@@ -376,12 +376,12 @@ fn ruling_is_refused_to_other_datacenters() {
     let federation = Federation::start("ruling", 2, 1);
     let one = federation.agent("dc1");
     let two = federation.agent("dc2");
-    let keys = |node: &Node, of: &str| {
+    let keys = |node: &Node, datacenter: &str| {
         let pools = node.get("/v1/operator/keyring").json().unwrap();
         let pools = pools.as_array().unwrap();
         pools
             .iter()
-            .find(|p| p["Datacenter"] == of)
+            .find(|p| p["Datacenter"] == datacenter)
             .map(|p| p["Keys"].as_object().map_or(0, |keys| keys.len()))
     };
     let key = r#"{"Key": "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA="}"#;

@@ -26,14 +26,18 @@ fn accused(federation: &Federation) -> Vec<String> {
     let is_failure = |line: &&str| {
         line.contains("member failed") || line.contains("false report that this node failed")
     };
-    let of = |node: &Node| {
+    let failures_logged_by = |node: &Node| {
         node.log()
             .lines()
             .filter(is_failure)
             .map(|line| format!("{}: {line}", node.name))
             .collect::<Vec<_>>()
     };
-    federation.nodes.iter().flat_map(of).collect()
+    federation
+        .nodes
+        .iter()
+        .flat_map(failures_logged_by)
+        .collect()
 }
 
 #[test]

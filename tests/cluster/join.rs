@@ -540,8 +540,8 @@ fn a_datacenter_gets_another_gateway_and_new_certificates() {
         "join-more",
         &format!("causeway federation create dc1={server}:8443"),
     );
-    let token = |of: &str| {
-        let made = dc.run(&format!("causeway federation token create {of}"));
+    let token = |arguments: &str| {
+        let made = dc.run(&format!("causeway federation token create {arguments}"));
         made.lines()
             .find(|line| line.starts_with("causeway1."))
             .unwrap_or_else(|| panic!("{made}"))

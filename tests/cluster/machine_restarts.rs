@@ -22,11 +22,11 @@ fn machines(datacenters: usize) -> Federation {
         .nodes
         .retain(|node| node.role != NodeKind::Gateway);
     let certs = federation.dir.0.join("certs");
-    let gateways = |of: &dyn Fn(&Node) -> bool| -> Vec<String> {
+    let gateways = |is_wanted: &dyn Fn(&Node) -> bool| -> Vec<String> {
         let servers = federation
             .nodes
             .iter()
-            .filter(|node| node.role == NodeKind::Server && of(node));
+            .filter(|node| node.role == NodeKind::Server && is_wanted(node));
         servers
             .map(|node| format!("127.0.0.1:{}", node.wan))
             .collect()

@@ -548,13 +548,13 @@ fn prepared_queries_of_the_primary_are_known_elsewhere() {
         || {
             let response = primary.get("/v1/internal/federation").json()?;
             let datacenters = response["Sites"].as_array().cloned().unwrap_or_default();
-            let of = |dc: &str| {
+            let catalog_for = |dc: &str| {
                 datacenters
                     .iter()
                     .find(|s| s["Datacenter"] == dc)
                     .map(|s| s["Catalogue"].clone())
             };
-            match of("dc2") {
+            match catalog_for("dc2") {
                 Some(c) if c["Services"] == 2 && c["Critical"] == 1 && c["Passing"] == 1 => Ok(()),
                 _ => Err(response.to_string()),
             }

@@ -404,7 +404,7 @@ fn scripts_run_only_where_the_configuration_says_so() {
     let ran = dir.0.join("ran");
     let touch = json!(["touch", ran]);
     let mut node = causeway_testkit::harness::Node::new("one", "dc1", NodeKind::Agent, &dir.0);
-    let of = |node: &causeway_testkit::harness::Node, more: Value| {
+    let config_with = |node: &causeway_testkit::harness::Node, more: Value| {
         let mut config = json!({
             "node_name": "one", "data_dir": node.dir.join("data"), "bind_addr": "127.0.0.1", "client_addr": "127.0.0.1",
             "ports": {"serf_lan": node.serf, "http": node.http, "dns": node.dns},
@@ -416,7 +416,7 @@ fn scripts_run_only_where_the_configuration_says_so() {
     };
     let check = json!({"check": {"id": "s", "name": "s", "args": touch, "interval": "100ms"}});
     let text = "Scripts are disabled on this agent; to enable, configure 'enable_script_checks' or 'enable_local_script_checks' to true";
-    node.write_config(&of(&node, check.clone()));
+    node.write_config(&config_with(&node, check.clone()));
     let out = agent(&node.config_path());
     let output = String::from_utf8_lossy(&out.stderr).into_owned();
     assert!(!out.status.success() && output.contains(text), "{output}");
@@ -424,7 +424,7 @@ fn scripts_run_only_where_the_configuration_says_so() {
     // `enable_local_script_checks`: allowed in files, refused over the API.
     let mut local = check;
     local["enable_local_script_checks"] = json!(true);
-    node.write_config(&of(&node, local));
+    node.write_config(&config_with(&node, local));
     node.start_quietly();
     wait("the check's first run", TEST_TIMEOUT, || {
         if ran.exists() {
@@ -460,7 +460,7 @@ fn scripts_run_only_where_the_configuration_says_so() {
     );
 
     node.terminate();
-    node.write_config(&of(&node, json!({"enable_script_checks": true})));
+    node.write_config(&config_with(&node, json!({"enable_script_checks": true})));
     node.start_quietly();
     wait("the API", TEST_TIMEOUT, || {
         node.put("/v1/agent/check/register", &body).ok().map(|_| ())

@@ -329,14 +329,14 @@ fn a_reload_takes_up_tls_and_drops_no_connection() {
         [fs::read(&ca).unwrap(), fs::read(&new_ca).unwrap()].concat(),
     )
     .unwrap();
-    let of = |kind: &str, ca: &Path| {
+    let tls_config = |kind: &str, ca: &Path| {
         json!({"ca_file": ca, "cert_file": next.join(format!("dc1-{kind}-consul-0.pem")),
                "key_file": next.join(format!("dc1-{kind}-consul-0-key.pem")), "tls": {}, "verify_incoming": true})
     };
     let steps: [(Value, Value); 3] = [
         (json!({"ca_file": both}), json!({"ca_file": both})),
-        (of("server", &both), of("client", &both)),
-        (of("server", &new_ca), of("client", &new_ca)),
+        (tls_config("server", &both), tls_config("client", &both)),
+        (tls_config("server", &new_ca), tls_config("client", &new_ca)),
     ];
     for (for_server, for_agent) in steps {
         for (node, more) in [(server, for_server), (agent, for_agent)] {

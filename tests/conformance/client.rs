@@ -265,8 +265,8 @@ pub const VERSION: &str = "consul-version";
 
 /// Difference `later-fields`: removes what Consul 1.8.7 does not return.
 fn as_in_1_8(value: &mut Value) {
-    let without = |of: &mut Value, names: &[&str]| {
-        if let Value::Object(fields) = of {
+    let without = |object: &mut Value, names: &[&str]| {
+        if let Value::Object(fields) = object {
             fields.retain(|name, _| !names.contains(&name.as_str()));
         }
     };

@@ -300,13 +300,13 @@ impl KeyClient {
             Outcome::Answer(answer) if answer.code == 200 => {
                 let json = answer.json();
                 let entries = json["Results"].as_array().cloned().unwrap_or_default();
-                let of = |slot| {
+                let entry_in = |slot| {
                     entries
                         .iter()
                         .find(|e| e["KV"]["Key"] == key(pair, slot))
                         .and_then(|e| entry(&e["KV"]))
                 };
-                let both = [of(0), of(1)];
+                let both = [entry_in(0), entry_in(1)];
                 both.into_iter()
                     .enumerate()
                     .for_each(|(slot, entry)| self.saw(pair, slot, entry));

@@ -62,7 +62,7 @@ fn run(seed: u64, flaw: Option<Flaw>) -> (u64, u64) {
                 let disk = servers[at].crash(random());
                 stores[at] = decode(&disk.base.state);
                 servers[at] = Raft::new(at, disk, now, random()).with(flaw);
-                syncs.retain(|(of, _)| *of != at);
+                syncs.retain(|(syncing_server, _)| *syncing_server != at);
             }
             1..10 if at != away && step % 1000 < 800 => {
                 let _ = servers[at].propose(now, Rc::new(step));

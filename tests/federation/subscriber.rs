@@ -123,7 +123,7 @@ fn subject() -> Subject {
 /// One agent's subscription to the service in one datacenter.
 pub(crate) struct Subscriber {
     own: usize,
-    of: usize,
+    source: usize,
     /// Which start of the agent has this view.
     incarnation: u64,
     view: Machine<ServiceContent>,
@@ -137,15 +137,15 @@ pub(crate) struct Subscriber {
 }
 
 impl Subscriber {
-    /// An agent of datacenter `own` that subscribes to [`SERVICE`] of datacenter `of`.
-    pub(crate) fn new(own: usize, of: usize) -> Self {
+    /// An agent of datacenter `own` that subscribes to [`SERVICE`] of datacenter `source`.
+    pub(crate) fn new(own: usize, source: usize) -> Self {
         let view = Machine::new();
         let seen = view.state();
         let last_received = Duration::ZERO;
         let retry_at = Duration::ZERO;
         Self {
             own,
-            of,
+            source,
             incarnation: 0,
             view,
             seen,
@@ -165,14 +165,14 @@ impl Subscriber {
         random: f64,
     ) {
         let own = &datacenters[self.own];
-        let of = &datacenters[self.of];
+        let source = &datacenters[self.source];
         if !own.runs(AGENT) {
             return;
         }
         if self.incarnation != own.incarnation(AGENT) {
             *self = Self {
                 incarnation: own.incarnation(AGENT),
-                ..Self::new(self.own, self.of)
+                ..Self::new(self.own, self.source)
             };
         }
         if self.stream.is_none() && self.retry_at <= now {
@@ -180,7 +180,7 @@ impl Subscriber {
             let contact = self
                 .stream
                 .as_ref()
-                .map(|stream| of.contact(stream.route.host()));
+                .map(|stream| source.contact(stream.route.host()));
             self.view
                 .opened(start + now, Duration::ZERO, contact.unwrap_or_default());
             self.last_received = now;
@@ -194,10 +194,10 @@ impl Subscriber {
             if self.retry_at <= now {
                 self.fail(now, random);
             }
-            return self.check_staleness(start + now, now, of);
+            return self.check_staleness(start + now, now, source);
         };
-        if of.runs(stream.route.host()) {
-            stream.publish(now, of);
+        if source.runs(stream.route.host()) {
+            stream.publish(now, source);
         }
         let events = if stream.route.passes_in(datacenters, wan) {
             stream.arrived(now, wan)
@@ -215,7 +215,7 @@ impl Subscriber {
                         self.seen = self.view.state();
                         self.attempt = 0;
                         // A reader may run between two events.
-                        self.check_staleness(start + now, now, of);
+                        self.check_staleness(start + now, now, source);
                     }
                 }
             }
@@ -226,7 +226,7 @@ impl Subscriber {
             *self = Self {
                 incarnation: self.incarnation,
                 retry_at: now + HEARTBEAT_INTERVAL,
-                ..Self::new(self.own, self.of)
+                ..Self::new(self.own, self.source)
             };
         } else if now >= self.last_received + STREAM_TIMEOUT {
             self.fail(now, random);
@@ -235,7 +235,7 @@ impl Subscriber {
         {
             self.seen = self.view.state();
         }
-        self.check_staleness(start + now, now, of);
+        self.check_staleness(start + now, now, source);
     }
 
     fn open(
@@ -245,13 +245,15 @@ impl Subscriber {
         wan: &mut World,
         random: f64,
     ) -> Option<Stream> {
-        let of = &datacenters[self.of];
+        let source = &datacenters[self.source];
         let server = (random * SERVER_COUNT as f64) as usize;
-        let route = Route::find(self.own, (self.of, server), datacenters, wan, random)?;
+        let route = Route::find(self.own, (self.source, server), datacenters, wan, random)?;
         // A server that has heard no leader since its start does not know its own staleness, and
         // its view does not report one.
-        let is_dated = of.contact(server) < Duration::MAX;
-        let store = of.store(server).filter(|_| is_dated && of.runs(server))?;
+        let is_dated = source.contact(server) < Duration::MAX;
+        let store = source
+            .store(server)
+            .filter(|_| is_dated && source.runs(server))?;
         // Registered before the first read, so that no change is missed in between.
         let watch = store.watch(&[subject().topic()]);
         let subject_state = SubjectState::at(&store.state(), &subject());
@@ -261,7 +263,7 @@ impl Subscriber {
             index: subject_state.index,
             subject_state: subject_state.clone(),
             // A server that is cut off reports this at once.
-            next_heartbeat: if of.contact(server) > HEARTBEAT_INTERVAL {
+            next_heartbeat: if source.contact(server) > HEARTBEAT_INTERVAL {
                 now
             } else {
                 now + HEARTBEAT_INTERVAL
@@ -288,17 +290,17 @@ impl Subscriber {
     }
 
     /// Asserts that the view is no staler than it claims.
-    fn check_staleness(&self, instant: Instant, now: Duration, of: &Datacenter) {
+    fn check_staleness(&self, instant: Instant, now: Duration, source: &Datacenter) {
         let Some(value) = &self.seen.value else {
             return;
         };
         let age = self.seen.age(instant).unwrap_or_default();
-        let newest = of.registered_before(
+        let newest = source.registered_before(
             now.saturating_sub(age)
                 .saturating_sub(MAX_UNSEEN_CHANGE_AGE),
         );
         let reader = self.own;
-        let name = of.name();
+        let name = source.name();
         let index = self.seen.index;
         assert!(
             index >= newest,
@@ -311,7 +313,7 @@ impl Subscriber {
             .collect();
         assert_eq!(
             ports,
-            of.ports_at(index),
+            source.ports_at(index),
             "an agent of dc{reader} has another {SERVICE} than {name} at {index}"
         );
     }
@@ -323,20 +325,20 @@ impl Subscriber {
 
     /// The agent's datacenter, and the one to which it subscribes.
     pub(crate) fn between(&self) -> [usize; 2] {
-        [self.own, self.of]
+        [self.own, self.source]
     }
 
     /// Why the view is not current yet.
     pub(crate) fn unrecovered(&self, now: Instant, datacenters: &[Datacenter]) -> Option<String> {
-        let newest = datacenters[self.of].registered_before(Duration::MAX);
+        let newest = datacenters[self.source].registered_before(Duration::MAX);
         let age = self.seen.age(now);
         let own = self.own;
-        let of = self.of;
+        let source = self.source;
         let index = self.seen.index;
         // A service that was never registered has no view.
         (newest > 0 && (age.is_some() || index < newest)).then(|| {
             format!(
-                "an agent of dc{own} has index {index} of dc{of}, which is at {newest}; age {age:?}"
+                "an agent of dc{own} has index {index} of dc{source}, which is at {newest}; age {age:?}"
             )
         })
     }

@@ -46,12 +46,12 @@ pub(crate) fn make(number: u64, now_ms: u64) -> Command {
 
 /// Deletes a token.
 pub(crate) fn revoke(number: u64) -> Command {
-    let of = Ref {
+    let reference = Ref {
         kind: Table::Token.into(),
         id: accessor(number),
     };
     Command::Acl(Change {
-        delete: vec![of],
+        delete: vec![reference],
         ..Change::default()
     })
 }

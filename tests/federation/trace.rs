@@ -42,7 +42,7 @@ impl Trace {
         now: Duration,
         text: impl fmt::Display,
         max_lines: usize,
-        of: fn(&mut Lines) -> &mut VecDeque<u64>,
+        queue_in: fn(&mut Lines) -> &mut VecDeque<u64>,
     ) {
         let Some(lines) = &self.0 else { return };
         let lines = &mut *lines.borrow_mut();
@@ -50,9 +50,9 @@ impl Trace {
         lines
             .text
             .insert(number, format!("{:>9.3} s  {text}", now.as_secs_f64()));
-        of(lines).push_back(number);
-        if of(lines).len() > max_lines
-            && let Some(oldest) = of(lines).pop_front()
+        queue_in(lines).push_back(number);
+        if queue_in(lines).len() > max_lines
+            && let Some(oldest) = queue_in(lines).pop_front()
         {
             lines.text.remove(&oldest);
         }

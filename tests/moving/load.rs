@@ -72,15 +72,19 @@ impl<'a> Load<'a> {
     pub(crate) fn switching(&self, agent: usize, switch: impl FnOnce(&Machine)) {
         self.switches[agent].fetch_add(1, SeqCst);
         switch(&self.agents[agent]);
-        for (at, of) in (0..self.agents.len()).flat_map(|other| [(agent, other), (other, agent)]) {
-            wait("the instance in DNS", TEST_TIMEOUT, || self.resolve(at, of));
+        for (at, target) in
+            (0..self.agents.len()).flat_map(|other| [(agent, other), (other, agent)])
+        {
+            wait("the instance in DNS", TEST_TIMEOUT, || {
+                self.resolve(at, target)
+            });
         }
         self.switches[agent].fetch_add(1, SeqCst);
     }
 
     /// Asks one agent for the instance on another.
-    fn resolve(&self, at: usize, of: usize) -> Result<(), String> {
-        let name = format!("{}.web.service.consul", self.agents[of].name);
+    fn resolve(&self, at: usize, target: usize) -> Result<(), String> {
+        let name = format!("{}.web.service.consul", self.agents[target].name);
         self.look_up(at, &name)
     }
 
@@ -96,11 +100,11 @@ impl<'a> Load<'a> {
     pub(crate) fn query_dns(&self, at: usize) {
         let mut others = (0..self.agents.len()).cycle();
         self.repeat(|| {
-            let of = others.next().unwrap();
-            let switches = || [at, of].map(|agent| self.switches[agent].load(SeqCst));
+            let target = others.next().unwrap();
+            let switches = || [at, target].map(|agent| self.switches[agent].load(SeqCst));
             let before = switches();
             if before.iter().all(|count| count % 2 == 0) {
-                let result = self.resolve(at, of);
+                let result = self.resolve(at, target);
                 self.queries.fetch_add(1, SeqCst);
                 if let Some(error) = result.err().filter(|_| before == switches()) {
                     self.violate(&error);

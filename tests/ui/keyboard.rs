@@ -113,7 +113,7 @@ fn outline(browser: &Browser) -> String {
 }
 
 fn add(node: &Value, depth: usize, by_id: &HashMap<&str, &Value>, lines: &mut String) {
-    let text = |of: &str| node[of]["value"].as_str().unwrap_or_default();
+    let text = |property: &str| node[property]["value"].as_str().unwrap_or_default();
     let ids = node["childIds"].as_array().into_iter().flatten();
     let children: Vec<&Value> = ids
         .filter_map(|id| by_id.get(id.as_str()?).copied())

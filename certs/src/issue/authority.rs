@@ -252,8 +252,8 @@ fn p256_sec1_to_pkcs8(sec1: &[u8]) -> Result<Vec<u8>, IssueError> {
         0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07,
     ];
 
-    fn length(of: usize) -> Result<Vec<u8>, IssueError> {
-        match u8::try_from(of) {
+    fn length(byte_count: usize) -> Result<Vec<u8>, IssueError> {
+        match u8::try_from(byte_count) {
             Ok(short) if short < 0x80 => Ok(vec![short]),
             Ok(long) => Ok(vec![0x81, long]),
             Err(_) => Err(IssueError(

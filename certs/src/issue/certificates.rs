@@ -57,15 +57,15 @@ pub struct Subject {
 impl Subject {
     /// All DNS names, additional ones first, as in Consul.
     pub fn dns_names(&self) -> Vec<String> {
-        let of = |role: &str| format!("{role}.{}.{}", self.datacenter, self.domain);
+        let name_for_role = |role: &str| format!("{role}.{}.{}", self.datacenter, self.domain);
         let mut names = self.additional_dns.clone();
         if let Some(node) = self.node.as_ref().filter(|_| self.kind == Kind::Server) {
-            names.push(format!("{node}.{}", of("server")));
+            names.push(format!("{node}.{}", name_for_role("server")));
         }
-        names.push(of(self.kind.as_str()));
+        names.push(name_for_role(self.kind.as_str()));
         if self.kind == Kind::Client {
             // The name that Causeway's connections verify; Consul has only `client`.
-            names.push(of("agent"));
+            names.push(name_for_role("agent"));
         }
         names.push("localhost".to_owned());
         let mut seen = std::collections::BTreeSet::new();

@@ -248,7 +248,7 @@ mod tests {
     fn the_command_makes_the_same_again() {
         let now = SystemTime::now();
         let authority = Authority::create(30, &[], now).unwrap();
-        let of = |kind, domain: &str, dns: &[&str], ips: &[&str]| {
+        let command_for = |kind, domain: &str, dns: &[&str], ips: &[&str]| {
             let subject = Subject {
                 kind,
                 datacenter: "dc2".into(),
@@ -263,16 +263,16 @@ mod tests {
                 domain,
             )
         };
-        let actual = of(Kind::Server, "consul", &["*.example.net"], &["10.2.0.1"]);
+        let actual = command_for(Kind::Server, "consul", &["*.example.net"], &["10.2.0.1"]);
         let expected = "causeway tls cert create -server -dc dc2 -additional-dnsname '*.example.net' -additional-ipaddress 10.2.0.1";
         assert_eq!(actual.as_deref(), Some(expected));
-        let actual = of(Kind::Client, "example", &[], &[]);
+        let actual = command_for(Kind::Client, "example", &[], &[]);
         assert_eq!(
             actual.as_deref(),
             Some("causeway tls cert create -client -dc dc2 -domain example")
         );
         assert_eq!(
-            of(Kind::Cli, "consul", &[], &[]).as_deref(),
+            command_for(Kind::Cli, "consul", &[], &[]).as_deref(),
             Some("causeway tls cert create -cli -dc dc2")
         );
     }

@@ -154,11 +154,11 @@ mod tests {
 
     #[test]
     fn what_an_agent_may_be_called() {
-        let of = |names: &[&str], ips: &[&str]| {
+        let subject_with = |names: &[&str], ips: &[&str]| {
             let owned = |all: &[&str]| all.iter().map(|t| (*t).to_owned()).collect::<Vec<_>>();
             subject("dc1", "consul", &owned(names), &owned(ips))
         };
-        let issued = of(&["web.example.net"], &["10.0.0.1", "::1"]).unwrap();
+        let issued = subject_with(&["web.example.net"], &["10.0.0.1", "::1"]).unwrap();
         assert_eq!(
             issued.dns_names(),
             [
@@ -178,16 +178,16 @@ mod tests {
             "*.example.net",
             "",
         ] {
-            assert!(of(&[name], &[]).is_err(), "{name}");
+            assert!(subject_with(&[name], &[]).is_err(), "{name}");
         }
-        assert!(of(&["notconsul", "a.notconsul"], &[]).is_ok());
+        assert!(subject_with(&["notconsul", "a.notconsul"], &[]).is_ok());
         assert!(
-            of(&[], &["10.0.0.256"])
+            subject_with(&[], &["10.0.0.256"])
                 .unwrap_err()
                 .to_string()
                 .contains("ip_san")
         );
-        assert!(of(&["a"; MAX_NAMES + 1], &[]).is_err());
+        assert!(subject_with(&["a"; MAX_NAMES + 1], &[]).is_err());
     }
 
     #[test]

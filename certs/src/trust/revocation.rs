@@ -203,7 +203,7 @@ impl Authority {
         }
 
         let epoch = rcgen::date_time_ymd(1970, 1, 1);
-        let of = |(serial, at): &(Vec<u8>, Duration)| RevokedCertParams {
+        let to_entry = |(serial, at): &(Vec<u8>, Duration)| RevokedCertParams {
             serial_number: SerialNumber::from_slice(serial),
             revocation_time: epoch + *at,
             reason_code: None,
@@ -216,7 +216,7 @@ impl Authority {
                 + seconds(self.not_after()?).max(seconds(now) + Duration::from_secs(24 * 3600)),
             crl_number: SerialNumber::from(number.saturating_add(1)),
             issuing_distribution_point: None,
-            revoked_certs: revoked.iter().map(of).collect(),
+            revoked_certs: revoked.iter().map(to_entry).collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
 

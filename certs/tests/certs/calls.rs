@@ -395,7 +395,7 @@ async fn a_revoked_certificate_ends_its_connections_and_no_others() {
     };
     let shown = material(&dirs[0], &ours, Kind::Server, "dc1");
     let server = Server::start(tls(&shown, true)).await;
-    let of = |dir: &TempDir| {
+    let client_in = |dir: &TempDir| {
         let material = material(dir, &ours, Kind::Client, "dc1");
         (
             dialer(Some(material.clone())).channel(server.addr, Role::Server),
@@ -406,7 +406,7 @@ async fn a_revoked_certificate_ends_its_connections_and_no_others() {
         let mut client = StatusClient::new(channel.clone());
         tokio::spawn(async move { client.stats(StatsRequest {}).await.map(drop) })
     };
-    let ((one, _), (two, its)) = (of(&dirs[1]), of(&dirs[2]));
+    let ((one, _), (two, its)) = (client_in(&dirs[1]), client_in(&dirs[2]));
     leader(&one).await.unwrap();
     leader(&two).await.unwrap();
     let of_one = waits(&one);

@@ -334,7 +334,7 @@ fn certificates_from_before_a_readmission_are_refused_by_every_link() {
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap()
         .as_secs();
-    let of = |kind, datacenter, issued| {
+    let material_for = |kind, datacenter, issued| {
         Material::load(
             files(&elsewhere, &ours, &subject(kind, datacenter), issued),
             "consul",
@@ -379,7 +379,7 @@ fn certificates_from_before_a_readmission_are_refused_by_every_link() {
             ("dc2", now, true),
             ("dc3", readmitted - hour, true),
         ] {
-            let peer = of(kind, datacenter, issued);
+            let peer = material_for(kind, datacenter, issued);
             for result in [
                 meet(&verifier, &peer, datacenter),
                 meet(&peer, &verifier, "dc1"),

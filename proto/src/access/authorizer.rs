@@ -258,11 +258,11 @@ impl Authorizer {
         match rule {
             Some(access) => access.grants(needed),
             None => {
-                let of = self
+                let service_rule = self
                     .names
                     .get(&Kind::Service)
                     .and_then(|names| names.rule(service));
-                match of {
+                match service_rule {
                     Some(Access::Read | Access::Write) => needed == Access::Read,
                     Some(_) => false,
                     None => self.allows_by_default(),

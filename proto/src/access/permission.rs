@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn refusals_name_the_missing_permission() {
-        let of = |accessor: &str| {
+        let authorizer_for = |accessor: &str| {
             let rules = Ruleset::parse(
                 "service \"web\" { policy = \"read\" } key_prefix \"a\" { policy = \"write\" }",
             );
@@ -104,10 +104,13 @@ mod tests {
                 "anonymous token lacks permission 'operator:write'. The anonymous token is used implicitly when a request does not specify a token.",
             ),
         ] {
-            assert!(!of(accessor).allows(needed));
-            assert_eq!(of(accessor).refusal(needed), format!("{DENIED}: {text}"));
+            assert!(!authorizer_for(accessor).allows(needed));
+            assert_eq!(
+                authorizer_for(accessor).refusal(needed),
+                format!("{DENIED}: {text}")
+            );
         }
-        assert!(of("").allows(Permission::KeyTree("a")));
-        assert!(of("").allows(Permission::Of(Kind::Service, "web", Access::Read)));
+        assert!(authorizer_for("").allows(Permission::KeyTree("a")));
+        assert!(authorizer_for("").allows(Permission::Of(Kind::Service, "web", Access::Read)));
     }
 }

@@ -187,12 +187,12 @@ mod tests {
     use super::*;
 
     fn policy(template: &str, name: &str) -> Result<Ruleset, TemplateError> {
-        let of = TemplatedPolicy {
+        let templated = TemplatedPolicy {
             template: template.into(),
             name: name.into(),
             datacenters: vec![],
         };
-        Ok(Ruleset::parse(&of.policy()?.rules).unwrap())
+        Ok(Ruleset::parse(&templated.policy()?.rules).unwrap())
     }
 
     #[test]

@@ -21,7 +21,7 @@ mod tests {
 
     #[test]
     fn pauses_double_up_to_the_longest() {
-        let (ms, of) = (Duration::from_millis, |attempt, jitter| {
+        let (ms, pause_for) = (Duration::from_millis, |attempt, jitter| {
             delay(
                 Duration::from_millis(100),
                 Duration::from_secs(5),
@@ -30,10 +30,10 @@ mod tests {
             )
         });
         assert_eq!(
-            [0, 1, 2, 6, 7, u32::MAX].map(|n| of(n, 1.0)),
+            [0, 1, 2, 6, 7, u32::MAX].map(|n| pause_for(n, 1.0)),
             [100, 100, 200, 3200, 5000, 5000].map(ms)
         );
-        assert_eq!((of(2, 0.0), of(2, 0.5)), (ms(100), ms(150)));
+        assert_eq!((pause_for(2, 0.0), pause_for(2, 0.5)), (ms(100), ms(150)));
         assert_eq!(delay_without_jitter(ms(100), ms(250), 3), ms(250));
     }
 }

@@ -82,33 +82,33 @@ mod tests {
     #[test]
     fn who_takes_nothing_gets_no_more_and_others_do() {
         let budget = ResponseBudget::new(1 << 20, 8 << 20);
-        let of = |n: u8| Some(IpAddr::from([10, 0, 0, n]));
+        let client_ip = |n: u8| Some(IpAddr::from([10, 0, 0, n]));
         let large = Bytes::from(vec![7; 900 << 10]);
-        let first = budget.reserve(of(1), large.clone()).unwrap();
+        let first = budget.reserve(client_ip(1), large.clone()).unwrap();
         assert!(
-            budget.reserve(of(1), large.clone()).is_none(),
+            budget.reserve(client_ip(1), large.clone()).is_none(),
             "twice as much as one may be owed"
         );
         assert!(
             budget
-                .reserve(of(1), Bytes::from_static(b"small"))
+                .reserve(client_ip(1), Bytes::from_static(b"small"))
                 .is_some()
         );
         let guard: Vec<_> = (2..11)
-            .map(|n| budget.reserve(of(n), large.clone()).unwrap())
+            .map(|n| budget.reserve(client_ip(n), large.clone()).unwrap())
             .collect();
         assert!(
-            budget.reserve(of(20), large.clone()).is_some(),
+            budget.reserve(client_ip(20), large.clone()).is_some(),
             "a first answer is given"
         );
         let part = first.slice(..9);
         drop(first);
         assert!(
-            budget.reserve(of(1), large.clone()).is_none(),
+            budget.reserve(client_ip(1), large.clone()).is_none(),
             "some of it is still to be taken"
         );
         drop((part, guard));
-        assert!(budget.reserve(of(1), large).is_some());
+        assert!(budget.reserve(client_ip(1), large).is_some());
         assert_eq!(budget.quotas.total(), 0);
     }
 }

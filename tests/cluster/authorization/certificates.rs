@@ -102,11 +102,11 @@ pub(super) async fn call_with(
     )
 }
 
-pub(super) fn material(federation: &Federation, dir: &Path, of: &str) -> Files {
+pub(super) fn material(federation: &Federation, dir: &Path, file_prefix: &str) -> Files {
     Files {
         ca: vec![federation.dir.0.join("certs/consul-agent-ca.pem")],
-        cert: Some(dir.join(format!("{of}-consul-0.pem"))),
-        key: Some(dir.join(format!("{of}-consul-0-key.pem"))),
+        cert: Some(dir.join(format!("{file_prefix}-consul-0.pem"))),
+        key: Some(dir.join(format!("{file_prefix}-consul-0-key.pem"))),
     }
 }
 
@@ -130,8 +130,8 @@ async fn every_method_denies_all_alike_and_a_certificate_is_good_for_its_own_alo
         .unwrap();
     let at = SocketAddr::from(([127, 0, 0, 1], server.rpc));
     let certs = federation.dir.0.join("certs");
-    let channel = |of: &str| {
-        let own = Material::load(material(federation, &certs, of), "consul").unwrap();
+    let channel = |file_prefix: &str| {
+        let own = Material::load(material(federation, &certs, file_prefix), "consul").unwrap();
         Dialer::new(Some(own), "dc1", "consul").channel(at, Role::Server)
     };
 
@@ -144,13 +144,13 @@ async fn every_method_denies_all_alike_and_a_certificate_is_good_for_its_own_alo
         let kind = method::find(path).unwrap().kind;
         if matches!(kind, Kind::Servers) {
             // Raft methods, with an agent's and with a gateway's certificate.
-            for (of, channel) in [("an agent", &agent), ("a gateway", &gateway)] {
+            for (caller, channel) in [("an agent", &agent), ("a gateway", &gateway)] {
                 for token in [None, Some(root.as_str())] {
                     let (code, reason, text, _) = call(channel, path, token).await;
                     assert_eq!(
                         (code, reason),
                         (tonic::Code::PermissionDenied, Reason::Denied),
-                        "{path} by {of}: {text}"
+                        "{path} by {caller}: {text}"
                     );
                 }
             }

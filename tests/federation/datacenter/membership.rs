@@ -257,8 +257,11 @@ impl Datacenter {
                     next.voters.remove(&id(gone));
                 }
                 Change::Finish => panic!("{}: the model has no joint configurations", self.name),
-                Change::Update(of, peer) => {
-                    panic!("{}: server {of} has not moved to {peer:?}", self.name)
+                Change::Update(server_id, peer) => {
+                    panic!(
+                        "{}: server {server_id} has not moved to {peer:?}",
+                        self.name
+                    )
                 }
             }
             let now = self.now;
@@ -322,10 +325,10 @@ impl Datacenter {
         let Some(store) = self.store(at) else { return };
         let state = store.state();
         let own = &self.hosts[at].identity.name;
-        let of = |member: &Member| {
+        let commands_for = |member: &Member| {
             reconcile::member(member, members, known(&state, &member.name).as_ref(), own)
         };
-        let commands: Vec<Command> = members.iter().flat_map(of).collect();
+        let commands: Vec<Command> = members.iter().flat_map(commands_for).collect();
         for command in commands {
             self.write(at, command);
         }

@@ -174,7 +174,7 @@ impl Datacenter {
                 self.name
             );
             self.deleted
-                .extend(change.delete.iter().map(|of| of.id.clone()));
+                .extend(change.delete.iter().map(|reference| reference.id.clone()));
         }
 
         if let Some(outcome) = outcome {

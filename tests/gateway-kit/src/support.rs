@@ -338,14 +338,14 @@ impl TestDatacenter {
     pub fn path(&self, datacenter: &str) -> String {
         let datacenters = self.gateway().statuses();
         let datacenters = datacenters.borrow();
-        let of = |s: &&GatewayStatus| {
+        let is_wanted = |s: &&GatewayStatus| {
             s.record
                 .as_ref()
                 .is_some_and(|s| s.datacenter == datacenter)
         };
         datacenters
             .iter()
-            .find(of)
+            .find(is_wanted)
             .map_or_else(String::new, |s| s.path.clone())
     }
 

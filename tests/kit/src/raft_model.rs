@@ -521,14 +521,14 @@ impl<C> Raft<C> {
     fn reached<T: Ord + Copy + Default>(
         &self,
         followers: &BTreeMap<usize, Follower>,
-        of: fn(&Follower) -> T,
+        read_field: fn(&Follower) -> T,
         own: T,
     ) -> T {
         let reached = |id: &usize| {
             if *id == self.id {
                 own
             } else {
-                followers.get(id).map(of).unwrap_or_default()
+                followers.get(id).map(read_field).unwrap_or_default()
             }
         };
         let mut all: Vec<T> = self.members.1.voters.iter().map(reached).collect();

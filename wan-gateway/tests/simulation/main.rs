@@ -471,7 +471,7 @@ fn idle_cost(plans: Vec<Plan>) -> (f64, f64) {
 
     world.costs.fill(Cost::default());
     wait(&mut world, SECONDS);
-    let sum = |of: fn(&Cost) -> usize| world.costs.iter().map(of).sum::<usize>();
+    let sum = |metric: fn(&Cost) -> usize| world.costs.iter().map(metric).sum::<usize>();
     assert_eq!(
         sum(|cost| cost.records),
         0,
@@ -733,21 +733,32 @@ fn spokes_spread_over_the_gateways_of_a_hub_if_all_of_those_share_their_links() 
 
     (0..GATEWAYS).for_each(|i| world.list_members(i, 0));
     let links = |world: &World| -> Vec<Vec<usize>> {
-        let of = |spoke| {
+        let gateways_linked_to = |spoke| {
             (0..GATEWAYS)
                 .filter(|g| world.is_linked(spoke, *g))
                 .collect()
         };
-        (GATEWAYS..GATEWAYS + SPOKES).map(of).collect()
+        (GATEWAYS..GATEWAYS + SPOKES)
+            .map(gateways_linked_to)
+            .collect()
     };
-    let all_have = |count| move |w: &mut World| links(w).iter().all(|of| of.len() == count);
+    let all_have = |count| {
+        move |w: &mut World| {
+            links(w)
+                .iter()
+                .all(|linked_gateways| linked_gateways.len() == count)
+        }
+    };
     let seconds = Duration::from_secs;
 
     wait(&mut world, 5);
     expect(&mut world, "two links each", seconds(60), all_have(2));
     let before = links(&world);
     for gateway in 0..GATEWAYS {
-        let share = before.iter().filter(|of| of.contains(&gateway)).count();
+        let share = before
+            .iter()
+            .filter(|linked_gateways| linked_gateways.contains(&gateway))
+            .count();
         assert!((6..=18).contains(&share), "g{gateway} has {share} spokes");
     }
 

@@ -210,14 +210,14 @@ async fn datacenters_behind_a_hub_that_signs_nothing_are_linked() {
     hub[1].relay_to(&hub[0]);
 
     // The hub forwards the record of each end once that names the hub as neighbour.
-    let of = |rogue: &Rogue, datacenter: &str| {
+    let newest_record = |rogue: &Rogue, datacenter: &str| {
         let records = rogue.frames().into_iter().flat_map(|frame| frame.records);
         let linked = records.filter(|r| {
             r.datacenter == datacenter && r.neighbours.iter().any(|name| name == "hub")
         });
         linked.max_by_key(|record| (record.incarnation, record.version))
     };
-    let known = || [of(&hub[0], "dc1"), of(&hub[1], "dc2")];
+    let known = || [newest_record(&hub[0], "dc1"), newest_record(&hub[1], "dc2")];
     eventually("the hub knows both", || known().iter().all(Option::is_some)).await;
 
     let [first, second] = known().map(Option::unwrap);

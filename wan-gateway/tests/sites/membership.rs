@@ -58,12 +58,12 @@ fn authority(federation: &Federation) -> Arc<Authority> {
 fn state(gateway: &Gateway, datacenter: &str) -> Option<GatewayState> {
     let datacenters = gateway.statuses();
     let datacenters = datacenters.borrow();
-    let of = |s: &&GatewayStatus| {
+    let is_wanted = |s: &&GatewayStatus| {
         s.record
             .as_ref()
             .is_some_and(|s| s.datacenter == datacenter)
     };
-    datacenters.iter().find(of).map(GatewayStatus::state)
+    datacenters.iter().find(is_wanted).map(GatewayStatus::state)
 }
 
 async fn becomes(what: &str, gateway: &Gateway, datacenter: &str, expected: Option<GatewayState>) {

@@ -11,12 +11,12 @@ use causeway_proto::federation::v1::{LinkStatus, LinkTraffic};
 fn links(dc: &TestDatacenter, datacenter: &str) -> Vec<LinkStatus> {
     let datacenters = dc.gateway().statuses();
     let datacenters = datacenters.borrow();
-    let of = datacenters.iter().find(|s| {
+    let status = datacenters.iter().find(|s| {
         s.record
             .as_ref()
             .is_some_and(|s| s.datacenter == datacenter)
     });
-    of.map_or_else(Vec::new, |s| s.links.clone())
+    status.map_or_else(Vec::new, |s| s.links.clone())
 }
 
 /// The link that carries calls.

@@ -151,12 +151,14 @@ async fn pair(padding: usize) -> Pair {
 impl Pair {
     async fn state(&self, expected: GatewayState) {
         let mut datacenters = self.near.statuses();
-        let of = |datacenters: &Arc<Vec<causeway_proto::federation::v1::GatewayStatus>>| {
+        let is_expected = |datacenters: &Arc<
+            Vec<causeway_proto::federation::v1::GatewayStatus>,
+        >| {
             datacenters.iter().any(|s| {
                 s.record.as_ref().is_some_and(|s| s.datacenter == "dc2") && s.state() == expected
             })
         };
-        tokio::time::timeout(TEST_TIMEOUT, datacenters.wait_for(of))
+        tokio::time::timeout(TEST_TIMEOUT, datacenters.wait_for(is_expected))
             .await
             .expect("the state of dc2")
             .unwrap();
