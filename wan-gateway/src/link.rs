@@ -441,7 +441,6 @@ impl Links {
             conn.since = now;
             if state == State::Up {
                 self.failed.remove(&conn.datacenter);
-                self.first_calls.remove(&conn.datacenter);
             } else if state == State::Suspected && !conn.relayed() {
                 self.failed.insert(conn.datacenter.clone());
             }

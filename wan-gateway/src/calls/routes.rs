@@ -116,6 +116,12 @@ impl Routes {
         })
     }
 
+    /// Whether a datacenter lost its path while it was idle, and so lately that calls still wait.
+    pub(crate) fn has_just_lost_path(&self, now: Instant, datacenter: &str) -> bool {
+        let route = self.by_datacenter.get(datacenter);
+        route.is_some_and(|route| route.was_idle && route.redial_until > Some(now))
+    }
+
     /// Requests a link to a datacenter that has none, once for each table.
     pub(crate) fn request_link(&self, datacenter: &str, urgency: Urgency) {
         if let Some(link_requests) = &self.link_requests

@@ -32,8 +32,9 @@ impl Links {
         }
     }
 
-    /// Notes that a call waits for a datacenter that has a path but no link. If it is idle, calls
-    /// go on waiting after a dial has failed. Call this before [`Links::note_use`].
+    /// Notes that a call waits for a link to a datacenter. If that is idle, calls go on waiting for
+    /// [`FIRST_LINK_TIMEOUT`](super::FIRST_LINK_TIMEOUT), although dials fail or a new link breaks.
+    /// Call this before [`Links::note_use`].
     pub fn await_first_link(&mut self, now: Instant, datacenter: &str) {
         if self.demand.is_idle(now, datacenter) {
             self.first_calls.insert(datacenter.to_owned(), now);

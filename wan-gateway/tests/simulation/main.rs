@@ -820,6 +820,23 @@ fn a_first_call_between_idle_spokes_is_answered_also_right_after_udp_is_blocked(
 }
 
 #[test]
+fn a_first_call_gets_its_whole_wait_although_the_path_was_lost_before_it() {
+    const STEP: Duration = Duration::from_millis(100);
+    for seed in seeds(2) {
+        let mut world = at_rest(seed, hub(24, 1), BTreeSet::new());
+        let lost = (0..100).any(|_| {
+            world.cut(0, 2, 2 * STEP);
+            world.run(STEP, |world| !world.gateways[1].has_path("dc02"))
+        });
+        assert!(lost, "{}", world.at());
+
+        world.cut(0, 2, Duration::from_millis(4600));
+        wait(&mut world, 4);
+        assert_eq!(world.call(1, "dc02"), Ok(2), "{}", world.at());
+    }
+}
+
+#[test]
 fn a_clone_takes_no_call_until_its_original_is_gone() {
     for seed in seeds(4) {
         let mut world = at_rest(seed, hub(4, 2), BTreeSet::new());

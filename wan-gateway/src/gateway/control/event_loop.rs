@@ -584,8 +584,15 @@ impl ControlLoop {
         let links = &mut self.connections.links;
         match urgency {
             Urgency::Foreground => {
-                if self.context.routes.load().is_on_demand(datacenter) {
+                let routes = self.context.routes.load();
+                if routes.is_on_demand(datacenter) {
                     links.await_first_link(now, datacenter);
+                } else if routes.has_just_lost_path(now, datacenter)
+                    && links.is_idle(now, datacenter)
+                {
+                    links.await_first_link(now, datacenter);
+                    // The current table ends the wait too early.
+                    self.routes.expedite(now);
                 }
                 links.note_use(now, datacenter);
             }

@@ -93,7 +93,8 @@ fn calls_wait_for_the_first_link_to_an_idle_datacenter_only_and_not_for_long() {
             up(&mut links, t0 + ms(2000), 1, "g", None);
         }
         let until = links.redialled(t0 + ms(2000)).remove("b");
-        assert_eq!(until, (!is_linked).then_some(t0 + ms(4500)));
+        // A new link may break before it has carried the answer.
+        assert_eq!(until, Some(t0 + ms(4500)));
         assert!(links.redialled(t0 + ms(4500)).is_empty());
     }
 }
