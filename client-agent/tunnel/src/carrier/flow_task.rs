@@ -268,7 +268,9 @@ impl<C: StreamSource> FlowTask<C> {
                             if self.flow.is_over() {
                                 return aborted.unwrap_or(Outcome::Regular);
                             }
-                            return self.drain_to_program(program, metrics).await;
+                            let withdrawn = self.withdrawn.clone();
+                            let drain = self.drain_to_program(program, metrics);
+                            return withdrawn.run_until_cancelled(drain).await.unwrap_or(Outcome::Withdrawn);
                         }
                         Err(Outcome::Refused(refusal, _)) if !self.accepted && self.streams.try_another(refusal) => {}
                         Err(ended) => return aborted.unwrap_or(ended),
@@ -431,9 +433,13 @@ mod tests {
 
     /// One end of a flow that has been accepted.
     fn end_of(flow: Flow) -> FlowTask<SingleStream> {
+        end_with(flow, SingleStream)
+    }
+
+    fn end_with<C>(flow: Flow, streams: C) -> FlowTask<C> {
         FlowTask {
             flow,
-            streams: SingleStream,
+            streams,
             accepted: true,
             started: Instant::now(),
             withdrawn: CancellationToken::new(),
@@ -501,6 +507,47 @@ mod tests {
         let (_program, end) = start(end, TunnelStream { out, incoming }).await;
         let ended = tokio::time::timeout(3 * LINGER_TIMEOUT, end).await;
         assert_eq!(ended.unwrap().unwrap(), Outcome::Withdrawn);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_finished_flow_whose_program_does_not_read_ends_when_it_is_withdrawn() {
+        /// The other end has finished, and no longer knows the flow.
+        struct Forgotten;
+
+        impl StreamSource for Forgotten {
+            fn next(&mut self, _at: Position, _accepted: bool, _used: &mut LastUse) -> NextStream {
+                Box::pin(async { Err(Outcome::Refused(Refusal::Unknown, String::new())) })
+            }
+
+            fn is_passive(&self) -> bool {
+                false
+            }
+        }
+
+        let mut flow = Flow::new(0);
+        flow.open();
+        flow.finish();
+        flow.write_frames(&mut BytesMut::new(), MAX_BATCH_BYTES, true);
+        flow.receive(Frame::Data(vec![0; 32 << 10].into())).unwrap();
+        flow.receive(Frame::Fin).unwrap();
+
+        // The buffers of the program's connection take only a part of that data.
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        SockRef::from(&listener).set_recv_buffer_size(1).unwrap();
+        let address = listener.local_addr().unwrap();
+        let socket = TcpStream::connect(address).await.unwrap();
+        SockRef::from(&socket).set_send_buffer_size(1).unwrap();
+
+        let mut end = end_with(flow, Forgotten);
+        let withdrawn = end.withdrawn.clone();
+        let metrics = Metrics::new(Side::Caller, &Host::new("dc2", Kind::Service, "db"));
+        let (mut program, mut stream) = (Some(Program::new(socket)), None);
+        let mut relay = Box::pin(end.relay(&mut program, &mut stream, &metrics));
+        let early = tokio::time::timeout(LINGER_TIMEOUT, &mut relay).await;
+        assert_eq!(early.ok(), None);
+        withdrawn.cancel();
+        let ended = tokio::time::timeout(LINGER_TIMEOUT, relay).await;
+        assert_eq!(ended.ok(), Some(Outcome::Withdrawn));
     }
 
     #[tokio::test]
