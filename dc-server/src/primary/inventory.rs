@@ -8,6 +8,7 @@ use causeway_proto::config::Entry;
 use causeway_proto::query::PreparedQuery;
 use prost::Message;
 
+use crate::store::credentials::FIRST_TOKEN;
 use crate::store::{State, fold};
 
 const CONFIG_ENTRY: &str = "config entry";
@@ -151,6 +152,24 @@ pub(crate) fn list(state: &State) -> Vec<StoredItem> {
     all.extend(state.configs("", "").0.iter().map(|entry| of_entry(entry)));
     all.extend(state.queries().0.iter().map(|query| of_query(query)));
     all
+}
+
+/// The keys of the items that the first primary has created from its configuration, and that nobody
+/// has changed since. It creates them in one log entry with the first token.
+pub(crate) fn bootstrapped(state: &State) -> BTreeSet<u64> {
+    let first = state.acl_tokens().find(|it| it.description == FIRST_TOKEN);
+    let index = first
+        .map(|token| token.create_index)
+        .filter(|index| *index == state.acl_bootstrap() && state.acl_primary().is_none());
+    let items = state.acl_items().filter_map(|item| item.item);
+    let unchanged = items.filter(|item| match item {
+        AclItem::Token(token) => Some(token.modify_index) == index,
+        AclItem::Policy(policy) => Some(policy.modify_index) == index,
+        _ => false,
+    });
+    unchanged
+        .filter_map(|item| Some(key(&of_acl(item)?.item)))
+        .collect()
 }
 
 /// The items of a state, for a comparison by another datacenter.

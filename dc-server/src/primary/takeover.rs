@@ -30,19 +30,23 @@ impl Primary {
         let own = &self.parts.datacenter;
         let taken = record.datacenter == *own;
         let yields = !taken && self.source().is_none();
+        let state = self.parts.store.state();
         let mut stored = published(record);
         if taken {
-            let inventory = inventory::list(&self.parts.store.state());
+            let inventory = inventory::list(&state);
             stored.baseline = inventory::fingerprints(inventory.iter().map(|ours| &ours.item));
         } else if yields && !handover {
-            let inventory = inventory::list(&self.parts.store.state());
+            let inventory = inventory::list(&state);
             let items: Vec<_> = inventory.iter().map(|ours| ours.item.clone()).collect();
             stored.dropped = inventory::differences(own, &items, &record.baseline);
-            // An empty datacenter has deleted nothing, and operators repeat the listed deletions.
+            // Operators repeat what is listed. An empty datacenter has deleted nothing, and the
+            // tokens of its configuration are nobody's writes.
             if self.continuity.is_new() {
-                stored
-                    .dropped
-                    .retain(|item| item.difference() != Difference::Deleted);
+                let bootstrapped = inventory::bootstrapped(&state);
+                stored.dropped.retain(|item| {
+                    item.difference() != Difference::Deleted
+                        && !bootstrapped.contains(&inventory::key(item))
+                });
             }
             for item in stored
                 .dropped

@@ -253,3 +253,33 @@ fn a_datacenter_that_is_wiped_during_its_promotion_by_force_does_not_take_over()
         });
     }
 }
+
+#[test]
+fn an_emptied_primary_lists_only_the_writes_of_users_as_dropped() {
+    let scenario = async |world: &World| {
+        let cut = Partition {
+            dc: FOUNDER,
+            from: None,
+            ms: 10_000,
+        };
+        let promote = Force {
+            at: STANDBY,
+            to: STANDBY,
+        };
+        let meanwhile = async {
+            for action in [Wipe(FOUNDER), Write(FOUNDER), promote] {
+                pause(2000).await;
+                perform(world, action).await;
+            }
+        };
+        futures::future::join(perform(world, cut), meanwhile).await;
+        pause(20_000).await;
+
+        let state = world.server(FOUNDER).state();
+        let dropped = &state.promoted().unwrap().dropped;
+        let kinds = Vec::from_iter(dropped.iter().map(|item| item.kind.as_str()));
+        assert_eq!(kinds, ["token", "config entry"], "{dropped:?}");
+        assert!(dropped[0].name.ends_with(USER), "{dropped:?}");
+    };
+    World::run(1, false, FOUNDED[0].clone(), scenario).unwrap();
+}
