@@ -20,6 +20,9 @@ pub const HEADER: &str = "\
 const WINDOW: Duration = Duration::from_secs(15);
 /// Time for all datacenters to know or to answer each other.
 const TIMEOUT: Duration = Duration::from_secs(120);
+/// Time between two first calls. A call keeps its datacenters in use for 30 s, so about 30 are in
+/// use at a time. Two cores cannot run 150 that are all in use.
+const CALL_INTERVAL: Duration = Duration::from_secs(1);
 /// Pairs of datacenters that call each other.
 const PAIRS: usize = 20;
 /// The real datacenters of the shape `crowd`: the hub, and as many as its doctor checks.
@@ -27,6 +30,11 @@ const REAL_IN_CROWD: usize = 33;
 
 /// The management token of the shape `replicating`.
 const TOKEN: &str = "4f6d1c52-8a0e-4b37-9d21-6c5e7a90b3f8";
+
+fn number(variable: &str) -> Option<u64> {
+    let parsed = std::env::var(variable).ok()?.parse();
+    Some(parsed.unwrap_or_else(|_| panic!("{variable} must be a number")))
+}
 
 fn causeway(mut federation: Federation, are_reachable: bool) -> Federation {
     let hub = format!("127.0.0.1:{}", federation.nodes[0].wan);
@@ -177,17 +185,26 @@ fn at_rest(nodes: &[Node], count: usize) -> String {
 /// The times of the first and the second call of each spoke to the next one, and how many first calls
 /// failed, as cells of the table. No call is repeated.
 fn first_calls(nodes: &[Node]) -> String {
+    let interval = number("CALL_MS").map_or(CALL_INTERVAL, Duration::from_millis);
     let spokes = &nodes[1..];
     let (mut first, mut later, mut failed) = (Vec::new(), Vec::new(), 0);
     for (caller, callee) in spokes.iter().zip(spokes.iter().cycle().skip(1)) {
         let timed = |times: &mut Vec<f64>| {
             let began = Instant::now();
             let result = read(caller, callee);
-            times.push(began.elapsed().as_secs_f64() * 1000.0);
-            result.inspect_err(|error| eprintln!("{} calls {}: {error}", caller.dc, callee.dc))
+            let ms = began.elapsed().as_secs_f64() * 1000.0;
+            times.push(ms);
+            result.inspect_err(|error| {
+                eprintln!(
+                    "{} calls {}, after {ms:.0} ms: {error}",
+                    caller.dc, callee.dc
+                )
+            })
         };
+        let next = Instant::now() + interval;
         failed += usize::from(timed(&mut first).is_err());
         timed(&mut later).ok();
+        pace_until(next);
     }
     format!(
         "{:.1}, {:.0}; {:.1} | {failed} of {}",
@@ -259,8 +276,7 @@ pub fn measure(shape: &str, count: usize) {
         });
     }
 
-    let default = || settling_seconds(shape, count as u64);
-    let settle = std::env::var("SETTLE").map_or_else(|_| default(), |s| s.parse().unwrap());
+    let settle = number("SETTLE").unwrap_or_else(|| settling_seconds(shape, count as u64));
     pace_until(Instant::now() + Duration::from_secs(settle));
     // If a later step times out, the figures so far are not lost.
     print!(
