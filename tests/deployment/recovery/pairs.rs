@@ -1,5 +1,6 @@
 //! Runs ordered pairs of operations and faults, each with the repair that the product advises.
 
+use std::num::NonZeroUsize;
 use std::panic::catch_unwind;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -282,13 +283,19 @@ fn run(pair: [Operation; 2]) {
     }
 }
 
-/// Runs up to six pairs at a time, and names all that fail.
+/// Runs six pairs at a time, or `PAIRS_AT_ONCE`, and names all that fail.
 fn run_all(run: fn([Operation; 2]), pairs: Vec<[Operation; 2]>) {
     assert!(!pairs.is_empty(), "no pair is selected");
+    let at_once = std::env::var("PAIRS_AT_ONCE").map_or(6, |text| {
+        let number = text.parse::<NonZeroUsize>();
+        number
+            .expect("PAIRS_AT_ONCE must be a positive number")
+            .get()
+    });
     let (queue, failed) = (Mutex::new(pairs), Mutex::new(Vec::new()));
     let next = || queue.lock().unwrap().pop();
     thread::scope(|scope| {
-        for _ in 0..6 {
+        for _ in 0..at_once {
             scope.spawn(|| {
                 while let Some(pair) = next() {
                     let has_passed = catch_unwind(|| run(pair)).is_ok();
