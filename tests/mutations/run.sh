@@ -48,12 +48,16 @@ cd "$work" || exit 1
 is_crate() { grep -q "^causeway-$1 = " Cargo.toml; }
 package() {
   case $1 in
-    links | calls | files) echo causeway-certs ;;
     sites | simulation) echo causeway-gateway ;;
     *) if is_crate "$1"; then echo "causeway-$1"; else echo causeway; fi ;;
   esac
 }
-target() { if is_crate "$1"; then echo --lib; else echo "--test $1"; fi; }
+target() {
+  case $1 in
+    certs) echo --lib --test certs ;;
+    *) if is_crate "$1"; then echo --lib; else echo "--test $1"; fi ;;
+  esac
+}
 # Include the main package, so that dependencies have the same features as in `cargo test` and are not built again.
 selection=(-p causeway)
 for where in $(printf '%s\n' "${asked[@]}" | cut -d' ' -f2 | sort -u); do
@@ -65,17 +69,26 @@ built=$(cargo test --locked "${selection[@]}" --no-run 2>&1) || { grep -E '^erro
 declare -A tests
 while read -r executable; do
   name=$(basename "$executable")
-  name=${name%-*}
-  tests[${name#causeway_}]=$(realpath "$executable")
+  tests[${name%-*}]=$(realpath "$executable")
 done < <(sed -n 's/^ *Executable .*(\(.*\))$/\1/p' <<<"$built")
 
+# The executable of a target that has this test. A crate and its integration tests may share a name.
+executable_of() {
+  local executable
+  for executable in "${tests[causeway_$1]:-}" "${tests[$1]:-}"; do
+    if [[ $executable && $("$executable" --list --exact "$2") == *"$2: test"* ]]; then echo "$executable"; return; fi
+  done
+  return 1
+}
+
 try() {
-  local name where test with log says said
+  local name where test with executable log says said
   read -r name where test with <<<"${asked[$1]}"
+  executable=$(executable_of "$where" "$test") || { echo "MISSED $name ($test): $where has no such test"; return; }
   log=$here/target/mutations-$name-$1.log
   says=$(sed -n 's/^it says: //p' "$here/tests/mutations/$name.patch")
   # shellcheck disable=SC2086  # several variables
-  env BROKEN="$name" $with "${tests[$where]}" --include-ignored --exact "$test" >"$log" 2>&1 </dev/null
+  env BROKEN="$name" $with "$executable" --include-ignored --exact "$test" >"$log" 2>&1 </dev/null
   if grep -aq '^test result: FAILED. 0 passed; 1 failed' "$log" && grep -aqE "${says:-.}" "$log"; then
     said=$([[ $says ]] && grep -aEm1 "$says" "$log" || grep -aA1 -m1 'panicked at' "$log" | tail -n +2)
     echo "found  $name ($test${with:+ $with}): $(cut -c1-160 <<<"$said")"
