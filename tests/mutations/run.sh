@@ -14,6 +14,8 @@ here=$PWD
 own=${CARGO_TARGET_DIR:-$here/target}
 work=$here/target/mutations
 export CARGO_TARGET_DIR=$own/of-mutations
+# The tests must start the executable that has the bugs.
+unset CAUSEWAY_BIN
 
 # Patch, target, test and variables.
 asked=() missing=" $* "
@@ -88,7 +90,7 @@ try() {
   log=$here/target/mutations-$name-$1.log
   says=$(sed -n 's/^it says: //p' "$here/tests/mutations/$name.patch")
   # shellcheck disable=SC2086  # several variables
-  env BROKEN="$name" $with "$executable" --include-ignored --exact "$test" >"$log" 2>&1 </dev/null
+  timeout --foreground 20m env BROKEN="$name" $with "$executable" --include-ignored --exact "$test" >"$log" 2>&1 </dev/null
   if grep -aq '^test result: FAILED. 0 passed; 1 failed' "$log" && grep -aqE "${says:-.}" "$log"; then
     said=$([[ $says ]] && grep -aEm1 "$says" "$log" || grep -aA1 -m1 'panicked at' "$log" | tail -n +2)
     echo "found  $name ($test${with:+ $with}): $(cut -c1-160 <<<"$said")"
