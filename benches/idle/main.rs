@@ -6,7 +6,6 @@
 //! `replicating`, whose hub has three gateways and is the primary for ACLs and 100 config entries.
 //! `crowd` is like `hub`, but the datacenters beyond 33 are minimal spokes within this process.
 //! `SETTLE` sets the seconds before the measurement; by default, they depend on the shape.
-//! `CALL_MS` sets the milliseconds between two first calls; the default is 1,000.
 #![allow(clippy::disallowed_methods, reason = "a benchmark touches the world")]
 #![allow(unreachable_pub, reason = "a benchmark is a crate of its own")]
 

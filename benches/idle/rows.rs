@@ -2,6 +2,7 @@
 //! hub.
 
 use std::path::Path;
+use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,9 +21,6 @@ pub const HEADER: &str = "\
 const WINDOW: Duration = Duration::from_secs(15);
 /// Time for all datacenters to know or to answer each other.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Time between two first calls. A call keeps its datacenters in use for 30 s, so about 30 are in
-/// use at a time. Two cores cannot run 150 that are all in use.
-const CALL_INTERVAL: Duration = Duration::from_secs(1);
 /// Pairs of datacenters that call each other.
 const PAIRS: usize = 20;
 /// The real datacenters of the shape `crowd`: the hub, and as many as its doctor checks.
@@ -30,11 +28,6 @@ const REAL_IN_CROWD: usize = 33;
 
 /// The management token of the shape `replicating`.
 const TOKEN: &str = "4f6d1c52-8a0e-4b37-9d21-6c5e7a90b3f8";
-
-fn number(variable: &str) -> Option<u64> {
-    let parsed = std::env::var(variable).ok()?.parse();
-    Some(parsed.unwrap_or_else(|_| panic!("{variable} must be a number")))
-}
 
 fn causeway(mut federation: Federation, are_reachable: bool) -> Federation {
     let hub = format!("127.0.0.1:{}", federation.nodes[0].wan);
@@ -185,7 +178,6 @@ fn at_rest(nodes: &[Node], count: usize) -> String {
 /// The times of the first and the second call of each spoke to the next one, and how many first calls
 /// failed, as cells of the table. No call is repeated.
 fn first_calls(nodes: &[Node]) -> String {
-    let interval = number("CALL_MS").map_or(CALL_INTERVAL, Duration::from_millis);
     let spokes = &nodes[1..];
     let (mut first, mut later, mut failed) = (Vec::new(), Vec::new(), 0);
     for (caller, callee) in spokes.iter().zip(spokes.iter().cycle().skip(1)) {
@@ -201,10 +193,8 @@ fn first_calls(nodes: &[Node]) -> String {
                 )
             })
         };
-        let next = Instant::now() + interval;
         failed += usize::from(timed(&mut first).is_err());
         timed(&mut later).ok();
-        pace_until(next);
     }
     format!(
         "{:.1}, {:.0}; {:.1} | {failed} of {}",
@@ -229,6 +219,24 @@ fn settling_seconds(shape: &str, count: u64) -> u64 {
     }
 }
 
+/// Lets the hub run whenever it has work, as it would on a machine of its own. Otherwise the kernel
+/// gives it no more time than each busy spoke, although it carries the traffic of all of them.
+fn raise_priority(hub: &Node) {
+    for thread in std::fs::read_dir(format!("/proc/{}/task", hub.pid())).unwrap() {
+        let thread = thread.unwrap();
+        let mut renice = Command::new("renice");
+        let output = renice
+            .args(["-n", "-15", "-p"])
+            .arg(thread.file_name())
+            .output()
+            .unwrap();
+        assert!(
+            output.status.success() || !thread.path().exists(),
+            "{output:?}"
+        );
+    }
+}
+
 /// Prints the row of one federation.
 pub fn measure(shape: &str, count: usize) {
     let real = if shape == "crowd" {
@@ -246,7 +254,12 @@ pub fn measure(shape: &str, count: usize) {
     };
     let start = |node: &mut Node| match shape {
         "consul" => node.start_consul(&consul(), "err"),
-        _ => node.start_quietly(),
+        _ => {
+            node.start_quietly();
+            if node.dc == "dc1" {
+                raise_priority(node);
+            }
+        }
     };
     let certs = federation.dir.0.join("certs");
     let minimal = (real..count).map(|n| minimal_spoke(&certs, n)).collect();
@@ -276,7 +289,8 @@ pub fn measure(shape: &str, count: usize) {
         });
     }
 
-    let settle = number("SETTLE").unwrap_or_else(|| settling_seconds(shape, count as u64));
+    let default = || settling_seconds(shape, count as u64);
+    let settle = std::env::var("SETTLE").map_or_else(|_| default(), |s| s.parse().unwrap());
     pace_until(Instant::now() + Duration::from_secs(settle));
     // If a later step times out, the figures so far are not lost.
     print!(
