@@ -1,5 +1,5 @@
 //! Consul 1.8.7's command line against our agent and against Consul's, row by row; then our command
-//! line against Consul's agent. Runs if `CONSUL_BIN` is set.
+//! line against Consul's agent. `CONSUL_BIN` names Consul's executable.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -208,6 +208,19 @@ impl Agent {
         agent
     }
 
+    /// Waits until `rtt` has something to report. An agent sends its first coordinate at a random
+    /// time, 15 to 30 seconds after its start.
+    fn wait_for_coordinate(&self) {
+        wait("the agent's first coordinate", TEST_TIMEOUT, || {
+            let nodes = http::request(self.http, "GET", "/v1/coordinate/nodes", b"").json()?;
+            if nodes[0]["Node"] == "n1" {
+                Ok(())
+            } else {
+                Err(nodes.to_string())
+            }
+        });
+    }
+
     /// Exit code, stdout and stderr, with IDs, numbers and white space normalised.
     fn run_row(&self, binary: &Path, row: &str) -> (Option<i32>, String, String) {
         let dir = self.dir.display().to_string();
@@ -249,6 +262,8 @@ fn consuls_command_line_says_the_same_of_both_agents() {
     let on_ours = Agent::start(&ours, dir.0.join("ours"), &json!({}));
     let more = json!({"serf_wan": free_port(), "grpc": -1});
     let on_theirs = Agent::start(&real, dir.0.join("theirs"), &more);
+    on_ours.wait_for_coordinate();
+    on_theirs.wait_for_coordinate();
     let mut wrong = Vec::new();
     for (row, compare) in ROWS {
         let a = on_theirs.run_row(&real, row);
