@@ -29,7 +29,7 @@ pub(crate) fn installed_in(directory: &str, program: &str) -> PathBuf {
     path
 }
 
-/// A program in the background. It is interrupted on drop, so that it can end its own children.
+/// A program in the background. It is asked to stop on drop, so that it can end its own children.
 pub(crate) struct Daemon(Child);
 
 impl Daemon {
@@ -42,7 +42,8 @@ impl Daemon {
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        signal(&self.0, "INT");
+        // A shell's background jobs ignore SIGINT, and Patroni inherits that.
+        signal(&self.0, "TERM");
         let began = std::time::Instant::now();
         while self.0.try_wait().unwrap().is_none() && began.elapsed() < TEST_TIMEOUT {
             causeway_testkit::harness::poll_delay();
