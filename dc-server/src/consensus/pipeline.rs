@@ -1,13 +1,13 @@
 //! Pipelines AppendEntries messages to one follower on a stream.
 //!
 //! openraft identifies a message by the log ID at which it ends, and takes a response as one to
-//! *every* message in flight that ends there or before. The time at which openraft issued the last
-//! of these messages then counts as the time when the follower heard this leader; leases and quorum
-//! reads depend on it. A message that only carries a new commit index ends where the one before it
-//! ended. So the response to the first would vouch for the second, which may never have arrived,
-//! and a leader that was cut off would go on believing that it leads.
+//! *every* message in flight that ends there or before. Leases and quorum reads depend on the time
+//! at which the answered message was issued. A message that only carries a new commit index ends
+//! where the one before it ended. If the response to the first vouched for the second, which may
+//! never have arrived, a leader that was cut off would go on believing that it leads.
 //!
-//! Two rules tie each response to its own message:
+//! openraft prevents that by taking the time of the earliest such message. Independently of it, two
+//! rules tie each response to its own message:
 //!
 //! - Of the messages in flight that end at the same log ID, openraft gets only the response to the
 //!   last one.
