@@ -232,6 +232,14 @@ fn seeds(usual: u64) -> std::ops::Range<u64> {
     first..first + number("SEEDS").unwrap_or(count)
 }
 
+/// With this seed, a datacenter returns empty with its clock half an hour behind. Its record has a
+/// lower incarnation than that of its former identity, which the other datacenters still hold.
+#[test]
+#[ignore = "fails until a rebuilt datacenter outranks the record of its former identity"]
+fn a_rebuilt_datacenter_whose_clock_is_behind_replaces_its_old_record() {
+    weather(540_454_232);
+}
+
 #[test]
 fn after_any_weather_everyone_knows_everyone() {
     let began = Instant::now();
