@@ -3,7 +3,7 @@
 # test VARIABLE=...`) must fail and, where an overloaded machine could make it fail too, print the expected message (`it says: pattern`).
 #
 #   tests/mutations/run.sh                      all patches
-#   tests/mutations/run.sh late-answer server   one patch, and all that unit tests of the servers find
+#   tests/mutations/run.sh rapid-reset server   one patch, and all that unit tests of the servers find
 #
 # All patches are in a single build, in a separate worktree; the environment variable BROKEN enables one of them. Only the required tests
 # are built, and the build is kept. After code has moved or was renamed, refresh.py carries the patches over.
