@@ -107,6 +107,9 @@ pub const MAX_UNSIGNED: usize = 256;
 const FEW_NEIGHBOURS: usize = 16;
 /// Incarnations that start within so many milliseconds never raise themselves to the same number.
 const INCARNATION_SPREAD_MS: u64 = 1 << 16;
+/// How often a process outranks its gateway's record from a datacenter of another identity. That is
+/// usually our own from before a loss of data. If it is a running copy, both would go on for ever.
+const MAX_OUTRANKED_STRANGERS: u8 = 3;
 
 /// Status of a datacenter's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -154,6 +157,8 @@ pub struct Directory {
     own: GatewayRecord,
     /// Initial incarnation; unique to this process.
     birth: u64,
+    /// Counts up to [`MAX_OUTRANKED_STRANGERS`].
+    outranked_strangers: u8,
     /// Limits gossip of round trips.
     rtt_damping: RttDamping,
     records: BTreeMap<(String, String), Entry>,
@@ -186,6 +191,7 @@ impl Directory {
             own,
             rtt_damping: RttDamping::default(),
             birth: incarnation,
+            outranked_strangers: 0,
             records: BTreeMap::new(),
             linked_with: BTreeMap::new(),
             holders: BTreeMap::new(),
@@ -616,11 +622,8 @@ impl Directory {
     /// was set back. Our current record must win everywhere. Returns whether it was raised for
     /// that.
     fn reassert(&mut self, record: &GatewayRecord, unix_ms: u64) -> bool {
-        if !record.identity.is_empty()
-            && !self.own.identity.is_empty()
-            && record.identity != self.own.identity
-        {
-            // The record of another datacenter with our name.
+        let is_stranger = self.is_of_another(record);
+        if is_stranger && self.outranked_strangers == MAX_OUTRANKED_STRANGERS {
             return false;
         }
 
@@ -670,6 +673,7 @@ impl Directory {
             // Peers would reject such a number: the record was forged to silence us.
             return false;
         }
+        self.outranked_strangers += u8::from(is_stranger);
         self.whole.incarnation = raised;
         self.whole.version = 1;
         self.rebuild_own();

@@ -450,6 +450,23 @@ mod tests {
     }
 
     #[test]
+    #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
+    fn two_running_datacenters_of_one_name_stop_outranking_each_other() {
+        let mut both = [(1, "one"), (2, "two")].map(|(start, identity)| {
+            let mut directory = Directory::new("dc1", "g", start, vec![]);
+            directory.set_identity(identity.into());
+            directory
+        });
+        let raises = (0..20).filter(|turn| {
+            let theirs = (both[1 - turn % 2].own().clone(), SignedRecord::default());
+            both[turn % 2]
+                .merge_signed(Instant::now(), 1, vec![theirs])
+                .own
+        });
+        assert_eq!(Vec::from_iter(raises), [0, 1, 2, 3, 4, 5]);
+    }
+
+    #[test]
     fn a_gateway_tells_with_whom_it_is_linked() {
         let mut directory = Directory::new("dc1", "g", 1, vec![]);
         directory.update(vec![], ["dc2".to_owned(), "dc3".to_owned()].into());

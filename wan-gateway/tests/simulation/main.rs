@@ -232,12 +232,22 @@ fn seeds(usual: u64) -> std::ops::Range<u64> {
     first..first + number("SEEDS").unwrap_or(count)
 }
 
-/// With this seed, a datacenter returns empty with its clock half an hour behind. Its record has a
-/// lower incarnation than that of its former identity, which the other datacenters still hold.
 #[test]
-#[ignore = "fails until a rebuilt datacenter outranks the record of its former identity"]
 fn a_rebuilt_datacenter_whose_clock_is_behind_replaces_its_old_record() {
-    weather(540_454_232);
+    for seed in seeds(3) {
+        let mut world = World::new(seed, hub(3, 1), BTreeSet::new());
+        let rebuilt = (seed % 3) as usize;
+        for error_ms in [MAX_CLOCK_ERROR_MS, -MAX_CLOCK_ERROR_MS] {
+            world.kill(rebuilt, Some(Duration::from_secs(1)));
+            world.gateways[rebuilt].plan.rebuilds += 1;
+            world.gateways[rebuilt].disk.wipe();
+            world.gateways[rebuilt].set_clock(error_ms);
+            assert!(world.run(CONVERGENCE_TIMEOUT, |world| world.runs(rebuilt)));
+            settle(&mut world, CONVERGENCE_TIMEOUT, "the loss of a disk");
+            // The next loss comes after every dispute about the name has ended.
+            world.run(Duration::from_secs(90), |_| false);
+        }
+    }
 }
 
 #[test]
