@@ -68,7 +68,7 @@ pub(crate) fn is_hold(status: &Status) -> bool {
 /// Explains a hold, and the ways out of it.
 fn explain(source: &str, divergence: Divergence, is_primary: bool) -> String {
     let first = if is_primary {
-        "Promote another datacenter (`causeway federation promote -force`) to keep what the replicas have, go"
+        "Promote another datacenter (`causeway federation promote -force`) to keep the tokens and rules that the replicas have, go"
     } else {
         "Go"
     };

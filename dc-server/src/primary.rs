@@ -166,6 +166,14 @@ impl Primary {
         self.source().is_none() && self.continuity.awaits_restore()
     }
 
+    /// Whether this datacenter was the primary once, but its data is new and comes from no restore.
+    pub(crate) fn was_replaced_while_empty(&self) -> bool {
+        self.source().is_some()
+            && self.record().former.contains(&self.parts.datacenter)
+            && self.continuity.is_new()
+            && self.parts.store.state().restored_at() == 0
+    }
+
     /// Source and age of the replicated config entries; `None`: they are written here.
     pub(crate) fn config_source(&self) -> Option<Source> {
         self.source().map(|primary| self.configs.source(&primary))

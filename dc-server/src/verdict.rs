@@ -205,6 +205,13 @@ impl Inspector {
                 .insert(0, Finding::no_leader(&parts.datacenter));
         }
 
+        // A primary without its data has no policy for DNS either, and refuses a new one.
+        if self.primary.source().is_none() && report.findings.iter().any(|it| it.name == "hold") {
+            report
+                .findings
+                .retain(|it| it.name != "lookups" || it.severity() != Severity::Note);
+        }
+
         report.findings.extend(links);
         // Several servers and gateways may have found the same.
         let mut summaries = std::collections::BTreeSet::new();

@@ -68,6 +68,8 @@ fn replicas_hold_against_an_empty_primary_until_it_is_accepted() {
     });
     until("the list of losses", || {
         let listed = world.run("dc1", &code_block("accept-preview")).unwrap_err();
+        let rule = listed.lines().find(|line| line.contains("resolver/kept"));
+        contains(rule.unwrap_or(&listed), " delete ")?;
         let generated_again = r#"token "dc2-replication""#;
         [
             "service-resolver/kept",
@@ -139,6 +141,56 @@ fn an_empty_primary_follows_the_standby_and_is_restored_as_a_secondary() {
     });
     world.await_health();
     world.assert_replicas_are_whole();
+}
+
+#[test]
+fn backups_after_a_promotion_do_not_hide_the_keys_of_an_empty_primary() {
+    const NOT_RESTORED: &str = "dc1 started empty, and has not been restored";
+    let mut world = World::start("empty-backups");
+    let verdict = |world: &World| printed(&world.server("dc1").cli_as(&world.admin, &["health"]));
+    // Without a replica of its keys, nothing holds after the promotion.
+    world
+        .run("dc3", "rm dc3/keys.json; causeway reload")
+        .unwrap();
+    world.run("dc1", "causeway kv put own value").unwrap();
+    world.back_up("dc1");
+    world.wipe("dc1");
+    world.server("dc1").start();
+    world.await_hold();
+    until("a verdict without advice that would be refused", || {
+        let shown = verdict(&world);
+        contains(&shown, "replication is on hold in dc1")?;
+        assert!(!shown.contains("published by DNS in dc1"), "{shown}");
+        Ok(())
+    });
+
+    let promote = format!("exec 2>&1\n{}", code_block("primary-gone-promote"));
+    let shown = until("the promotion", || world.run("dc2", &promote));
+    contains(&shown, "run `causeway snapshot restore` there").unwrap();
+    world.primary = "dc2";
+    crate::verdict::await_finding(world.server("dc1"), &world.admin, "restore", "note");
+    contains(&verdict(&world), NOT_RESTORED).unwrap();
+
+    world.back_up("dc1");
+    let list = "ls backups/before-loss-*";
+    let good = world.run("dc1", list).unwrap();
+    let refused = world.run("dc1", &code_block("restore-latest")).unwrap_err();
+    contains(&refused, good.trim()).unwrap();
+    let by_name = "causeway snapshot inspect backups/causeway-*.snap 2>&1";
+    contains(&world.run("dc1", by_name).unwrap(), good.trim()).unwrap();
+
+    until("the restore", || {
+        world.run("dc1", &format!("causeway snapshot restore {good}"))
+    });
+    let shown = until("a good verdict", || world.run("dc1", "causeway health"));
+    assert!(!shown.contains(NOT_RESTORED), "{shown}");
+    world.back_up("dc1");
+    assert_eq!(world.run("dc1", list).unwrap(), good);
+    world.run("dc1", &code_block("restore-latest")).unwrap();
+    assert_eq!(
+        world.run("dc1", "causeway kv get own").unwrap().trim(),
+        "value"
+    );
 }
 
 #[test]

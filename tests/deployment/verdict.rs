@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use crate::fixture::{Deployment, Machine, printed, section, succeeded};
 
 /// The findings whose faults take long to set up, and which other tests pass to [`await_finding`]:
-/// those of `membership`, `health` and `quorum`, and the one with an earlier release below.
-const CAUSED_ELSEWHERE: [&str; 4] = ["name", "gateways", "quorum", "release"];
+/// those of `membership`, `health`, `quorum` and `recovery`, and the one with an earlier release below.
+const CAUSED_ELSEWHERE: [&str; 5] = ["name", "gateways", "quorum", "restore", "release"];
 const READ_CATALOG: &str =
     r#"node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
 /// The value of a key that one server's disk alters.

@@ -49,6 +49,14 @@ pub(super) fn findings(primary: &Primary, prefixes: &ReplicatedPrefixes) -> Vec<
         )
     }));
 
+    if primary.was_replaced_while_empty() {
+        let summary = format!("the former primary {own} started empty, and has not been restored");
+        findings.push(Finding::new("restore", Severity::Note, own, summary).costs(
+            "It lacks the keys, catalog entries and local tokens that it had, because a promotion does not move them",
+            format!("To get them back, run `causeway snapshot restore` in {own}"),
+        ));
+    }
+
     let acls = parts.acls.as_ref().map(|acls| acls.replication());
     let is_token_refused = acls.as_ref().is_some_and(|it| it.refused);
     findings.extend(acls.filter(|it| it.enabled).map(|it| tokens(own, &it)));

@@ -1,5 +1,6 @@
 //! `snapshot save | restore | inspect | decode`.
 
+mod losses;
 pub(crate) mod restore;
 mod retention;
 
@@ -53,7 +54,8 @@ pub static RESTORE: Command = Command {
     about: "Restore a snapshot of the servers' state",
     more: "Replaces the catalog, keys, sessions, and the datacenter's own tokens, queries and config entries. It keeps the primary,\n\
            removals, drains, the CA, and the tokens of machines and operators. A summary goes to standard error. A damaged file\n\
-           changes nothing. With - as FILE, the snapshot comes from standard input.",
+           changes nothing. With - as FILE, the snapshot comes from standard input. With a directory of `snapshot save -retain`,\n\
+           it is the latest one there, unless that was saved after a loss of data: the command then lists the files to choose from.",
     flags: &[
         flag(
             "dry-run",
@@ -80,7 +82,7 @@ pub static INSPECT: Command = Command {
     operands: "FILE",
     rest: Rest::Flags,
     about: "Show the contents of a snapshot file",
-    more: "",
+    more: "FILE can be - or a directory, as for `snapshot restore`.",
     flags: &[
         flag(
             "kvdetails",
@@ -122,13 +124,19 @@ fn file(input: &Input) -> Result<&Path, ExitCode> {
     }
 }
 
-/// Reads the snapshot that the operand names; `-` is standard input.
+/// Reads the snapshot that the operand names: a file, a directory of backups, or `-` for standard
+/// input.
 fn read(input: &Input) -> Result<Vec<u8>, ExitCode> {
     let path = file(input)?;
     let bytes = if path == Path::new("-") {
         let mut bytes = Vec::new();
         std::io::stdin().read_to_end(&mut bytes).map(|_| bytes)
+    } else if path.is_dir() {
+        let chosen = losses::choose(path).map_err(|reason| fail(&reason))?;
+        eprintln!("The file is {}", chosen.display());
+        return std::fs::read(&chosen).map_err(|error| fail(&unopened(&chosen, &error)));
     } else {
+        losses::warn_if_after_loss(path);
         std::fs::read(path)
     };
     bytes.map_err(|error| fail(&unopened(path, &error)))
@@ -144,7 +152,7 @@ fn save(input: &Input) -> ExitCode {
         Some(Ok(count @ 1..)) if path.is_dir() => Some(count),
         Some(Ok(1..)) => {
             return fail(&format!(
-                "-retain needs an existing directory, and {} is none",
+                "-retain needs a directory, and {} is not one. Create it, or check that its disk is mounted",
                 path.display()
             ));
         }
@@ -158,11 +166,11 @@ fn save(input: &Input) -> ExitCode {
     }
     client::run(input, "Error saving snapshot", |api| {
         let body = api.request("GET", "/v1/snapshot", Bytes::new())?.ok()?;
-        let meta = match archive::unpack(&body[..]) {
-            Ok((meta, _)) => meta,
+        let point = match archive::unpack(&body[..]) {
+            Ok((meta, state)) => losses::Point::new(meta, &state),
             Err(error) => return Ok(fail(&format!("Error verifying snapshot file: {error}"))),
         };
-        let index = meta.index;
+        let index = point.index;
         let seconds = unix_ms(SystemTime::now()) / 1000;
         let saved = match retain {
             Some(_) => path.join(retention::file_name(seconds, index)),
@@ -172,7 +180,7 @@ fn save(input: &Input) -> ExitCode {
             let mut output = std::io::stdout();
             output.write_all(&body).and_then(|()| output.flush())
         } else if retain.is_some() {
-            retention::keep_before_loss(path, &meta)
+            losses::keep_last_good(path, &point)
                 .and_then(|()| files::replace(&saved, &body, files::PRIVATE))
         } else {
             files::replace(&saved, &body, files::PRIVATE)

@@ -236,6 +236,11 @@ pub(super) fn or_finding(name: &str, answer: Answer) -> ReportReply {
     answer.unwrap_or_else(|failure| {
         let is_hidden = failure.code == StatusCode::FORBIDDEN;
         let finding = match name {
+            UNLISTED if is_hidden => Finding {
+                advice: "Follow the advice for the datacenter of the agent that you asked"
+                    .to_owned(),
+                ..Finding::hidden(failure.text)
+            },
             _ if is_hidden => Finding::hidden(failure.text),
             UNLISTED => Finding::new(
                 "gateways",

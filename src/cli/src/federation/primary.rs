@@ -124,6 +124,16 @@ fn writes(all: &[LostWrite]) -> String {
     )
 }
 
+/// What happens to an item when this change of it is undone.
+fn undone(change: &str) -> &str {
+    match change {
+        "added" => "delete",
+        "changed" => "overwrite",
+        "deleted" => "create",
+        other => other,
+    }
+}
+
 /// The losses of an acceptance. An empty primary generates its tokens and policies again, and these
 /// pairs of an addition and a deletion would bury the other losses in the table.
 fn accepted_losses(all: &[LostWrite]) -> String {
@@ -145,7 +155,10 @@ fn accepted_losses(all: &[LostWrite]) -> String {
         if changes.len() == 2 && has("added") && has("deleted") {
             replaced.push(format!("{kind} {name:?}"));
         } else {
-            lost.extend(changes.into_iter().cloned());
+            lost.extend(changes.into_iter().map(|it| LostWrite {
+                change: undone(&it.change).to_owned(),
+                ..it.clone()
+            }));
         }
     }
     replaced.sort();
@@ -248,11 +261,11 @@ fn accept(input: &Input) -> ExitCode {
         let losses = accepted_losses(&accepted.losses);
         if is_refused {
             return Ok(fail(&format!(
-                "Nothing was changed. The replicas have these changes, which this datacenter lacks:\n{losses}To undo them in all datacenters, add -accept-loss."
+                "Nothing was changed. To follow this datacenter, the replicas would make these changes:\n{losses}To let them, add -accept-loss."
             )));
         }
         print_out(&format!(
-            "The replicas may follow this datacenter again, which undoes these changes:\n{losses}A datacenter follows only if its replication token exists here. `causeway health` names those that do not.\n"
+            "The replicas may follow this datacenter again, and then make these changes:\n{losses}A datacenter follows only if its replication token exists here. `causeway health` names those that do not.\n"
         ));
         Ok(ExitCode::SUCCESS)
     })
@@ -301,6 +314,11 @@ fn promote(input: &Input, path: &str, to: &str, if_partial: ExitCode) -> ExitCod
                 "These differences are undone:\n{}",
                 writes(&moved.losses)
             ));
+        }
+        if input.bool("force") {
+            eprintln!(
+                "A promotion does not move keys, catalog entries or local tokens. If the old primary has lost its own, run `causeway snapshot restore` there."
+            );
         }
         let status = match spread(api, *term) {
             Ok(status) => status,

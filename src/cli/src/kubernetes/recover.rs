@@ -43,11 +43,8 @@ pub(super) fn read_snapshot(path: &Path) -> Result<Vec<u8>, String> {
                 .flatten()
                 .filter_map(|entry| entry.file_name().into_string().ok()),
         );
-        names.sort_by(|one, other| {
-            other
-                .trim_start_matches("before-loss-")
-                .cmp(one.trim_start_matches("before-loss-"))
-        });
+        // The newest comes first, whatever prefix its name has.
+        names.sort_by(|one, other| other.rsplit("causeway-").cmp(one.rsplit("causeway-")));
         names.truncate(MAX_LISTED);
         format!(
             "cannot read {}: {error}. Set recover.snapshot to one of these:\n{}",

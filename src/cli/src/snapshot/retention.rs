@@ -3,7 +3,6 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use causeway_api::archive::{self, Meta};
 use causeway_util::{files, time};
 
 /// The name of a snapshot that was saved at this Unix time. Names sort by time.
@@ -12,9 +11,12 @@ pub(super) fn file_name(seconds: u64, index: u64) -> String {
     format!("causeway-{year:04}{month:02}{day:02}T{hour:02}{minute:02}{second:02}Z-{index}.snap")
 }
 
-/// The time and the index in a name of [`file_name`]; `None` for any other file.
-fn parse(name: &str) -> Option<(String, u64)> {
-    let (time, index) = name
+/// The time and the index in a name of [`file_name`] after `prefix`; `None` for any other file.
+pub(super) fn parse(file: &Path, prefix: &str) -> Option<(String, u64)> {
+    let (time, index) = file
+        .file_name()?
+        .to_str()?
+        .strip_prefix(prefix)?
         .strip_prefix("causeway-")?
         .strip_suffix(".snap")?
         .split_once("Z-")?;
@@ -29,51 +31,21 @@ fn parse(name: &str) -> Option<(String, u64)> {
     (time.len() == 15 && time.chars().enumerate().all(fits)).then(|| (time.to_owned(), index))
 }
 
-/// Lists the snapshots that have a name of [`file_name`], the oldest first.
-fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
+/// Lists the snapshots that have a name of [`file_name`] after `prefix`, the oldest first.
+pub(super) fn list(directory: &Path, prefix: &str) -> io::Result<Vec<PathBuf>> {
     let mut all = Vec::new();
     for entry in std::fs::read_dir(directory)? {
-        let entry = entry?;
-        let order = entry.file_name().to_str().and_then(parse);
-        all.extend(order.map(|order| (order, entry.path())));
+        let path = entry?.path();
+        all.extend(parse(&path, prefix).map(|order| (order, path)));
     }
     all.sort();
     Ok(all.into_iter().map(|(_, path)| path).collect())
 }
 
-/// Copies the latest snapshot to a name that is never pruned, if the next one does not continue it.
-/// The scheduled backups of a datacenter that has lost its data would otherwise displace all good ones.
-pub(super) fn keep_before_loss(directory: &Path, next: &Meta) -> io::Result<()> {
-    let Some(latest) = list(directory)?.pop() else {
-        return Ok(());
-    };
-    // A file that cannot be read must not stop the backups.
-    let bytes = std::fs::read(&latest).unwrap_or_default();
-    let Ok((previous, _)) = archive::unpack(&bytes[..]) else {
-        return Ok(());
-    };
-    let identity = |meta: &Meta| meta.origin.clone().unwrap_or_default().identity;
-    let is_same_cluster = identity(&previous).is_empty() || identity(&previous) == identity(next);
-    if is_same_cluster && previous.index <= next.index {
-        return Ok(());
-    }
-
-    let kept = directory.join(format!(
-        "before-loss-{}",
-        latest.file_name().unwrap_or_default().display()
-    ));
-    files::replace(&kept, &bytes, files::PRIVATE)?;
-    eprintln!(
-        "Warning: the datacenter has older or other data than at its previous backup, which is therefore kept as {}",
-        kept.display()
-    );
-    Ok(())
-}
-
 /// Deletes the oldest snapshots beside `newest` until `count` are left. That one stays even if the
 /// clock has been set back.
 pub(super) fn prune(directory: &Path, newest: &Path, count: usize) -> io::Result<()> {
-    let mut others = list(directory)?;
+    let mut others = list(directory, "")?;
     others.retain(|path| path != newest);
     let mut oldest = others.iter().rev().skip(count.saturating_sub(1));
     oldest.try_for_each(std::fs::remove_file)
