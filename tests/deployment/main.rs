@@ -11,6 +11,7 @@ mod auditing;
 mod diagnosis;
 mod disasters;
 mod external_services;
+mod fairness;
 mod federation_state;
 mod gateways;
 mod health;

@@ -184,6 +184,14 @@ impl Transport {
         }
     }
 
+    /// QUIC keepalives received so far.
+    pub(crate) fn pings(&self) -> u64 {
+        match self {
+            Self::Quic(conn) => conn.stats().frame_rx.ping,
+            Self::Tcp(_) | Self::Simulated(_) => 0,
+        }
+    }
+
     /// Statistics; `None` for TCP.
     pub(crate) fn counts(&self) -> Option<Counts> {
         match self {

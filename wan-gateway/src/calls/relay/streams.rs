@@ -42,7 +42,8 @@ use crate::transport::tls::{RELAY_ALPN, Tls};
 use crate::transport::traffic::Traffic;
 use crate::transport::{SendError, TransportKind};
 
-/// Stream priority of relayed data, below everything of our own.
+/// Stream priority of relayed data and of flows, below that of calls. QUIC sends a lower priority only
+/// when no higher one has data, so all streams that can fill a line must have the same.
 pub(crate) const PRIORITY: i32 = -10;
 /// Timeout for opening a stream on the next link, and for sending the request.
 const OPEN_STREAM_TIMEOUT: Duration = Duration::from_secs(1);

@@ -34,6 +34,7 @@ use tonic::body::Body;
 
 use super::pass;
 use crate::calls::frame::{self, Item};
+use crate::calls::relay::streams::PRIORITY;
 use crate::calls::routes::Routes;
 use crate::calls::siblings::{Sibling, is_from_sibling};
 use crate::calls::stream::{Incoming, Outgoing};
@@ -51,8 +52,6 @@ use crate::transport::tls::Tls;
 use crate::transport::traffic::{Traffic, Urgency};
 use crate::transport::{CloseCode, SendError, Settings, TransportKind, quic};
 
-/// Stream priority of flows on a link, below that of calls.
-const PRIORITY: i32 = -5;
 /// Timeout for a dial. Agents wait for an answer a little longer, in which flows may begin over a
 /// link.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -81,7 +80,7 @@ const WIDE_WINDOW_BYTES: u32 = 64 << 20;
 /// Connections of one datacenter with large windows, over UDP and over TCP each. Further ones keep
 /// the initial window.
 const MAX_WIDE_CONNECTIONS: usize = 4;
-/// Interval at which connections are checked, and time without an acknowledgement after which one
+/// Interval at which connections are checked, and time without a sign of life after which one
 /// is closed; its flows continue over another. Where only UDP is lost, [`is_dead`] tells sooner.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(250);
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -860,7 +859,7 @@ impl Inner {
             // Limited by the peer's streams; ends with the connection.
             self.parts.tasks.spawn(async move {
                 let mut incoming = Incoming::new(recv, Arc::clone(&connection.traffic));
-                let out = Outgoing::new(send, 0, Arc::clone(&connection.traffic));
+                let out = Outgoing::new(send, PRIORITY, Arc::clone(&connection.traffic));
                 let work = async {
                     if permit.is_err() {
                         let datacenter = &connection.datacenter;
@@ -888,6 +887,7 @@ impl Inner {
     async fn watch(&self, connection: &Connection) -> CloseCode {
         let mut tick = interval(LIVENESS_INTERVAL);
         let mut own = Silence::new(Instant::now());
+        let mut pings = Silence::new(Instant::now());
         let mut links = Silence::new(Instant::now());
         let mut review_at = Instant::now() + CERTIFICATE_CHECK_INTERVAL;
         let mut packets = 0;
@@ -906,9 +906,10 @@ impl Inner {
                     self.parts.udp.moderate(LIVENESS_INTERVAL * 2);
                 }
                 let silence = own.measure(now, connection.transport.progress());
+                let without_ping = pings.measure(now, connection.transport.pings());
                 let without_udp = links.measure(now, routes.progress_without_udp(datacenter));
                 let only_tcp = routes.answer_without_udp(datacenter).then_some(without_udp);
-                if is_dead(silence, connection.transport.rtt(), only_tcp) {
+                if is_dead(silence, without_ping, connection.transport.rtt(), only_tcp) {
                     return CloseCode::Silent;
                 }
             }
@@ -1024,9 +1025,18 @@ fn hold() -> Sleep {
 /// Whether a QUIC connection is dead that was silent for this time. If UDP is lost, a missing
 /// answer to a keepalive is enough. `only_tcp`: the silence of the links over TCP, if no others are
 /// up.
-fn is_dead(silence: Duration, rtt: Duration, only_tcp: Option<Duration>) -> bool {
+///
+/// quinn postpones its keepalive whenever that of the peer arrives, so an idle connection may have
+/// nothing to be acknowledged. A peer that sends keepalives but does not hear us closes it itself.
+fn is_dead(
+    silence: Duration,
+    without_ping: Duration,
+    rtt: Duration,
+    only_tcp: Option<Duration>,
+) -> bool {
     let is_udp_lost = only_tcp.is_some_and(|silence| silence < MAX_WORKING_TCP_SILENCE);
-    silence > SILENCE_TIMEOUT || silence > KEEP_ALIVE_INTERVAL + rtt * 3 && is_udp_lost
+    silence.min(without_ping) > SILENCE_TIMEOUT
+        || silence > KEEP_ALIVE_INTERVAL + rtt * 3 && is_udp_lost
 }
 
 /// Returns the first connection that is established. The second dial starts after `head_start`, or

@@ -119,12 +119,24 @@ async fn udp_is_tried_again_however_many_connections_there_are_over_tcp() {
 fn a_connection_is_given_up_sooner_where_only_udp_is_lost() {
     let ms = Duration::from_millis;
     let rtt = Duration::from_millis(80);
+    let is_dead = |silence, rtt, only_tcp| is_dead(silence, silence, rtt, only_tcp);
     assert!(
         !is_dead(ms(1200), rtt, Some(ms(0))),
         "a keepalive may be under way"
     );
     assert!(is_dead(ms(1250), rtt, Some(LIVENESS_INTERVAL)) && !is_dead(ms(1250), rtt, None));
     assert!(!is_dead(ms(2500), rtt, None) && is_dead(ms(2501), rtt, None));
+}
+
+#[test]
+fn an_idle_connection_lives_while_either_end_sends_the_keepalives() {
+    let (long, recent, rtt) = (SILENCE_TIMEOUT * 2, KEEP_ALIVE_INTERVAL, Duration::ZERO);
+    assert!(!is_dead(long, recent, rtt, None));
+    assert!(!is_dead(recent, long, rtt, None));
+    assert!(
+        is_dead(long, recent, rtt, Some(Duration::ZERO)),
+        "UDP is lost in one direction"
+    );
 }
 
 #[test]
@@ -137,7 +149,8 @@ fn a_link_that_is_still_up_in_a_blackout_closes_no_connection() {
         (0..).find(|poll| {
             let without_udp =
                 links.measure(began + LIVENESS_INTERVAL * *poll, progress(*poll).into());
-            is_dead(LIVENESS_INTERVAL * *poll, rtt, Some(without_udp))
+            let silence = LIVENESS_INTERVAL * *poll;
+            is_dead(silence, silence, rtt, Some(without_udp))
         })
     };
     assert_eq!(closed(|poll| poll), Some(5), "only UDP is lost");
