@@ -20,6 +20,8 @@ use rand::{RngExt, SeedableRng};
 
 /// Time after the last fault within which all datacenters know each other.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(20);
+/// A refusal is reported for a minute, and its name stays disputed for another.
+const DISPUTE_TIMEOUT: Duration = Duration::from_secs(130);
 /// Time within which all datacenters know that one died.
 const FAILURE_DETECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -190,7 +192,7 @@ fn run(
 
     world.heal_all();
     let last = settle(&mut world, CONVERGENCE_TIMEOUT, "the last fault");
-    // Connections broken by a fault may time out only now. After that, nothing may change.
+    // Connections broken by a fault may time out only now.
     let quiet = |w: &mut World| {
         w.check_circles();
         false
@@ -202,7 +204,6 @@ fn run(
         "what was broken was given up",
     );
 
-    let digest = world.gateways[0].directory().digest();
     world.run(Duration::from_secs(3), quiet);
     assert_eq!(
         world.unsettled(),
@@ -210,17 +211,32 @@ fn run(
         "{}: it did not stay settled",
         world.at()
     );
-    assert_eq!(
-        world.gateways[0].directory().digest(),
-        digest,
-        "{}: news without a cause",
-        world.at()
-    );
+    assert_gossip_ends(&mut world);
     SeedSummary {
         first,
         last,
         events: world.count,
     }
+}
+
+/// Checks that no record changes without a cause. Lost packets are one, because they change round
+/// trips. So is the dispute about the name of a rebuilt datacenter, which has to end.
+fn assert_gossip_ends(world: &mut World) {
+    world.loss = 0.0;
+    world.run(Duration::from_secs(5), |_| false);
+    let has_ended = world.run(DISPUTE_TIMEOUT, |world| {
+        let mut records = world.gateways.iter().map(|it| it.directory().own());
+        records.all(|it| it.contested.is_empty() && it.claims.is_empty() && it.question == 0)
+    });
+    assert!(has_ended, "{}: a name stays disputed", world.at());
+    settle(world, CONVERGENCE_TIMEOUT, "the last dispute");
+
+    let before = world.gateways[0].directory().all_records();
+    world.run(Duration::from_secs(3), |_| false);
+    let mut news = world.gateways[0].directory().all_records();
+    assert_eq!(news.len(), before.len(), "{}", world.at());
+    news.retain(|record| !before.contains(record));
+    assert_eq!(news, [], "{}: news without a cause", world.at());
 }
 
 fn number(name: &str) -> Option<u64> {
