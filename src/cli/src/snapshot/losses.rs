@@ -11,6 +11,7 @@ use std::{fs, io};
 
 use causeway_api::archive::{self, Meta};
 use causeway_proto::command::snapshot_record::Record;
+use causeway_proto::name::FEDERATION_PREFIX;
 use causeway_util::files;
 
 use super::retention::{list, parse};
@@ -20,7 +21,7 @@ const BEFORE_RESTORE: &str = "before-restore-";
 
 /// The place of a snapshot in the life of its datacenter.
 pub(super) struct Point {
-    /// It is empty in the snapshots of earlier releases.
+    /// It is empty if the datacenter never had a gateway.
     identity: String,
     pub(super) index: u64,
     /// The index of the last restore, or 0.
@@ -29,13 +30,30 @@ pub(super) struct Point {
 
 impl Point {
     pub(super) fn new(meta: Meta, mut state: &[u8]) -> Self {
+        let mut records = std::iter::from_fn(|| super::next(&mut state).ok().flatten());
+        let restored = match records.next() {
+            Some(Record::Header(header)) => header.restored,
+            _ => 0,
+        };
+        // Earlier releases record only the gateways' identity, which the data takes at an upgrade.
+        let of_gateways = |record| match record {
+            Record::Kv(entry) | Record::Federation(entry)
+                if entry.key.strip_prefix(FEDERATION_PREFIX) == Some("identity") =>
+            {
+                Some(String::from_utf8_lossy(&entry.value).into_owned())
+            }
+            _ => None,
+        };
+        let identity = meta
+            .origin
+            .map(|it| it.identity)
+            .filter(|it| !it.is_empty());
         Self {
-            identity: meta.origin.unwrap_or_default().identity,
+            identity: identity
+                .or_else(|| records.find_map(of_gateways))
+                .unwrap_or_default(),
             index: meta.index,
-            restored: match super::next(&mut state) {
-                Ok(Some(Record::Header(header))) => header.restored,
-                _ => 0,
-            },
+            restored,
         }
     }
 
@@ -76,8 +94,12 @@ pub(super) fn keep_last_good(directory: &Path, next: &Point) -> io::Result<()> {
     let name = latest.file_name().unwrap_or_default().display();
     let kept = directory.join(format!("{prefix}{name}"));
     files::replace(&kept, fs::read(&latest)?, files::PRIVATE)?;
+    let reason = match prefix {
+        BEFORE_RESTORE => "The datacenter was restored after",
+        _ => "Warning: the datacenter has older or other data than at",
+    };
     eprintln!(
-        "Warning: the datacenter has older or other data than at its previous backup, which is therefore kept as {}",
+        "{reason} its previous backup, which is therefore kept as {}",
         kept.display()
     );
     Ok(())
@@ -213,6 +235,23 @@ mod tests {
                 let named = (0..names.len()).filter(|at| refusal.contains(&names[*at]));
                 assert_eq!(Vec::from_iter(named), offered, "{backups:?} {retain:?}");
             }
+        }
+    }
+
+    #[test]
+    fn a_backup_of_an_earlier_release_has_the_identity_of_its_gateways() {
+        for table in [Record::Kv, Record::Federation] {
+            let entry = causeway_proto::kv::Entry {
+                key: format!("{FEDERATION_PREFIX}identity"),
+                value: b"a".to_vec(),
+                ..Default::default()
+            };
+            let state = [Record::Header(SnapshotHeader::default()), table(entry)]
+                .map(|it| SnapshotRecord { record: Some(it) }.encode_length_delimited_to_vec());
+            assert_eq!(
+                Point::new(Meta::new(1, 1, 0), &state.concat()).identity,
+                "a"
+            );
         }
     }
 
