@@ -840,8 +840,9 @@ fn a_first_call_between_idle_spokes_is_answered_also_right_after_udp_is_blocked(
 
             let began = world.now;
             let answer = world.call(caller, &format!("dc{callee:02}"));
-            assert_eq!(answer, Ok(callee), "{}, after {pause:?}", world.at());
-            times.push(world.now - began);
+            let (at, took) = (world.at(), world.now - began);
+            assert_eq!(answer, Ok(callee), "{at}, after {pause:?}, in {took:?}");
+            times.push(took);
         }
     }
     times.sort();
