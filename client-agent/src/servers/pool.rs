@@ -7,6 +7,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -36,6 +37,8 @@ use super::choose::{self, MAX_ATTEMPTS, Order, Plan};
 
 /// Largest request, in bytes. Requests are buffered for retries.
 const MAX_REQUEST_BYTES: usize = 8 << 20;
+/// A server that is gone usually refuses a connection within this time.
+const REFUSAL_TIME: Duration = Duration::from_millis(10);
 /// Consul's text when gossip knows no server.
 const NO_SERVERS: &str = "No known Consul servers";
 /// Consul's text when this agent exceeds its `limits.rpc_rate`.
@@ -265,6 +268,7 @@ impl Inner {
     async fn persist(&self, template: &Template, plan: Plan) -> Result<Response, TransportError> {
         let mut doubt = None;
         let mut silent_since = None;
+        let mut short_rounds = 0;
         loop {
             let began = Instant::now();
             let answer = self
@@ -274,8 +278,13 @@ impl Inner {
                 .as_ref()
                 .is_err_and(|broken| plan.repeatable || !broken.sent);
             let silent_for = silent_since.get_or_insert_with(Instant::now).elapsed();
+            // Calls share an attempt to connect, so none waits for its whole timeout but the one
+            // that began it. A call may join one attempt near its end, and the next at its start.
+            let waited = began.elapsed();
+            short_rounds += u8::from(waited < CONNECT_TIMEOUT / 2);
             if !may_repeat
-                || began.elapsed() < CONNECT_TIMEOUT
+                || waited < REFUSAL_TIME
+                || short_rounds > 1
                 || silent_for >= choose::DEFAULT_DEADLINE
             {
                 return answer.map(|response| match doubt {
