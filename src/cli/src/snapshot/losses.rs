@@ -155,6 +155,12 @@ pub(super) fn choose(directory: &Path) -> Result<PathBuf, String> {
     })?;
     earlier.extend(list(directory, BEFORE_LOSS).map_err(unread)?);
     eprintln!("Checking the snapshots in {shown}");
+    if let Some(file) = earlier.iter().find(|file| Point::read(file).is_none()) {
+        return Err(format!(
+            "{} is damaged or cannot be read, so the latest snapshot may be from after a loss of data. Check the file's permissions, or name the file that you want instead of the directory",
+            file.display()
+        ));
+    }
     open_losses(earlier, &latest).map_or(Ok(latest), |losses| {
         Err(format!(
             "Name the file that you want instead of the directory. The latest snapshot {losses}"
@@ -252,6 +258,18 @@ mod tests {
                 Point::new(Meta::new(1, 1, 0), &state.concat()).identity,
                 "a"
             );
+        }
+    }
+
+    #[test]
+    fn an_unreadable_backup_does_not_hide_a_loss() {
+        for (prefix, retain) in [(BEFORE_LOSS, Some(1)), ("", None)] {
+            let directory = tempfile::tempdir().unwrap();
+            let directory = directory.path();
+            let good = format!("{prefix}{}", save(directory, 1, GOOD, retain));
+            save(directory, 2, EMPTY, retain);
+            fs::write(directory.join(&good), "damaged").unwrap();
+            assert!(choose(directory).unwrap_err().contains(&good));
         }
     }
 
