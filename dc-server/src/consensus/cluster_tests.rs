@@ -76,8 +76,9 @@ impl Gate {
         self.calls.send_replace(!calls);
     }
 
-    fn let_one_go(&self) {
-        self.open.send_modify(|open| *open += 1);
+    /// Releases the responses to the first `count` messages of the stream.
+    fn let_go(&self, count: usize) {
+        self.open.send_replace(count);
     }
 
     fn let_all_go(&self) {
@@ -255,6 +256,13 @@ impl Lan {
             .zip(&members)
             .map(|(i, m)| (m.consensus.id(), peer(i)))
             .collect();
+        // On a busy machine, another member could win the first election.
+        let allow_candidates = |is_allowed| {
+            for member in &members[1..] {
+                member.consensus.raft().runtime_config().elect(is_allowed);
+            }
+        };
+        allow_candidates(false);
         members[0].consensus.initialize(voters).await.unwrap();
         soon("a leader", async {
             while members[0].write("first").await.is_err() {}
@@ -267,6 +275,7 @@ impl Lan {
                 .has("the first write", |seen| seen.committed >= last)
                 .await;
         }
+        allow_candidates(true);
         members
             .try_into()
             .unwrap_or_else(|_| panic!("three members"))
@@ -287,6 +296,15 @@ async fn soon<T>(what: &str, done: impl Future<Output = T>) -> T {
 /// overwritten data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_answer_vouches_for_its_own_message_alone() {
+    soon("a commit by late answers", async {
+        while !Box::pin(refuses_proof_by_late_answers()).await {}
+    })
+    .await;
+}
+
+/// Asserts that responses to earlier messages do not prove leadership. Returns whether a follower
+/// responded to an entry while its commit was in flight. A message that times out prevents that.
+async fn refuses_proof_by_late_answers() -> bool {
     let [leader, a, b] = Lan::default().cluster(SLOW_MULTIPLIER).await;
     let next = leader.last_log() + 1;
     a.gate.hold(true);
@@ -299,6 +317,8 @@ async fn an_answer_vouches_for_its_own_message_alone() {
                 .has("the entry", |seen| seen.entries >= next)
                 .await;
         }
+        // Messages without entries may have come before the entry.
+        let [sent_to_a, sent_to_b] = [&a, &b].map(|it| it.gate.messages.load(Ordering::SeqCst));
         // Requested after the entry was sent. Raft has received the request once it answers a later
         // one.
         let raft = leader.consensus.raft();
@@ -309,25 +329,33 @@ async fn an_answer_vouches_for_its_own_message_alone() {
         raft.with_raft_state(|_| ()).await.unwrap();
         // One follower responds, which commits the entry, and the other learns of it. That one
         // responds to the entry only.
-        b.gate.let_one_go();
-        a.gate
-            .has("the commit position", |seen| seen.committed >= next)
-            .await;
-        a.gate.let_one_go();
+        b.gate.let_go(sent_to_b);
+        let (was_committed, proof) = tokio::select! {
+            biased;
+            proof = &mut proof => (false, proof),
+            () = a.gate.has("the commit position", |seen| seen.committed >= next) => {
+                a.gate.let_go(sent_to_a);
+                (true, proof.await)
+            }
+        };
         assert!(
-            proof.await.is_err(),
+            proof.is_err(),
             "nobody has answered what was sent after the question"
         );
         a.gate.let_all_go();
         b.gate.let_all_go();
+        was_committed
     };
 
-    let (written, ()) = futures::join!(write, waited);
-    written.unwrap();
-    soon("a proof once all answers come", async {
+    let (written, was_committed) = futures::join!(write, waited);
+    if was_committed {
+        written.unwrap();
         while leader.consensus.make_current(true).await.is_err() {}
-    })
-    .await;
+    }
+    for member in [leader, a, b] {
+        member.consensus.stop().await;
+    }
+    was_committed
 }
 
 /// openraft sends a heartbeat as a stream of one message, which is undocumented. The network relies
@@ -430,13 +458,14 @@ async fn a_server_that_was_started_again_does_not_stand_for_election_at_once() {
 async fn leadership_is_handed_to_a_server_that_answers() {
     let [leader, a, b] = Lan::default().cluster(SLOW_MULTIPLIER).await;
     let silent = a.consensus.id();
-    a.gate.hold(true);
-    let known = async {
-        while leader.consensus.responsive_voters().contains(&silent) {
+    let is_responsive = async |expected: bool| {
+        while leader.consensus.responsive_voters().contains(&silent) != expected {
             tokio::task::yield_now().await
         }
     };
-    soon("the leader's notice of its silence", known).await;
+    soon("its first answer", is_responsive(true)).await;
+    a.gate.hold(true);
+    soon("the leader's notice of its silence", is_responsive(false)).await;
     let refused = leader
         .consensus
         .transfer_leadership(Some(silent), TEST_TIMEOUT)
