@@ -195,9 +195,10 @@ impl Links {
         for conn in self.conns.values_mut() {
             let is_idle = self.demand.is_idle(now, &conn.datacenter);
             if std::mem::replace(&mut conn.is_idle, is_idle) && !is_idle {
-                conn.next_probe = conn.next_probe.min(now);
-                // An outstanding probe may have a long timeout, so a new one replaces it.
+                // An outstanding probe may have a long timeout, so a new one replaces it. With the
+                // time of the old one, its timer would seem late and the gateway overloaded.
                 conn.probe_sent_at = None;
+                conn.next_probe = now;
             }
         }
     }

@@ -295,7 +295,8 @@ impl Links {
             .min()
             .map_or(now, |since| since.min(now));
         if let Some(conn) = self.conns.get_mut(&id) {
-            conn.silent_since = silent;
+            // A timer that is set into the past would count as a pause of this process.
+            conn.silent_since = silent + (now - silent).saturating_sub(SUSPECT_TIMEOUT);
         }
     }
 

@@ -229,6 +229,37 @@ fn only_an_overloaded_gateway_waits_longer_for_a_link_in_use() {
 }
 
 #[test]
+fn waking_a_link_with_an_unanswered_probe_is_no_sign_of_overload() {
+    let (mut links, t0) = large();
+    up(&mut links, t0, 1, "g", None);
+    links.review(t0, &Reachable::new());
+    let woken_at = t0 + PROBE_INTERVAL + ms(400);
+    run(&mut links, t0, woken_at, |_, _, _| {});
+
+    links.note_use(woken_at, "b");
+    let mut time = None;
+    run(&mut links, woken_at, t0 + ms(10_000), |_, now, effect| {
+        if let Effect::State(1, State::Suspected) = effect {
+            time = Some(now - woken_at);
+        }
+    });
+    assert_eq!(time, Some(PROBE_TIMEOUT * 2));
+}
+
+#[test]
+fn a_slow_standby_that_is_suspected_late_is_no_sign_of_overload() {
+    let (mut links, t0) = large();
+    up_over_tcp(&mut links, t0, None);
+    up(&mut links, t0, 2, "g", None);
+    let rtt = ms(1000);
+    links.handle(t0, Event::ProbeAnswered { conn: 1, rtt });
+    run(&mut links, t0, t0 + ms(10_000), |links, now, effect| {
+        assert!(links.next_wakeup() >= Some(now), "after {effect:?}");
+    });
+    assert_eq!(links.state(1), State::Lost);
+}
+
+#[test]
 fn a_spoke_does_not_repeat_the_gossip_of_its_hub_over_relayed_links() {
     let (mut links, t0) = large();
     up(&mut links, t0, 1, "g", None);
