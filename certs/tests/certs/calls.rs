@@ -11,7 +11,7 @@ use causeway_proto::channel::Channel;
 use causeway_proto::rejection::Reason;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_proto::status::{LeaderRequest, PeersRequest, RaftConfigurationRequest, StatsRequest};
-use causeway_rpc::dial::{Dialer, Timeouts};
+use causeway_rpc::dial::{CONNECT_TIMEOUT, Dialer, Timeouts};
 use causeway_rpc::serve::{Limits, Tls, serve};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
@@ -631,6 +631,15 @@ async fn a_host_that_is_silent_costs_one_timeout() {
         rest = calls.join_all() => rest.into_iter().for_each(check_error),
         _ = leader(&another) => panic!("some wait for a second timeout"),
     }
+
+    // A quick failure would tell the caller that the host refuses connections.
+    let _ = tokio::time::timeout(CONNECT_TIMEOUT / 2, leader(&channel)).await;
+    let began = tokio::time::Instant::now();
+    check_error(leader(&channel).await);
+    assert!(
+        began.elapsed() >= CONNECT_TIMEOUT,
+        "a call that joined an attempt failed early"
+    );
 }
 
 /// Pings detect a peer that stops responding (its host is cut off), and its calls fail.

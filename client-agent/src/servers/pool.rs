@@ -7,7 +7,6 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -37,8 +36,6 @@ use super::choose::{self, MAX_ATTEMPTS, Order, Plan};
 
 /// Largest request, in bytes. Requests are buffered for retries.
 const MAX_REQUEST_BYTES: usize = 8 << 20;
-/// A server that is gone usually refuses a connection within this time.
-const REFUSAL_TIME: Duration = Duration::from_millis(10);
 /// Consul's text when gossip knows no server.
 const NO_SERVERS: &str = "No known Consul servers";
 /// Consul's text when this agent exceeds its `limits.rpc_rate`.
@@ -268,7 +265,6 @@ impl Inner {
     async fn persist(&self, template: &Template, plan: Plan) -> Result<Response, TransportError> {
         let mut doubt = None;
         let mut silent_since = None;
-        let mut short_rounds = 0;
         loop {
             let began = Instant::now();
             let answer = self
@@ -278,13 +274,8 @@ impl Inner {
                 .as_ref()
                 .is_err_and(|broken| plan.repeatable || !broken.sent);
             let silent_for = silent_since.get_or_insert_with(Instant::now).elapsed();
-            // Calls share an attempt to connect, so none waits for its whole timeout but the one
-            // that began it. A call may join one attempt near its end, and the next at its start.
-            let waited = began.elapsed();
-            short_rounds += u8::from(waited < CONNECT_TIMEOUT / 2);
             if !may_repeat
-                || waited < REFUSAL_TIME
-                || short_rounds > 1
+                || began.elapsed() < CONNECT_TIMEOUT
                 || silent_for >= choose::DEFAULT_DEADLINE
             {
                 return answer.map(|response| match doubt {

@@ -29,6 +29,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
+use tokio::time::error::Elapsed;
 use tonic::body::Body;
 
 use super::{PING_INTERVAL, Target, handshake_hint};
@@ -153,7 +154,8 @@ struct Connection {
     has_responded: AtomicBool,
 }
 
-type Outcome = Result<Arc<Connection>, TransportError>;
+/// The result of a connect attempt; `Elapsed`: the peer was silent.
+type Outcome = Result<Result<Arc<Connection>, TransportError>, Arc<Elapsed>>;
 
 /// One target and its connection, if any.
 struct Connector {
@@ -244,9 +246,25 @@ impl Connector {
         }
     }
 
+    /// Waits for a connection. Callers tell a paused peer from a stopped one by the time until the
+    /// failure, so a call that joins an attempt late spends the rest of its timeout on the next one.
+    async fn connected(self: &Arc<Self>) -> Result<Arc<Connection>, TransportError> {
+        let within = self.target.timeouts.connect;
+        let deadline = tokio::time::Instant::now() + within;
+        let mut outcome = self.join_attempt().await;
+        if outcome.is_err() && tokio::time::Instant::now() < deadline {
+            let next = tokio::time::timeout_at(deadline, self.join_attempt());
+            outcome = next.await.unwrap_or(outcome);
+        }
+        outcome.map_err(|elapsed| {
+            let hint = format!("no answer within {} s", within.as_secs());
+            TransportError::unsent(self.target.error_message("connecting to", &*elapsed, &hint))
+        })?
+    }
+
     /// Waits for the connect attempt in progress, or starts one. It continues when a caller gives
     /// up, since others wait for it.
-    async fn connected(self: &Arc<Self>) -> Outcome {
+    async fn join_attempt(self: &Arc<Self>) -> Outcome {
         let mut outcome = {
             let mut attempt = self.attempt.lock();
             if let Some(established) = self
@@ -254,7 +272,7 @@ impl Connector {
                 .load_full()
                 .filter(|established| !established.sender.is_closed())
             {
-                return Ok(established);
+                return Ok(Ok(established));
             }
             // A finished attempt has an outcome; one whose sender is gone has lost its task.
             match attempt
@@ -267,7 +285,7 @@ impl Connector {
                     let connector = self.clone();
                     let connect = async move {
                         let result = connector.connect().await;
-                        if let Ok(established) = &result {
+                        if let Ok(Ok(established)) = &result {
                             connector.established.store(Some(established.clone()));
                         }
                         sender.send_replace(Some(result));
@@ -290,8 +308,8 @@ impl Connector {
             ))
         };
         match outcome.wait_for(Option::is_some).await {
-            Ok(result) => result.clone().unwrap_or_else(|| Err(cancelled())),
-            Err(_) => Err(cancelled()),
+            Ok(result) => result.clone().unwrap_or_else(|| Ok(Err(cancelled()))),
+            Err(_) => Ok(Err(cancelled())),
         }
     }
 
@@ -315,18 +333,8 @@ impl Connector {
             // On a timeout connect without one: the peer may not require it.
             let _ = tokio::time::timeout_at(until.into(), tls.material.first_certificate()).await;
         }
-        let within = self.target.timeouts.connect;
-        match tokio::time::timeout(within, self.handshakes()).await {
-            Ok(result) => result.map(Arc::new),
-            Err(e) => {
-                let hint = format!("no answer within {} s", within.as_secs());
-                Err(TransportError::unsent(self.target.error_message(
-                    "connecting to",
-                    &e,
-                    &hint,
-                )))
-            }
-        }
+        let result = tokio::time::timeout(self.target.timeouts.connect, self.handshakes()).await?;
+        Ok(result.map(Arc::new))
     }
 
     async fn handshakes(&self) -> Result<Connection, TransportError> {

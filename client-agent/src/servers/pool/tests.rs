@@ -1,6 +1,5 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use causeway_proto::member::{Member, MemberStatus};
 
@@ -141,7 +140,7 @@ async fn reads_go_on_to_another_server_and_stay_there() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn reads_are_tried_four_times_at_most() {
     let fakes = Fakes::all(|_| Err(TransportError::in_flight("reset")));
     let (servers, _keep) = fakes.servers(7, None);
@@ -155,33 +154,8 @@ async fn reads_are_tried_four_times_at_most() {
     assert_eq!(fakes.calls(), 4);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_call_that_joins_the_connect_attempts_of_others_outlasts_a_pause() {
-    // The last server refuses slowly, and is not asked until the deadline.
-    for (failures_ms, calls) in [([2000, 999], 3), ([50, 999], 3), ([50, 50], 2)] {
-        let fakes = Fakes::slow(move |n| {
-            Box::pin(async move {
-                let Some(ms) = failures_ms.get(n) else {
-                    return ok();
-                };
-                let _ =
-                    tokio::time::timeout(Duration::from_millis(*ms), std::future::pending::<()>())
-                        .await;
-                Err(TransportError::unsent("no connection"))
-            })
-        });
-        let (servers, _keep) = fakes.servers(1, None);
-        let answer = servers.channel().call(request(READ)).await;
-        assert_eq!(
-            (answer.is_ok(), fakes.calls()),
-            (calls == 3, calls),
-            "{failures_ms:?}"
-        );
-    }
-}
-
 /// A caller that sees only the last failure must still learn that the call may have been executed.
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn what_one_try_sent_was_sent() {
     let fakes = Fakes::all(|n| {
         Err(if n == 0 {
