@@ -144,6 +144,58 @@ fn an_empty_primary_follows_the_standby_and_is_restored_as_a_secondary() {
 }
 
 #[test]
+fn a_restore_in_a_former_primary_names_what_stays_missing_and_how_to_get_it() {
+    let mut world = World::start("skipped-items");
+    let token = world.deployment.create_token("");
+    world.back_up("dc1");
+    for command in [
+        format!("causeway acl token delete -id {}", token.accessor),
+        format!("causeway acl policy delete -id {}", token.policy_id),
+        "causeway config delete -kind service-resolver -name kept".to_owned(),
+        "causeway federation promote dc2".to_owned(),
+    ] {
+        until(&command, || world.run("dc1", &command));
+    }
+    world.primary = "dc2";
+    world.await_replication();
+
+    let restore = |world: &World, flag: &str| {
+        let command = format!("causeway snapshot restore {flag} backups 2>&1");
+        until("the restore", || world.run("dc1", &command))
+    };
+    for flag in ["-dry-run", ""] {
+        let shown = restore(&world, flag);
+        let (_, list) = shown
+            .split_once("repeat the restore:\n")
+            .unwrap_or_else(|| panic!("no list of skipped items: {shown}"));
+        assert_eq!(list.lines().count(), 3, "{shown}");
+        for item in [
+            &token.accessor,
+            "policy test-",
+            "config entry service-resolver/kept",
+        ] {
+            contains(list, item).unwrap();
+        }
+    }
+
+    until("the handover", || {
+        world.run("dc2", "causeway federation promote dc1")
+    });
+    world.primary = "dc1";
+    world.await_replication();
+    let shown = restore(&world, "");
+    assert!(!shown.contains("stay missing"), "{shown}");
+    world.await_health();
+    world.assert_replicas_are_whole();
+    until("the token", || {
+        world
+            .server("dc3")
+            .get("/v1/acl/token/self", &token.secret)
+            .ok()
+    });
+}
+
+#[test]
 fn backups_after_a_promotion_do_not_hide_the_keys_of_an_empty_primary() {
     const NOT_RESTORED: &str = "dc1 started empty, and has not been restored";
     let mut world = World::start("empty-backups");

@@ -15,6 +15,9 @@ pub struct RestoreSummary {
     /// The datacenters whose replicas hold data that this one has lost. The other fields do not
     /// count that data.
     pub holding_datacenters: Vec<String>,
+    /// The kinds and names of the snapshot's items that stay missing, because only the primary
+    /// restores them.
+    pub skipped_items: Vec<String>,
 }
 
 /// The effect on one kind of data.

@@ -57,6 +57,7 @@ fn document(summary: Summary) -> RestoreSummary {
         revived_tokens: summary.revived_tokens,
         deleted_tokens: summary.deleted_tokens,
         holding_datacenters: summary.holding_datacenters,
+        skipped_items: summary.skipped_items,
     }
 }
 

@@ -280,7 +280,7 @@ pub(crate) fn plan(live: &State, saved: &Saved, with: &Circumstances) -> Result<
     Ok(Plan {
         summary: Summary {
             holding_datacenters: with.holding.iter().cloned().collect(),
-            ..summarize(live, &saved.state, &new, drains.len())
+            ..summarize(live, &saved.state, &new, drains.len(), with.now_ms)
         },
         state: new,
         drains,

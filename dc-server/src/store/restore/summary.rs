@@ -7,10 +7,10 @@ use causeway_proto::name::is_reserved_key;
 use causeway_proto::snapshot::{Summary, TableChange};
 
 use super::tokens::holder;
-use crate::store::state::State;
+use crate::store::state::{State, fold};
 
-/// Upper bound on the tokens that each list names. The table counts all of them.
-const MAX_NAMED_TOKENS: usize = 1000;
+/// Upper bound on the items that each list names. It counts the rest.
+const MAX_NAMES: usize = 1000;
 
 fn compare<K: Ord, V: PartialEq>(
     table: &str,
@@ -31,21 +31,66 @@ fn compare<K: Ord, V: PartialEq>(
     change
 }
 
-/// Names the selected tokens of a state.
-fn name_tokens(state: &State, is_selected: impl Fn(&Token) -> bool) -> Vec<String> {
-    let mut tokens = state.acl_tokens().filter(|token| is_selected(token));
-    let named = tokens.by_ref().take(MAX_NAMED_TOKENS);
-    let mut names: Vec<String> = named
-        .map(|token| format!("{} {:.200}", token.accessor_id, token.description))
-        .collect();
-    if let more @ 1.. = tokens.count() {
+fn shorten(mut all: impl Iterator<Item = String>) -> Vec<String> {
+    let mut names: Vec<String> = all.by_ref().take(MAX_NAMES).collect();
+    if let more @ 1.. = all.count() {
         names.push(format!("and {more} more"));
     }
     names
 }
 
+fn name_token(token: &Token) -> String {
+    format!("{} {:.200}", token.accessor_id, token.description)
+}
+
+/// Names the selected tokens of a state.
+fn name_tokens(state: &State, is_selected: impl Fn(&Token) -> bool) -> Vec<String> {
+    let tokens = state.acl_tokens().filter(|token| is_selected(token));
+    shorten(tokens.map(|token| name_token(token)))
+}
+
+/// Names the users' data that the snapshot has and the restored state lacks, because a secondary
+/// keeps its replicas.
+fn name_skipped(saved: &State, new: &State, now_ms: u64) -> Vec<String> {
+    let tokens = saved.acl_tokens().filter(|token| {
+        !saved.is_generated(token)
+            && !(1..=now_ms).contains(&token.expiration_time_ms)
+            && new.acl_token(&token.accessor_id).is_none()
+            && holder(new, token).is_none()
+    });
+    // An item that was created again has its old name and a new ID.
+    let policies = saved.acls.policies.values().filter(|it| {
+        new.acl_policy(&it.id).is_none() && !new.acls.policy_names.contains_key(&fold(&it.name))
+    });
+    let roles = saved.acls.roles.values().filter(|it| {
+        new.acl_role(&it.id).is_none() && !new.acls.role_names.contains_key(&fold(&it.name))
+    });
+    let entries = saved
+        .configs
+        .iter()
+        .filter(|(key, _)| !new.configs.contains_key(*key));
+    let queries = saved.queries().0.into_iter().filter(|it| {
+        !new.queries.contains_key(it.id.as_str())
+            && (it.name.is_empty() || !new.query_names.contains_key(&fold(&it.name)))
+    });
+    shorten(
+        policies
+            .map(|it| format!("policy {}", it.name))
+            .chain(roles.map(|it| format!("role {}", it.name)))
+            .chain(entries.map(|(_, it)| format!("config entry {}/{:.200}", it.kind, it.name)))
+            .chain(queries.map(|it| format!("prepared query {} {:.200}", it.id, it.name)))
+            .chain(tokens.map(|it| format!("token {}", name_token(it)))),
+    )
+}
+
 /// `drains`: the number of drains that return.
-pub(super) fn summarize(live: &State, saved: &State, new: &State, drains: usize) -> Summary {
+pub(super) fn summarize(
+    live: &State,
+    saved: &State,
+    new: &State,
+    drains: usize,
+    now_ms: u64,
+) -> Summary {
     let both = [live, new];
     let mut tables = vec![
         compare(
@@ -92,5 +137,6 @@ pub(super) fn summarize(live: &State, saved: &State, new: &State, drains: usize)
         }),
         deleted_tokens: name_tokens(live, |token| holder(new, token).is_none()),
         holding_datacenters: Vec::new(),
+        skipped_items: name_skipped(saved, new, now_ms),
     }
 }

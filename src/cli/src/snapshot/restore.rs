@@ -59,6 +59,7 @@ pub(super) fn run(input: &Input) -> ExitCode {
                     format!("Nothing was changed. A restore would make these changes:\n{changes}")
                 }
             });
+            print_out(&skipped(&effect));
             if !effect.holding_datacenters.is_empty() {
                 print_out(&format!(
                     "{} To see what they have, run `causeway federation accept`. If this is the primary, `causeway federation promote -force` in another datacenter keeps its tokens and rules.\n",
@@ -78,7 +79,7 @@ pub(super) fn run(input: &Input) -> ExitCode {
         // Programs compare the standard output with Consul's. Earlier releases send no summary.
         print_out("Restored snapshot\n");
         if let Ok(effect) = serde_json::from_slice::<RestoreSummary>(&body) {
-            eprint!("{}", summary(&effect));
+            eprint!("{}{}", summary(&effect), skipped(&effect));
             if !effect.holding_datacenters.is_empty() {
                 eprintln!("{}", holding(&effect));
             }
@@ -135,20 +136,28 @@ fn summary(summary: &RestoreSummary) -> String {
             it.removed.to_string(),
         ]
     }));
-    let mut text = columns(&rows);
-    for (heading, tokens) in [
-        (
-            "These tokens become valid. Delete again those that you had revoked:",
-            &summary.revived_tokens,
-        ),
-        ("These tokens stop working:", &summary.deleted_tokens),
-    ] {
-        if !tokens.is_empty() {
-            let rows: Vec<_> = tokens.iter().map(|token| vec![token.clone()]).collect();
-            text += &format!("\n{heading}\n{}", columns(&rows));
-        }
+    let revived = "These tokens become valid. Delete again those that you had revoked:";
+    [
+        columns(&rows),
+        list(revived, &summary.revived_tokens),
+        list("These tokens stop working:", &summary.deleted_tokens),
+    ]
+    .concat()
+}
+
+fn skipped(summary: &RestoreSummary) -> String {
+    list(
+        "These items of the snapshot stay missing, because only the primary restores them. If you need them, create them again or restore the primary. If this datacenter was the primary, promote it and repeat the restore:",
+        &summary.skipped_items,
+    )
+}
+
+fn list(heading: &str, items: &[String]) -> String {
+    if items.is_empty() {
+        return String::new();
     }
-    text
+    let rows: Vec<_> = items.iter().map(|item| vec![item.clone()]).collect();
+    format!("\n{heading}\n{}", columns(&rows))
 }
 
 /// Puts the state where a server finds it at its next start, and describes its origin.
