@@ -147,8 +147,28 @@ fn an_empty_primary_follows_the_standby_and_is_restored_as_a_secondary() {
 fn a_restore_in_a_former_primary_names_what_stays_missing_and_how_to_get_it() {
     let mut world = World::start("skipped-items");
     let token = world.deployment.create_token("");
-    world.back_up("dc1");
+    let create_role =
+        |name: &str| format!("causeway acl role create -name {name} -service-identity web");
+    let create_local_token = "causeway acl token create -local -service-identity web".to_owned();
     for command in [
+        create_role("gone"),
+        create_role("again"),
+        create_local_token,
+    ] {
+        until(&command, || world.run("dc1", &command));
+    }
+    world.back_up("dc1");
+    let one = world.server("dc1");
+    let queries = until("the queries", || one.get("/v1/query", &world.admin).json());
+    let query = queries[0]["ID"].as_str().unwrap();
+    until("the query's deletion", || {
+        one.http("DELETE", &format!("/v1/query/{query}"), &world.admin, "")
+            .ok()
+    });
+    for command in [
+        "causeway acl role delete -name gone".to_owned(),
+        "causeway acl role delete -name again".to_owned(),
+        create_role("again"),
         format!("causeway acl token delete -id {}", token.accessor),
         format!("causeway acl policy delete -id {}", token.policy_id),
         "causeway config delete -kind service-resolver -name kept".to_owned(),
@@ -163,21 +183,29 @@ fn a_restore_in_a_former_primary_names_what_stays_missing_and_how_to_get_it() {
         let command = format!("causeway snapshot restore {flag} backups 2>&1");
         until("the restore", || world.run("dc1", &command))
     };
+    // The list needs neither the primary nor anything that a restart loses.
+    world.server("dc2").kill();
+    world.restart("dc1");
     for flag in ["-dry-run", ""] {
         let shown = restore(&world, flag);
         let (_, list) = shown
-            .split_once("repeat the restore:\n")
+            .split_once("stay missing:\n")
             .unwrap_or_else(|| panic!("no list of skipped items: {shown}"));
-        assert_eq!(list.lines().count(), 3, "{shown}");
+        assert_eq!(list.lines().count(), 5, "{shown}");
+        contains(&shown, "undoes all later changes").unwrap();
         for item in [
             &token.accessor,
             "policy test-",
+            "role gone",
+            query,
             "config entry service-resolver/kept",
         ] {
             contains(list, item).unwrap();
         }
     }
 
+    world.server("dc2").start();
+    world.await_replication();
     until("the handover", || {
         world.run("dc2", "causeway federation promote dc1")
     });

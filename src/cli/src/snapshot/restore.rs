@@ -147,7 +147,9 @@ fn summary(summary: &RestoreSummary) -> String {
 
 fn skipped(summary: &RestoreSummary) -> String {
     list(
-        "These items of the snapshot stay missing, because only the primary restores them. If you need them, create them again or restore the primary. If this datacenter was the primary, promote it and repeat the restore:",
+        "A secondary keeps its replicas, which lack some items of the snapshot. If those were deleted on purpose, or the primary still has them, do nothing. Otherwise create them again.\n\
+         You can also restore the primary, or promote a former primary and restore it, but that undoes all later changes to global tokens and rules in every datacenter.\n\
+         These items stay missing:",
         &summary.skipped_items,
     )
 }
