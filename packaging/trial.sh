@@ -9,13 +9,13 @@ PATIENCE=${PATIENCE:-180}
 isolate() {
   local self executable program missing=()
   self=$(realpath "$0")
-  repository=${self%/.ci/packaging/*}
+  repository=${self%/packaging/*}
   executable=$(realpath -m "${1:-$repository/target/release/causeway}")
   if [[ -z ${ALONE:-} ]]; then
     ((EUID == 0)) || missing+=(root)
     for program in ip curl jq "${@:2}"; do command -v "$program" >/dev/null || missing+=("$program"); done
     ((${#missing[@]} == 0)) || { echo "this trial needs ${missing[*]}; \`.ci/nightly kubernetes\` installs the programs"; exit 1; }
-    [[ -x $executable ]] || { echo "$executable is missing: run \`cargo build --release --features kubernetes\`, or name an executable"; exit 1; }
+    [[ -x $executable ]] || { echo "$executable is missing: run \`cargo build --release -p causeway --features kubernetes\`, or name an executable"; exit 1; }
     work=$(mktemp -d)
     trap 'rmdir "$work"' EXIT
     ALONE=$work unshare --mount --net --uts --ipc --pid --mount-proc --fork --kill-child "$self" "$executable"

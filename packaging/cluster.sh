@@ -129,8 +129,8 @@ make_images() {
   cc -x c -o pause/root/pause - <<<$'#include <unistd.h>\nint main(void) { for (;;) pause(); }'
   import_image pause localhost/pause:1 /pause '{ "Entrypoint": ["/pause"] }'
   cp bin/causeway image/root/usr/bin/
-  cp "$repository/.ci/packaging/causeway.hcl" image/root/etc/causeway/
-  said_for() { sed -n "s/^$1 //p" "$repository/.ci/packaging/Containerfile"; }
+  cp "$repository/packaging/causeway.hcl" image/root/etc/causeway/
+  said_for() { sed -n "s/^$1 //p" "$repository/packaging/Containerfile"; }
   import_image image "$1" /usr/bin/causeway \
     "{ \"User\": \"$(said_for USER)\", \"Entrypoint\": $(said_for ENTRYPOINT), \"Cmd\": $(said_for CMD) }"
 }
