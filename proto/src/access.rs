@@ -7,6 +7,7 @@
 
 mod authorizer;
 mod derived;
+pub mod needs;
 mod permission;
 #[cfg(test)]
 mod property_tests;

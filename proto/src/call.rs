@@ -2,6 +2,7 @@
 
 pub mod body_token;
 pub mod channel;
+pub mod frame;
 pub mod in_process;
 pub mod meta;
 pub mod method;

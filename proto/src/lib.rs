@@ -40,7 +40,9 @@ mod tally;
 pub mod tunnel;
 pub mod vivaldi;
 
-pub use call::{body_token, channel, in_process, meta, method, peer, rejection, services, trace};
+pub use call::{
+    body_token, channel, frame, in_process, meta, method, peer, rejection, services, trace,
+};
 
 macro_rules! package {
     ($name:ident, $path:literal, $doc:literal) => {

@@ -12,10 +12,7 @@ use crate::tools;
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(240);
 
 fn script(name: &str) -> String {
-    format!(
-        "{}/tests/clients/scripts/{name}",
-        env!("CARGO_MANIFEST_DIR")
-    )
+    format!("{}/clients/scripts/{name}", env!("CARGO_MANIFEST_DIR"))
 }
 
 fn drive(client: &str, interpreter: &Path, script_name: &str, env: &[(&str, &Path)], parts: usize) {

@@ -18,7 +18,7 @@ pub fn missing(client: &str, what: &str) -> ! {
 /// Folder in which `.ci/clients` installs programs without a system package.
 pub fn clients_dir() -> PathBuf {
     std::env::var_os("CLIENTS_DIR").map_or_else(
-        || Path::new(env!("CARGO_MANIFEST_DIR")).join("target/clients"),
+        || causeway_testkit::repository().join("target/clients"),
         PathBuf::from,
     )
 }

@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use causeway_certs::material::{Files, Material};
-use causeway_gateway_testkit::peer::{Peer, answer, answer_as_of, record, refusal};
 use causeway_proto::access::DerivedToken;
 use causeway_proto::federation::v1::{GatewayRecord, Server};
 use causeway_proto::meta::{FROM, TOKEN};
@@ -19,6 +18,7 @@ use causeway_testkit::harness::{
     Federation, Node, NodeKind, StopOnDrop, TEST_TIMEOUT, causeway, http, pace_until, poll_delay,
     printed, wait,
 };
+use causeway_testkit::peer::{Peer, answer, answer_as_of, record, refusal};
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 use tokio::task::JoinSet;

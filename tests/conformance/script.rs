@@ -32,7 +32,7 @@ struct Step {
 }
 
 pub fn path(name: &str) -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR"))
+    causeway_testkit::repository()
         .join("tests/conformance/scripts")
         .join(format!("{name}.txt"))
 }
@@ -404,10 +404,9 @@ pub fn anonymous(text: &str) -> String {
 /// `docs/reference/differences.md` is generated from the list.
 #[test]
 fn the_docs_show_every_difference() {
-    let page = fs::read_to_string(
-        PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("docs/reference/differences.md"),
-    )
-    .unwrap();
+    let page =
+        fs::read_to_string(causeway_testkit::repository().join("docs/reference/differences.md"))
+            .unwrap();
     let expected = differences::page();
     assert!(
         page.starts_with(&expected),

@@ -4,11 +4,11 @@ use std::fs;
 use std::io::{ErrorKind, Read};
 use std::net::TcpStream;
 
+use causeway_testkit::deployment::{Deployment, Machine, Options, printed, succeeded};
 use causeway_testkit::harness::{TEST_TIMEOUT, causeway, earlier_release, wait, wait_for_log};
 use causeway_testkit::manual::code_block;
 use serde_json::{Value, json};
 
-use crate::fixture::{Deployment, Machine, Options, printed, succeeded};
 use crate::health::SmallDisk;
 
 const VALUE: &str = "a-confidential-value";

@@ -1,10 +1,9 @@
 //! `health`, `doctor`, `resolve` and the log tell an operator what is wrong.
 
+use causeway_testkit::deployment::{Deployment, Machine, Options, printed, succeeded};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use regex::Regex;
 use serde_json::json;
-
-use crate::fixture::{Deployment, Machine, Options, printed, succeeded};
 
 /// Waits until `causeway health` reports these states for dc1, dc2 and dc3, and returns its table.
 fn await_health<const N: usize>(machine: &Machine, token: &str, expected: [&str; N]) -> String {

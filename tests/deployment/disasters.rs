@@ -11,11 +11,11 @@ use std::time::{Duration, SystemTime};
 use causeway_certs::authority::Authority;
 use causeway_certs::certificates::Kind;
 use causeway_certs::material::Material;
+use causeway_testkit::deployment::{Deployment, Machine};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::manual::code_block;
 
 use crate::federation_state::{files, issue};
-use crate::fixture::{Deployment, Machine};
 
 const CA_KEY: &str = "consul-agent-ca-key.pem";
 

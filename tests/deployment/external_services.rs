@@ -2,13 +2,13 @@
 
 use std::fs;
 
+use causeway_testkit::deployment::Deployment;
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::manual::code_block;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 
-use crate::fixture::Deployment;
 use crate::programs::Daemon;
 
 #[test]

@@ -5,11 +5,10 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
+use causeway_testkit::deployment::{Deployment, Options, Uplink};
 use causeway_testkit::harness::{StopOnDrop, TEST_TIMEOUT, free_port, wait};
 use serde_json::json;
 use socket2::SockRef;
-
-use crate::fixture::{Deployment, Options, Uplink};
 
 const DOWNLOADS: usize = 3;
 const UPLOAD_BYTES: usize = 1 << 20;

@@ -19,10 +19,9 @@ use causeway_proto::kv::{ApplyRequest, GetRequest, ListRequest, Verb};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
 use causeway_rpc::dial::Dialer;
+use causeway_testkit::deployment::{Deployment, Machine, Options, printed, succeeded};
 use causeway_testkit::harness::{Federation, Node, TEST_TIMEOUT, causeway, http, wait};
 use serde_json::{Value, json};
-
-use crate::fixture::{Deployment, Machine, Options, printed, succeeded};
 
 const IDENTITY: &str = "causeway/federation/identity";
 

@@ -2,10 +2,12 @@
 
 use std::path::PathBuf;
 
+use causeway_testkit::deployment::{
+    Deployment, Machine, Options, PUBLIC, Uplink, printed, succeeded,
+};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
 
-use crate::fixture::{Deployment, Machine, Options, PUBLIC, Uplink, printed, succeeded};
 use crate::manual::{private, virtual_address};
 
 /// The row of a datacenter in `federation status`.

@@ -5,11 +5,11 @@
 
 use std::fs;
 
+use causeway_testkit::deployment::{Deployment, Machine, Options, copy_directory, printed};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
 
 use self::Report::*;
-use crate::fixture::{Deployment, Machine, Options, copy_directory, printed};
 
 /// A place where an operator or a program reads health.
 #[derive(Debug, Clone, Copy)]

@@ -7,11 +7,11 @@ mod takeover;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use causeway_testkit::deployment::{Deployment, printed};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
 
 use self::mock_consul::{BUILT_IN, MANAGEMENT, MockConsul};
-use crate::fixture::{Deployment, printed};
 
 fn secret(number: u8) -> String {
     format!("5ec2e700-0000-4000-8000-0000000000{number:02}")

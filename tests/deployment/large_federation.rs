@@ -1,10 +1,12 @@
 //! A federation that opens links on demand: a hub with three gateways behind one address, and 21
 //! spokes that only dial out.
 
+use causeway_testkit::deployment::{
+    Deployment, Machine, Options, PUBLIC, Uplink, printed, succeeded,
+};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::json;
 
-use crate::fixture::{Deployment, Machine, Options, PUBLIC, Uplink, printed, succeeded};
 use crate::manual::private;
 
 const DATACENTERS: u8 = 22;

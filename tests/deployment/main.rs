@@ -1,12 +1,10 @@
 //! Tests of the deployment that users run: a federation that is built with the public commands as
 //! `docs/deploying.md` says, with access control, mutual TLS and default timeouts. Every
-//! user-visible feature has at least one test here. See [`fixture`].
+//! user-visible feature has at least one test here or in `tests/essentials`. See
+//! [`causeway_testkit::deployment`].
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
 
-mod fixture;
-
-mod api;
 mod auditing;
 mod diagnosis;
 mod disasters;
@@ -17,7 +15,6 @@ mod gateways;
 mod health;
 mod import;
 mod large_federation;
-mod machine_tokens;
 mod manual;
 mod membership;
 mod monitoring;

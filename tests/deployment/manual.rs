@@ -4,11 +4,12 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 
+use causeway_testkit::deployment::{
+    Deployment, Machine, Options, PUBLIC, Uplink, copy_directory, section,
+};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::manual::code_block;
 use serde_json::{Value, json};
-
-use crate::fixture::{Deployment, Machine, Options, PUBLIC, Uplink, copy_directory, section};
 
 /// The situation and the instruction of each row.
 fn rows() -> Vec<(String, String)> {

@@ -3,11 +3,12 @@
 use std::fs;
 use std::net::Ipv4Addr;
 
+use causeway_testkit::deployment::{
+    Deployment, Machine, Options, copy_directory, printed, succeeded,
+};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::manual::code_block;
 use serde_json::json;
-
-use crate::fixture::{Deployment, Machine, Options, copy_directory, printed, succeeded};
 
 /// Waits until the doctor's verdict on the name dc3 is a failure because of a clone, or is not.
 fn await_clone(at: &Machine, is_expected: bool) {

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::net::TcpStream;
 
+use causeway_testkit::deployment::{Deployment, Machine, Options, copy_directory};
 use causeway_testkit::harness::{TEST_TIMEOUT, free_port, http, wait};
 use causeway_testkit::manual::code_block;
 use causeway_util::percent;
 use regex::Regex;
 use serde_json::{Value, json};
 
-use crate::fixture::{Deployment, Machine, Options, copy_directory};
 use crate::programs::{Daemon, installed_in};
 
 const RULES: &str = include_str!("../../docs/monitoring/alerts.yml");

@@ -2,10 +2,9 @@
 
 use std::fs;
 
+use causeway_testkit::deployment::{Deployment, Machine, Options};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::manual::code_block;
-
-use crate::fixture::{Deployment, Machine, Options};
 
 /// The value of a setting in a unit.
 fn setting<'a>(unit: &'a str, key: &str) -> &'a str {
@@ -133,7 +132,7 @@ fn a_datacenter_is_restored_from_nothing_but_its_backups() {
     let (server, token) = (deployment.server("dc2"), &deployment.token("dc2"));
     let backups = server.home.join("backups");
     fs::create_dir(&backups).unwrap();
-    let unit = include_str!("../../.ci/packaging/causeway-backup@.service");
+    let unit = include_str!("../../packaging/causeway-backup@.service");
     // The fixture has loaded `env` already.
     let (_, command) = setting(unit, "ExecStart")
         .trim_end_matches('\'')

@@ -7,10 +7,9 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 
+use causeway_testkit::deployment::{Deployment, Machine, Options};
 use causeway_testkit::harness::{TEST_TIMEOUT, free_port, http, wait};
 use serde_json::{Value, json};
-
-use crate::fixture::{Deployment, Machine, Options};
 
 /// Waits until the caller's agent listens for a name, and returns the address.
 fn virtual_address(caller: &Machine, name: &str) -> SocketAddr {
@@ -443,7 +442,7 @@ fn secrets_of_the_configuration_are_shown_nowhere() {
         &management,
         &["debug", "-capture", "agent", "-output", "recorded"],
     );
-    crate::fixture::succeeded(&recorded).unwrap();
+    causeway_testkit::deployment::succeeded(&recorded).unwrap();
     let shown = [
         (
             "agent/self",

@@ -4,9 +4,9 @@ use std::fs;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 
+use causeway_testkit::deployment::{Machine, succeeded};
 use serde_json::Value;
 
-use crate::fixture::{Machine, succeeded};
 use crate::programs::Daemon;
 
 /// The directory of PostgreSQL's programs on Debian.

@@ -4,11 +4,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
+use causeway_testkit::deployment::{Deployment, Machine, succeeded};
 use causeway_testkit::harness::{TEST_TIMEOUT, http, signal, wait};
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
-
-use crate::fixture::{Deployment, Machine, succeeded};
 
 fn installed(program: &str) -> PathBuf {
     installed_in("conda/bin", program)
@@ -16,7 +15,7 @@ fn installed(program: &str) -> PathBuf {
 
 /// A program in one of the directories that `.ci/clients` fills.
 pub(crate) fn installed_in(directory: &str, program: &str) -> PathBuf {
-    let default = || Path::new(env!("CARGO_MANIFEST_DIR")).join("target/clients");
+    let default = || causeway_testkit::repository().join("target/clients");
     let path = std::env::var_os("CLIENTS_DIR")
         .map_or_else(default, PathBuf::from)
         .join(directory)

@@ -4,13 +4,15 @@ use std::fs;
 use std::net::Ipv4Addr;
 
 use causeway_certs::certificates::Kind;
+use causeway_testkit::deployment::{
+    Deployment, Machine, Options, PUBLIC, Uplink, printed, succeeded,
+};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::manual::code_block;
 use serde_json::{Value, json};
 
 use crate::disasters::{add_standby, await_renewal};
 use crate::federation_state::first_authority;
-use crate::fixture::{Deployment, Machine, Options, PUBLIC, Uplink, printed, succeeded};
 
 /// dc1, the primary, is behind a forwarded port. dc2 accepts links, too. dc3 only dials out.
 fn three_datacenters(name: &str, flags: &str) -> Deployment {

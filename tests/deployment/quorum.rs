@@ -8,11 +8,12 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use causeway_testkit::deployment::{
+    Deployment, Machine, Options, PUBLIC, Uplink, copy_directory, printed,
+};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::manual::code_block;
 use serde_json::{Value, json};
-
-use crate::fixture::{Deployment, Machine, Options, PUBLIC, Uplink, copy_directory, printed};
 
 const DATACENTERS: [&str; 3] = ["dc1", "dc2", "dc3"];
 /// The port of the members' API.

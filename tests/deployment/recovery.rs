@@ -4,12 +4,12 @@
 mod pairs;
 mod world;
 
+use causeway_testkit::deployment::{Deployment, Machine, Options, printed};
 use causeway_testkit::harness::earlier_release;
 use causeway_testkit::manual::code_block;
 use serde_json::json;
 
 use self::world::{World, contains, until};
-use crate::fixture::{Deployment, Machine, Options, printed};
 
 #[test]
 fn replicas_hold_against_an_empty_primary_until_it_is_accepted() {

@@ -20,10 +20,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use causeway_testkit::deployment::{Deployment, Machine, Options};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
-
-use crate::fixture::{Deployment, Machine, Options};
 
 /// The TCP and UDP port of all instances, so that only the selection tells them apart.
 const PORT: u16 = 5432;

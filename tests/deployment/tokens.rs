@@ -4,14 +4,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use causeway_testkit::deployment::{Deployment, Machine, Options, Token};
 use causeway_testkit::harness::http::Answer;
 use causeway_testkit::harness::wait;
 use hickory_proto::rr::RecordType;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
 use serde_json::{Value, json};
-
-use crate::fixture::{Deployment, Machine, Options, Token};
 
 /// Timeout for a change to take effect everywhere.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,10 +5,9 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use causeway_testkit::deployment::{Deployment, Machine, printed, section, succeeded};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
-
-use crate::fixture::{Deployment, Machine, printed, section, succeeded};
 
 /// The findings whose faults take long to set up, and which other tests pass to [`await_finding`]:
 /// those of `membership`, `health`, `quorum` and `recovery`, and the one with an earlier release below.
@@ -440,7 +439,7 @@ fn an_earlier_release_is_not_called_healthy_and_its_replicas_are_not_protected()
         "causeway federation create dc1={}:8443 dc2={}:8443",
         one.address, two.address
     );
-    deployment.create(&create, &crate::fixture::Options::default());
+    deployment.create(&create, &causeway_testkit::deployment::Options::default());
     let root = &deployment.token("dc1");
     await_finding(two, root, "release", "note");
     await_finding(two, root, "lookups", "note");

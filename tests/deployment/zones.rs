@@ -2,13 +2,12 @@
 
 use std::fs;
 
+use causeway_testkit::deployment::{Deployment, Machine, Options, succeeded};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::manual::code_block;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{RData, RecordType};
 use serde_json::json;
-
-use crate::fixture::{Deployment, Machine, Options, succeeded};
 
 /// Waits until `shop.corp.example` is a CNAME for `web` in the datacenter of `provider`, with its
 /// virtual address.

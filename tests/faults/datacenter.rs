@@ -94,7 +94,7 @@ pub fn shim(dir: &Path) -> Result<PathBuf, String> {
         return Err("not glibc".into());
     }
     let library = dir.join("shim.so");
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/faults/shim.c");
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/faults/shim.c");
     let made = Command::new("cc")
         .args(["-shared", "-fPIC", "-O1", "-o"])
         .arg(&library)

@@ -33,7 +33,7 @@ fn call(server: &Machine, method: &str, path: &str, token: &str, body: &Value) -
 impl Vault {
     /// Starts and unseals a server beside each of these agents.
     pub(crate) fn start(agents: [&Machine; 2]) -> Self {
-        let default = || Path::new(env!("CARGO_MANIFEST_DIR")).join("target/clients");
+        let default = || causeway_testkit::repository().join("target/clients");
         let clients = std::env::var_os("CLIENTS_DIR").map_or_else(default, PathBuf::from);
         let program = clients.join("conda/bin/vault");
         assert!(program.is_file(), "this test needs Vault: run .ci/clients");

@@ -53,7 +53,8 @@ is_crate() { grep -q "^causeway-$1 = " Cargo.toml; }
 package() {
   case $1 in
     sites | simulation) echo causeway-gateway ;;
-    *) if is_crate "$1"; then echo "causeway-$1"; else echo causeway; fi ;;
+    federation) echo causeway ;;
+    *) if is_crate "$1"; then echo "causeway-$1"; else echo causeway-tests; fi ;;
   esac
 }
 target() {
@@ -70,6 +71,7 @@ for where in $(printf '%s\n' "${asked[@]}" | cut -d' ' -f2 | sort -u); do
 done
 mapfile -t selection < <(printf '%s\n' "${selection[@]}" | awk '$0 != "--lib" || !seen++')
 built=$(cargo test --locked "${selection[@]}" --no-run 2>&1) || { grep -E '^error' -A9 <<<"$built"; exit 1; }
+if [[ " ${selection[*]} " == *" causeway-tests "* ]]; then cargo build --locked --quiet --bin causeway || exit 1; fi
 declare -A tests
 while read -r executable; do
   name=$(basename "$executable")
@@ -105,7 +107,7 @@ try() {
 results=$here/target/mutations.log
 {
   for number in "${!asked[@]}"; do
-    while (($(jobs -rp | wc -l) >= ${RUST_TEST_THREADS:-5})); do wait -n; done
+    while (($(jobs -rp | wc -l) >= $(.cargo/runner printenv RUST_TEST_THREADS))); do wait -n; done
     try "$number" &
   done
   wait

@@ -82,6 +82,44 @@ fn one_package_has_executables() {
     }
 }
 
+/// The packages that a package needs, each with its features.
+fn tree(package: &str, edges: &str) -> String {
+    let output = std::process::Command::new(env!("CARGO"))
+        .args(["tree", "--locked", "--offline", "--prefix", "none"])
+        .args([
+            "--format",
+            "{lib} {f}",
+            "--package",
+            package,
+            "--edges",
+            edges,
+        ])
+        .current_dir(root())
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn the_installed_executable_has_no_feature_of_the_tests() {
+    let installed = tree("causeway", "normal");
+    let tested = tree("causeway", "normal,dev");
+    for feature in ["test-util", "testing", "simulation"] {
+        assert!(tested.contains(feature), "{feature} was renamed");
+        assert!(!installed.contains(feature), "the product has {feature}");
+    }
+}
+
+#[test]
+fn a_change_of_a_role_does_not_compile_the_process_tests_again() {
+    let needed = tree("causeway-tests", "normal,dev");
+    assert!(needed.contains("causeway_testkit "));
+    for role in ["causeway_server ", "causeway_gateway ", "causeway_agent "] {
+        assert!(!needed.contains(role), "tests/Cargo.toml leads to {role}");
+    }
+}
+
 /// A parser for SPDX license expressions: names, `AND`, `OR` (`/` in old manifests) and
 /// parentheses; `WITH` belongs to the preceding name.
 struct Licence<'a> {

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 pub(crate) fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
+    causeway_testkit::repository()
 }
 
 /// Whether a file contains only tests.
@@ -90,7 +90,7 @@ pub(crate) fn code(text: &str) -> String {
     code
 }
 
-/// The directories of all crates except the executable's.
+/// The directories of all libraries.
 pub(crate) fn members() -> Vec<String> {
     let manifest = manifest("");
     let list = manifest
@@ -103,6 +103,7 @@ pub(crate) fn members() -> Vec<String> {
     list.split('"')
         .skip(1)
         .step_by(2)
+        .filter(|directory| *directory != "tests")
         .map(str::to_owned)
         .collect()
 }

@@ -3,13 +3,13 @@
 use std::fs;
 use std::path::Path;
 
-use crate::sources::{all_sources, root};
+use crate::sources::{all_sources, manifest, members, root};
 
 /// The scripts in `.ci` select ignored tests by their reasons, so a test with another reason would
 /// never run.
 #[test]
 fn ignored_tests_say_what_they_need_and_none_skips() {
-    const NEEDS: [&str; 11] = [
+    const NEEDS: [&str; 12] = [
         "root",
         "a browser",
         "Node",
@@ -21,6 +21,7 @@ fn ignored_tests_say_what_they_need_and_none_skips() {
         "release 0.1.0",
         "release 0.2.0",
         "release 0.3.0",
+        "release 0.4.0",
     ];
     // A benchmark may leave out a rival that is not installed.
     let sources = all_sources().into_iter();
@@ -91,7 +92,7 @@ fn tests_wait_for_conditions() {
 
 #[test]
 fn tests_use_every_named_block_and_every_step_of_a_runbook() {
-    let scripts = fs::read_dir(root().join(".ci/packaging")).unwrap();
+    let scripts = fs::read_dir(root().join("packaging")).unwrap();
     let scripts: String = scripts
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.is_file())
@@ -208,4 +209,32 @@ fn the_line_that_an_agent_writes_after_a_panic_fails_a_test() {
     std::fs::copy(root().join("src/node/src/telemetry.rs"), path.join("log.1")).unwrap();
     assert!(std::thread::spawn(move || drop(dir)).join().is_err());
     std::fs::remove_dir_all(path).unwrap();
+}
+
+/// Cargo finds no tests in `tests` by itself, and `cargo test` skips those with `test = false`.
+#[test]
+fn every_test_target_is_in_a_tier() {
+    let script = fs::read_to_string(root().join(".ci/system")).unwrap();
+    let list = script.lines().find(|line| line.starts_with("targets=("));
+    let system: Vec<&str> = list.unwrap().split([' ', '(', ')']).collect();
+
+    let mut declared = Vec::new();
+    for directory in members().iter().map(String::as_str).chain(["", "tests"]) {
+        for section in manifest(directory).split("\n[") {
+            if section.starts_with("[test]]") {
+                let name = section.split('"').nth(1).unwrap();
+                let is_skipped = section.contains("\ntest = false");
+                assert_eq!(system.contains(&name), is_skipped, "{name} in .ci/system");
+                declared.push(root().join("tests").join(name));
+            }
+        }
+    }
+    for entry in fs::read_dir(root().join("tests")).unwrap() {
+        let path = entry.unwrap().path();
+        assert!(
+            declared.contains(&path) || !path.join("main.rs").exists(),
+            "list {} in tests/Cargo.toml",
+            path.display()
+        );
+    }
 }

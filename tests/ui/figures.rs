@@ -100,7 +100,7 @@ impl Browsers {
              done(wants.map(({ have, ...want }) => want)); post.call(this, wants); }; \
              document.dispatchEvent(new Event('visibilitychange')); })",
         );
-        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/ui/browsers.mjs");
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/ui/browsers.mjs");
         let args = [
             script,
             &format!("http://127.0.0.1:{}", agent.http),

@@ -38,7 +38,7 @@ pub fn tab_reaches_everything(browser: &Browser, agent: &Node) {
 }
 
 /// The outline of each page; `RECORD=1` writes it anew.
-const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/ui/outline.txt");
+const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/ui/outline.txt");
 
 /// Names of parts whose content depends on what happened.
 const VOLATILE_SECTIONS: [&str; 2] = ["Map of datacenters", "Link changes"];

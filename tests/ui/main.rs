@@ -50,7 +50,7 @@ fn register(agent: &Node, definition: &Value) {
 #[test]
 #[ignore = "needs Node"]
 fn modules_decide_rightly() {
-    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/client-agent/ui/tests");
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../client-agent/ui/tests");
     let done = Command::new("node")
         .arg("--test")
         .arg(directory)
@@ -558,7 +558,7 @@ const CONSUL_UI_REQUESTS: [(&str, u16, &str); 14] = [
 #[test]
 #[ignore = "needs a browser"]
 fn another_web_interface_is_served_and_answered() {
-    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/ui/theirs");
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/ui/theirs");
     let mut federation = Federation::prepare("ui-dir", 1, 1);
     federation.configure(
         |_| json!({"ui_config": {"enabled": true, "dir": directory, "content_path": "/consul/"}}),

@@ -5,7 +5,6 @@ pub mod accept;
 pub mod admission;
 pub(crate) mod credentials;
 pub mod forward;
-pub mod frame;
 pub mod relay;
 pub(crate) mod routes;
 pub(crate) mod siblings;

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use causeway_proto::federation::GossipFrame;
+use causeway_proto::frame;
+use causeway_proto::frame::{Decoder, FrameError, Item, MAX_HEAD_BYTES};
 use prost::Message as _;
 
-use crate::calls::frame;
-use crate::calls::frame::{Decoder, FrameError, Item, MAX_HEAD_BYTES};
 use crate::calls::views::wire::{Splitter, WireError, with_complete};
 use crate::directory::{Directory, Source};
 use crate::federation::join::token::Token;

@@ -7,10 +7,10 @@ use std::net::SocketAddr;
 use causeway_certs::Role;
 use causeway_certs::material::Material;
 use causeway_proto::access::Access;
+use causeway_proto::access::needs::{Need, ReplyFilter, TABLE};
 use causeway_proto::method::{self, EXAMINE, Kind};
 use causeway_proto::rejection::Reason;
 use causeway_rpc::dial::Dialer;
-use causeway_server::access::acl::authorize::{Need, ReplyFilter, TABLE};
 use causeway_testkit::harness::{Node, TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
 

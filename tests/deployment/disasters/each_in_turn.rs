@@ -7,6 +7,7 @@ use std::net::Ipv4Addr;
 use std::time::Instant;
 
 use causeway_certs::certificates::Kind;
+use causeway_testkit::deployment::{Deployment, Options, Uplink, printed, succeeded};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::manual::code_block;
 use serde_json::{Value, json};
@@ -14,7 +15,6 @@ use serde_json::{Value, json};
 use super::load::{Load, Outcome, PORT, Probe, Way};
 use super::{CA_KEY, add_standby, await_renewal, bring_token, with_names};
 use crate::federation_state::first_authority;
-use crate::fixture::{Deployment, Options, Uplink, printed, succeeded};
 use crate::manual::private;
 
 /// A service with an instance in every datacenter.

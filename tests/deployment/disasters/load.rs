@@ -7,10 +7,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use causeway_testkit::deployment::Machine;
 use causeway_testkit::harness::{StopOnDrop, TEST_TIMEOUT, pace_until, wait};
 use hickory_proto::rr::{RData, RecordType};
-
-use crate::fixture::Machine;
 
 /// The port of all instances.
 pub(super) const PORT: u16 = 8080;

@@ -4,11 +4,11 @@ use std::fs;
 
 use causeway_certs::authority::Authority;
 use causeway_certs::certificates::Kind;
+use causeway_testkit::deployment::{Deployment, Machine, succeeded};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::manual::code_block;
 
 use super::{CA_KEY, await_renewal, bring_token, restart_servers};
-use crate::fixture::{Deployment, Machine, succeeded};
 
 const CA: &str = "consul-agent-ca.pem";
 

@@ -5,6 +5,7 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::sync::Arc;
 
+use causeway_testkit::deployment::{Deployment, Machine};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -13,7 +14,6 @@ use serde_json::{Value, json};
 
 use super::key;
 use super::mock_consul::MockConsul;
-use crate::fixture::{Deployment, Machine};
 
 /// Starts the gateway of the Consul datacenter `old`. Its file sets nothing about access control,
 /// as those for release 0.2.0 did not.

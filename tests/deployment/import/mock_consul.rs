@@ -8,10 +8,9 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use causeway_testkit::deployment::Machine;
 use causeway_testkit::harness::TEST_TIMEOUT;
 use serde_json::{Value, json};
-
-use crate::fixture::Machine;
 
 pub(super) const MANAGEMENT: &str = "00000000-0000-0000-0000-000000000001";
 /// The ID of the read-only policy, and the accessor ID of the anonymous token.

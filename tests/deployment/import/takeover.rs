@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use causeway_testkit::deployment::Deployment;
 use causeway_testkit::harness::{Dir, Node, NodeKind, TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
-
-use crate::fixture::Deployment;
 
 /// The contents of all files below a directory, except for Causeway's own subdirectory.
 fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use causeway_server::access::acl::authorize::{Need, TABLE};
+use causeway_proto::access::needs::{Need, TABLE};
 use regex::Regex;
 
 /// The directories that hold the product's crates.
@@ -24,7 +24,7 @@ const PRODUCT_DIRECTORIES: [&str; 6] = [
 const NON_LISTENERS: [&str; 2] = ["src/node/src/ports", "src/cli/src/dev"];
 
 fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
+    causeway_testkit::repository()
 }
 
 /// A source file of the product.

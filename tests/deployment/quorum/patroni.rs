@@ -6,22 +6,26 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
+use causeway_testkit::deployment::{Machine, copy_directory, printed, succeeded};
 use causeway_testkit::harness::{StopOnDrop, TEST_TIMEOUT, poll_delay, wait};
 use causeway_testkit::manual::code_block;
-use causeway_tunnel::address;
-use causeway_tunnel::host::{Host, Kind};
 use serde_json::json;
 use tempfile::TempDir;
 
 use super::{DATACENTERS, PORT, Quorum};
-use crate::fixture::{Machine, copy_directory, printed, succeeded};
 use crate::postgres;
 use crate::programs::Daemon;
 
 fn start_member(quorum: &Quorum, machine: &Machine, directory: &Path) -> Daemon {
     let name = &machine.datacenter;
-    // The manual has the name, but these machines have no resolver on port 53.
-    let own = address::of(&Host::new(name, Kind::Service, "pg"));
+    // The manual has the name, but these machines have no resolver on port 53. These are the
+    // virtual addresses of `pg`, which no release may change.
+    let own = match name.as_str() {
+        "dc1" => "127.98.139.212",
+        "dc2" => "127.73.149.203",
+        "dc3" => "127.89.204.3",
+        other => panic!("{other} has no member"),
+    };
     let config = json!({
         "scope": "pg", "name": name,
         "restapi": {"listen": "127.0.0.1:8008", "connect_address": format!("{own}:8008")},

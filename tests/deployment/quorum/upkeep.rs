@@ -4,11 +4,11 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use causeway_testkit::deployment::{Options, Uplink, copy_directory};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::manual::code_block;
 
 use super::{Quorum, install};
-use crate::fixture::{Options, Uplink, copy_directory};
 use crate::verdict::{await_finding, await_green};
 
 /// Gives one member a certificate whose CA expires soon.

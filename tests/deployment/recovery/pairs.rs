@@ -6,6 +6,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, thread};
 
+use causeway_testkit::deployment::Slot;
+use causeway_testkit::deployment::printed;
 use causeway_testkit::harness::{StopOnDrop, TEST_TIMEOUT, dns, poll_delay};
 use causeway_testkit::manual::code_block;
 use hickory_proto::rr::RecordType;
@@ -17,8 +19,6 @@ use self::Operation::{
 };
 use self::Role::{Primary, Secondary};
 use super::world::{OPTIONS, World, contains, until};
-use crate::fixture::Slot;
-use crate::fixture::printed;
 
 /// The role that dc1 or dc2 has at that moment.
 #[derive(Debug, Clone, Copy, PartialEq)]

@@ -6,11 +6,10 @@
 use std::fs;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use causeway_testkit::deployment::{Deployment, Machine, Options, printed};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::manual::code_block;
 use serde_json::json;
-
-use crate::fixture::{Deployment, Machine, Options, printed};
 
 pub(super) fn until<T>(what: &str, check: impl FnMut() -> Result<T, String>) -> T {
     wait(what, TEST_TIMEOUT, check)

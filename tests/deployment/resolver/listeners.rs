@@ -5,6 +5,7 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
+use causeway_testkit::deployment::Machine;
 use causeway_testkit::harness::{TEST_TIMEOUT, dns, wait};
 use causeway_testkit::lab::{Space, cable};
 use causeway_testkit::manual::code_block;
@@ -13,7 +14,6 @@ use hickory_proto::rr::RecordType;
 use serde_json::json;
 
 use super::{Responder, register, set_status, write_resolver};
-use crate::fixture::Machine;
 
 const LISTENER: &str = "172.17.0.1:15432";
 const NAME: &str = "db.service.dc2.consul";
@@ -66,7 +66,7 @@ fn await_refusal(host: &Machine, container: &Space, token: &str, reason: &str) {
         if let Ok(name) = ask(container, LISTENER) {
             return Err(format!("{name} answered"));
         }
-        let listed = crate::fixture::printed(&host.cli_as(token, &["reach", "list"]));
+        let listed = causeway_testkit::deployment::printed(&host.cli_as(token, &["reach", "list"]));
         if listed.contains(reason) {
             Ok(())
         } else {

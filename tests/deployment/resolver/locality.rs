@@ -1,11 +1,11 @@
 //! `PrioritizeByLocality` keeps lookups in the zone of the agent that is asked.
 
+use causeway_testkit::deployment::{Deployment, Machine, Options, printed};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 
 use super::{register, set_status, write_resolver};
-use crate::fixture::{Deployment, Machine, Options, printed};
 
 #[test]
 fn dns_and_passing_lists_stay_in_the_zone_while_it_is_healthy() {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use causeway_testkit::deployment::{Deployment, Machine};
 use causeway_testkit::harness::http::Answer;
 use causeway_testkit::harness::{TEST_TIMEOUT, dns, wait};
 use causeway_testkit::lab::Space;
@@ -14,7 +15,6 @@ use super::listeners::container;
 use super::{
     PORT, Responder, ask_by_tcp, ask_by_udp, register, set_status, udp_socket, write_resolver,
 };
-use crate::fixture::{Deployment, Machine};
 
 /// An instance of `pg`. Each datacenter has the same ones.
 struct Instance {

@@ -2,6 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 
+use causeway_testkit::deployment::{Machine, printed};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::lab::{Space, cable};
 use hickory_proto::op::{Edns, Message, Query, ResponseCode};
@@ -10,7 +11,6 @@ use hickory_proto::rr::{RData, RecordType};
 use serde_json::json;
 
 use super::{PORT, Responder, ask_by_tcp, await_instance, register, udp_socket};
-use crate::fixture::{Machine, printed};
 
 /// The address that a resolver on the machine gets for a client.
 fn resolve_for(machine: &Machine, name: &str, client: Ipv4Addr) -> Ipv4Addr {

@@ -4,11 +4,11 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use causeway_testkit::deployment::{Machine, succeeded};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::json;
 
 use super::PORT;
-use crate::fixture::{Machine, succeeded};
 use crate::postgres;
 use crate::programs::Daemon;
 

@@ -2,6 +2,7 @@
 
 use std::net::Ipv4Addr;
 
+use causeway_testkit::deployment::{Deployment, printed};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::manual::code_block;
 use hickory_proto::op::ResponseCode;
@@ -9,7 +10,6 @@ use hickory_proto::rr::RecordType;
 use serde_json::json;
 
 use super::{Responder, ask_by_tcp, await_instance, register, set_status, write_resolver};
-use crate::fixture::{Deployment, printed};
 
 /// Starts `shop` in versions 1 and 2, and `sorry`, on the agent of dc2.
 fn populate(deployment: &Deployment) -> Vec<Responder> {
@@ -164,7 +164,7 @@ fn a_node_of_the_earlier_release_refuses_a_tag_and_serves_the_plain_name() {
     let _responders = populate(&deployment);
     let caller = deployment.agent("dc1");
     let tagged = await_instance(caller, "v2.shop.service.dc2.consul", "v2");
-    let downgrade = |machine: &crate::fixture::Machine| {
+    let downgrade = |machine: &causeway_testkit::deployment::Machine| {
         machine.terminate();
         machine.install(std::env::var("CAUSEWAY_OLD").expect("CAUSEWAY_OLD names release 0.2.0"));
         machine.start();

@@ -5,6 +5,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
+use causeway_testkit::deployment::Machine;
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::json;
 use socket2::SockRef;
@@ -12,7 +13,6 @@ use socket2::SockRef;
 use super::{
     PORT, Responder, ask_by_tcp, ask_by_udp, await_instance, register, set_status, udp_socket,
 };
-use crate::fixture::Machine;
 
 /// The bytes that one side has read, and the error that followed them.
 type Seen = (Vec<u8>, Option<ErrorKind>);

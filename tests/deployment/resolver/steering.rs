@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use causeway_testkit::deployment::{Deployment, Machine, printed, succeeded};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::manual::code_block;
 use hickory_proto::op::ResponseCode;
@@ -10,7 +11,6 @@ use hickory_proto::rr::RecordType;
 use serde_json::json;
 
 use super::{register, set_status, write_resolver};
-use crate::fixture::{Deployment, Machine, printed, succeeded};
 
 const NAME: &str = "web.service.consul";
 

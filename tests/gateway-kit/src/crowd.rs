@@ -13,13 +13,12 @@ use causeway_certs::material::Material;
 use causeway_certs::signed_statement::sign_as_self;
 use causeway_gateway::link::{IDLE_PROBE_INTERVAL, SUSPECT_TIMEOUT};
 use causeway_proto::federation::v1::{CertificateChain, GatewayRecord, GossipFrame, SignedRecord};
+use causeway_testkit::peer::{FRAME, record, send_uni};
 use prost::Message;
 use quinn::Connection;
 use quinn::crypto::rustls::QuicClientConfig;
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
-
-use crate::peer::{FRAME, record, send_uni};
 
 /// First byte of a stream with an inventory.
 const INVENTORY: u8 = 7;

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use causeway_agent::servers::Servers;
-use causeway_gateway::calls::frame;
 use causeway_proto::channel::Channel;
 use causeway_proto::federation::v1::{Gateway, GatewayRecord, GossipFrame, Notice};
+use causeway_proto::frame;
 use causeway_proto::member::Members;
 use causeway_proto::view::view_event::Change;
 use causeway_proto::view::{NamesChange, ViewEvent};
 use causeway_rpc::dial::Dialer;
+use causeway_testkit::peer::{answer, answer_as_of};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body_util::BodyExt;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
@@ -21,7 +22,6 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::peer::{answer, answer_as_of};
 use crate::rogue::*;
 use crate::support::*;
 

@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use causeway_proto::federation::v1::{GatewayRecord, GossipFrame};
+pub use causeway_testkit::peer::{FRAME, Peer, record};
 use prost::Message;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinHandle;
 
-pub use crate::peer::{FRAME, Peer, record};
 use crate::support::{Federation, TestDatacenter};
 
 /// First bytes of unidirectional streams.

@@ -2,6 +2,7 @@
 //! removed with the test. Every wait is for a condition, with a deadline.
 
 pub mod dns;
+mod executables;
 pub mod http;
 pub mod ready;
 pub mod target;
@@ -22,41 +23,7 @@ use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-/// The executable under test. `CAUSEWAY_BIN` selects another build, such as an optimised one for
-/// benchmarks.
-pub fn causeway() -> &'static str {
-    static PATH: LazyLock<String> = LazyLock::new(|| {
-        let named =
-            std::env::var("CAUSEWAY_BIN").or_else(|_| std::env::var("CARGO_BIN_EXE_causeway"));
-        // Cargo before 1.94 names the executable only while it compiles a test. The test itself is
-        // in `deps`, one directory below.
-        named.unwrap_or_else(|_| {
-            let test = std::env::current_exe().unwrap();
-            test.parent()
-                .unwrap()
-                .with_file_name("causeway")
-                .display()
-                .to_string()
-        })
-    });
-    &PATH
-}
-
-/// Consul 1.8.7, for tests that are ignored with "needs Consul".
-pub fn consul() -> String {
-    std::env::var("CONSUL_BIN")
-        .expect("this test needs Consul 1.8.7: set CONSUL_BIN, or run `.ci/nightly consul`")
-}
-
-/// The executable of an earlier release, for tests that are ignored because they need one.
-pub fn earlier_release() -> PathBuf {
-    let named = std::env::var_os("CAUSEWAY_OLD");
-    named
-        .expect(
-            "this test needs an earlier release: set CAUSEWAY_OLD, or run `.ci/nightly upgrades`",
-        )
-        .into()
-}
+pub use self::executables::{causeway, consul, earlier_release};
 
 /// Whether a gateway shows the link of another gateway in this status of a datacenter, since it has
 /// none of its own.

@@ -2,7 +2,8 @@
 //! tests can use it cheaply.
 //!
 //! * [`harness`] starts processes of the executable, and [`subject`] a node of either Causeway or
-//!   Consul.
+//!   Consul. [`deployment`] builds a federation of them as the manual says.
+//! * [`peer`] plays a gateway that sends whatever a test wants.
 //! * [`lab`] builds network namespaces with NATs, and [`wan`] emulates a wide-area network on
 //!   loopback.
 //! * [`floods`], [`load`], [`bare`] and [`recursor`] generate and answer traffic; [`usage`] and
@@ -20,6 +21,8 @@
 
 pub mod bare;
 pub mod corpus;
+#[cfg(target_os = "linux")]
+pub mod deployment;
 pub mod disturbance;
 pub mod floods;
 pub mod harness;
@@ -27,9 +30,18 @@ pub mod harness;
 pub mod lab;
 pub mod load;
 pub mod manual;
+pub mod peer;
 pub mod raft_model;
 pub mod recursor;
 pub mod subject;
 pub mod table;
 pub mod usage;
 pub mod wan;
+
+use std::path::Path;
+
+/// The top directory of the repository.
+pub fn repository() -> &'static Path {
+    let kit = Path::new(env!("CARGO_MANIFEST_DIR"));
+    kit.ancestors().nth(2).unwrap()
+}

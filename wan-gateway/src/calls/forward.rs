@@ -15,6 +15,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use causeway_proto::channel::{Request, Response};
+use causeway_proto::frame;
+use causeway_proto::frame::{FrameError, Item};
 use causeway_proto::meta::{IDEMPOTENCY_KEY, IdempotencyKey, Meta};
 use causeway_proto::method::Kind;
 use causeway_proto::rejection::{self, Reason};
@@ -30,11 +32,10 @@ use tonic::Status;
 use tonic::body::Body;
 use tracing::Instrument;
 
+use crate::calls::admission;
 use crate::calls::admission::Class;
-use crate::calls::frame::{FrameError, Item};
 use crate::calls::routes::Routes;
 use crate::calls::stream::{Incoming, Outgoing, StreamError};
-use crate::calls::{admission, frame};
 use crate::directory::NameStatus;
 use crate::link::connection::handle::Link;
 use crate::link::{ConnId, State};

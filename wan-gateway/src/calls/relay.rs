@@ -20,13 +20,12 @@ pub(crate) mod streams;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use causeway_proto::frame;
+use causeway_proto::frame::FrameError;
 use causeway_proto::name;
 use causeway_proto::rejection::Reason;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use tonic::Status;
-
-use super::frame;
-use super::frame::FrameError;
 
 /// Takes the place of a method in a request for a relayed link. Gateways that do not know it refuse
 /// the call.

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use causeway_proto::frame::{Decoder, FrameError, Item};
 
-use super::frame::{Decoder, FrameError, Item};
 use crate::transport::ReadError;
 use crate::transport::connection::{RecvHalf, SendHalf};
 use crate::transport::traffic::Traffic;

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use causeway_certs::signed_statement::sign_as_self;
 use causeway_gateway::SharedState;
-use causeway_gateway::calls::frame;
 use causeway_gateway_testkit::rogue::{FRAME, Rogue, Silent, eventually, record};
 use causeway_gateway_testkit::support::*;
 use causeway_proto::federation::v1::{
     CertificateChain, GatewayRecord, GatewayStatus, GossipFrame, NameClaim, Server, SignedRecord,
 };
+use causeway_proto::frame;
 use causeway_proto::member::{Member, MemberStatus, tag};
 use causeway_proto::meta::DATACENTER;
 use prost::Message;

@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use causeway_proto::channel::{Channel, Request};
+use causeway_proto::frame;
+use causeway_proto::frame::Item;
 use causeway_proto::method::Kind;
 use causeway_proto::peer::Peer;
 use causeway_proto::rejection::{self, Reason};
@@ -28,10 +30,9 @@ use tracing::Instrument;
 
 use super::check;
 use crate::calls::admission::Class;
-use crate::calls::frame::Item;
 use crate::calls::stream::{Incoming, Outgoing};
 use crate::calls::tunnel::connections::Tunnel;
-use crate::calls::{admission, credentials, frame, relay};
+use crate::calls::{admission, credentials, relay};
 use crate::link::connection::handle::{INITIAL_MAX_STREAMS, Link};
 use crate::link::peer_limits::PeerBudget;
 use crate::transport::DisconnectReason;

@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use bytes::{Bytes, BytesMut};
 use causeway_proto::channel::{Request, Response};
+use causeway_proto::frame;
+use causeway_proto::frame::{FrameError, Item};
 use causeway_proto::rejection::Reason;
 use futures::{FutureExt, StreamExt};
 use http::{HeaderMap, StatusCode};
@@ -26,8 +28,6 @@ use tonic::body::Body;
 
 use super::pace::Pace;
 use super::{PATH, Refusal, RelayDecision, RelayRequest};
-use crate::calls::frame;
-use crate::calls::frame::{FrameError, Item};
 use crate::calls::routes::Routes;
 use crate::calls::siblings::Sibling;
 use crate::calls::stream::{Incoming, Outgoing};

@@ -14,6 +14,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use causeway_certs::signed_statement::verify_gateway;
 use causeway_proto::channel::{Channel, Request, Response, TransportError};
+use causeway_proto::frame::{self, Item};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::{NO_PATH, Reason, limit_reached};
 use causeway_proto::tunnel;
@@ -33,7 +34,6 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::pass;
-use crate::calls::frame::{self, Item};
 use crate::calls::relay::streams::PRIORITY;
 use crate::calls::routes::Routes;
 use crate::calls::siblings::{Sibling, is_from_sibling};

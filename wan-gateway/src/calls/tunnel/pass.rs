@@ -3,6 +3,7 @@
 use std::pin::pin;
 
 use bytes::{Bytes, BytesMut};
+use causeway_proto::frame::{self, Item};
 use causeway_proto::rejection::Reason;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -10,7 +11,6 @@ use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use tonic::body::Body;
 
-use crate::calls::frame::{self, Item};
 use crate::calls::stream::{Incoming, Outgoing, StreamError};
 
 /// Bytes collected before they are forwarded, since QUIC delivers one packet at a time.

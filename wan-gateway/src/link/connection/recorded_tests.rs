@@ -1,12 +1,12 @@
 //! Reads and writes messages recorded from gateways of release 0.1.0.
 
 use bytes::Bytes;
+use causeway_proto::frame::{Decoder, Item, answer_head, request_head};
 use prost::Message;
 
 use super::message::{
     DRAIN, EXAMINE, FRAME, Probe, Question, REPORT, Report, decoded, encoded, tagged,
 };
-use crate::calls::frame::{Decoder, Item, answer_head, request_head};
 
 fn recorded(kind: &str) -> Vec<Vec<u8>> {
     let all = include_str!("../../../../tests/upgrade/0.1.0.messages");

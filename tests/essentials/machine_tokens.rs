@@ -2,10 +2,9 @@
 
 use std::fs;
 
+use causeway_testkit::deployment::{Deployment, succeeded};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
-
-use crate::fixture::{Deployment, succeeded};
 
 #[test]
 fn a_replication_token_reads_nothing_else() {

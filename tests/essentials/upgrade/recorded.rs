@@ -19,7 +19,7 @@ const CONSUL_ROOT: &str = "5ec2e700-0000-4000-8000-000000000001";
 const SNAPSHOT: &str = "dc1-server-1/data/saved.snap";
 
 fn archive(release: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/upgrade/{release}.tar.gz"))
+    causeway_testkit::repository().join(format!("tests/upgrade/{release}.tar.gz"))
 }
 
 fn tar(mode: &str, release: &str, federation: &Federation) -> Command {
@@ -202,6 +202,11 @@ fn data_of_0_2_0_opens_whole() {
 #[test]
 fn data_of_0_3_0_opens_whole_after_a_promotion_a_move_and_a_drain() {
     opens_whole("0.3.0");
+}
+
+#[test]
+fn data_of_0_4_0_opens_whole_after_a_promotion_a_move_and_a_drain() {
+    opens_whole("0.4.0");
 }
 
 /// Writes the archive of the release that `RELEASE` names, whose executable is `CAUSEWAY_OLD`. The

@@ -9,14 +9,13 @@ use std::{fs, thread};
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use causeway_testkit::deployment::{Deployment, Machine, printed};
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use serde_json::{Value, json};
-
-use crate::fixture::{Deployment, Machine, printed};
 
 /// For `localhost` and 127.0.0.1 until 2120, and marked as a CA, as `openssl req -x509` does.
 const CERTIFICATE: &str = include_str!("../data/self-signed.pem");

@@ -1,4 +1,4 @@
-//! Frames of a call on its stream: kind, length, payload. In each direction:
+//! Frames of a call on its stream between two gateways: kind, length, payload. In each direction:
 //! `HEAD DATA* TRAILERS?`, then the end of the stream.
 //!
 //! Bodies are opaque: `DATA` frames carry their bytes in pieces of any size, which are forwarded as
@@ -223,7 +223,7 @@ impl Decoder {
     }
 
     /// Bytes that are missing from the current frame.
-    pub(crate) fn missing(&self) -> usize {
+    pub fn missing(&self) -> usize {
         self.frame.map_or(0, |(_, left)| left)
     }
 
@@ -241,7 +241,7 @@ fn header_map(headers: Vec<Header>) -> Result<HeaderMap, FrameError> {
     for Header { name, value } in headers {
         let name = HeaderName::try_from(name).map_err(|_| FrameError::Head)?;
         let mut value = HeaderValue::from_maybe_shared(value).map_err(|_| FrameError::Head)?;
-        value.set_sensitive(name == causeway_proto::meta::TOKEN);
+        value.set_sensitive(name == crate::meta::TOKEN);
         if travels(&name) {
             map.append(name, value);
         }
@@ -388,14 +388,14 @@ mod tests {
     fn a_token_stays_hidden() {
         let mut headers = HeaderMap::new();
         headers.insert(
-            causeway_proto::meta::TOKEN,
+            crate::meta::TOKEN,
             HeaderValue::from_static("secret"),
         );
         let mut bytes = request_head("/a.B/C", &headers).unwrap();
         let Ok(Some(Item::Head { headers, .. })) = Decoder::default().next(&mut bytes) else {
             panic!("no head")
         };
-        assert!(headers[causeway_proto::meta::TOKEN].is_sensitive());
+        assert!(headers[crate::meta::TOKEN].is_sensitive());
         assert!(!format!("{headers:?}").contains("secret"));
     }
 

@@ -7,10 +7,9 @@ mod streamed;
 
 use std::fs;
 
+use causeway_testkit::deployment::{Deployment, printed, succeeded};
 use causeway_testkit::harness::wait_for_log;
 use serde_json::{Value, json};
-
-use crate::fixture::{Deployment, printed, succeeded};
 
 #[test]
 fn writes_without_effect_say_so_in_the_response_the_output_and_the_log() {

@@ -3,11 +3,10 @@
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+use causeway_testkit::deployment::{Deployment, Machine, succeeded};
 use causeway_testkit::harness::http::Answer;
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::json;
-
-use crate::fixture::{Deployment, Machine, succeeded};
 
 /// Asserts that a query with this index is held for its whole wait time.
 fn assert_waits(machine: &Machine, token: &str, path: &str, index: u64, seconds: u64) {

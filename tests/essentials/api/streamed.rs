@@ -1,9 +1,8 @@
 //! Blocking health queries take their instances from views, and respond as the servers would.
 
+use causeway_testkit::deployment::Deployment;
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::json;
-
-use crate::fixture::Deployment;
 
 const BACKEND: &str = "x-consul-query-backend";
 

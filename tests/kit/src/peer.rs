@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use causeway_certs::material::Material;
-use causeway_gateway::calls::frame;
-use causeway_gateway::calls::frame::{Decoder, Item};
 use causeway_proto::federation::v1::{Gateway, GatewayRecord, GossipFrame};
+use causeway_proto::frame;
+use causeway_proto::frame::{Decoder, Item};
 use causeway_proto::meta::ResponseMeta;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use prost::Message;
@@ -369,7 +369,7 @@ impl Ears {
 
 /// Sends any bytes on a unidirectional stream, and waits until the other end has received or
 /// refused them or closed the connection.
-pub(crate) async fn send_uni(conn: &quinn::Connection, tag: u8, body: &[u8]) {
+pub async fn send_uni(conn: &quinn::Connection, tag: u8, body: &[u8]) {
     let Ok(mut stream) = conn.open_uni().await else {
         return;
     };

@@ -4,6 +4,7 @@ use std::net::TcpStream;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use causeway_testkit::deployment::{Deployment, Machine, Options};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full};
@@ -14,8 +15,6 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::json;
 use tokio_rustls::TlsConnector;
-
-use crate::fixture::{Deployment, Machine, Options};
 
 /// `limits.http_max_conns_per_client` of the server under test.
 const CONNECTIONS: usize = 20;
