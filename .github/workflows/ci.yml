@@ -18,6 +18,8 @@ jobs:
       # The tests create network namespaces.
       options: --privileged
     env:
+      # Nothing is built twice here.
+      CARGO_INCREMENTAL: 0
       # The checkout belongs to another user than the container's.
       GIT_CONFIG_PARAMETERS: "'safe.directory=*'"
     steps:

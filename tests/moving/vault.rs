@@ -1,6 +1,6 @@
 //! Two servers of Vault that keep their secrets in Consul, and elect their leader there.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Mutex;
 
 use causeway_testkit::harness::http::{self, Answer};

@@ -70,7 +70,8 @@ fn tests_wait_for_conditions() {
             "park_timeout(",
             &["tests/kit/src/harness.rs", "tests/kit/src/lab.rs"],
         ),
-        ("sleep(", &[]),
+        // A stand-in for a gateway pauses between two dials.
+        ("sleep(", &["tests/kit/src/peer.rs"]),
     ];
     // The gateways' kit runs inside tokio, and is shared with the gateway's own tests.
     let is_checked =
