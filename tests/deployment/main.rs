@@ -6,6 +6,7 @@
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
 
 mod auditing;
+mod company;
 mod diagnosis;
 mod disasters;
 mod external_services;

@@ -1,8 +1,7 @@
 //! Runs every row of "Which command" in `docs/deploying.md`, with the commands taken from the page,
 //! in a network like the one that the row describes. The shared deployment gets the same checks.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr};
 
 use causeway_testkit::deployment::{
     Deployment, Machine, Options, PUBLIC, Uplink, copy_directory, section,
@@ -355,18 +354,7 @@ fn a_datacenter_that_is_added_later() {
 fn a_datacenter_behind_an_http_proxy() {
     let deployment = before_a_join();
     let address = Ipv4Addr::new(10, 2, 0, 100);
-    deployment
-        .namespaces()
-        .filter("dc3", &format!("iifname lan ip saddr != {address} drop"));
-    let proxy = deployment.namespaces().add_machine("dc3", "proxy", address);
-    proxy.within(|| {
-        let listener = TcpListener::bind((address, 3128)).unwrap();
-        std::thread::spawn(move || {
-            for client in listener.incoming().flatten().take(1000) {
-                std::thread::spawn(move || tunnel(client));
-            }
-        });
-    });
+    deployment.namespaces().require_proxy("dc3", address);
 
     let join = format!(
         "causeway {}",
@@ -375,30 +363,6 @@ fn a_datacenter_behind_an_http_proxy() {
     deployment.join("dc3", &join, &Options::default());
     deployment.start_agents(&Options::default());
     works(&deployment);
-}
-
-/// Serves one CONNECT request.
-fn tunnel(mut client: TcpStream) -> std::io::Result<()> {
-    let mut from_client = BufReader::new(client.try_clone()?);
-    let head: Vec<String> = (&mut from_client)
-        .lines()
-        .map_while(Result::ok)
-        .take_while(|line| !line.is_empty())
-        .collect();
-    let target = head
-        .first()
-        .and_then(|line| line.split(' ').nth(1))
-        .unwrap_or_default();
-    let mut server = TcpStream::connect(target)?;
-    client.write_all(b"HTTP/1.1 200 OK\r\n\r\n")?;
-
-    let mut to_server = server.try_clone()?;
-    std::thread::spawn(move || {
-        let _ = std::io::copy(&mut from_client, &mut to_server);
-        to_server.shutdown(Shutdown::Both)
-    });
-    std::io::copy(&mut server, &mut client)?;
-    client.shutdown(Shutdown::Both)
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Nomad and Vault run unchanged on the deployment. `.ci/clients` installs both.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command};
 
 use causeway_testkit::deployment::{Deployment, Machine, succeeded};

@@ -162,6 +162,23 @@ impl Space {
         attempt("ip", &args, "").unwrap();
     }
 
+    /// Limits the rate at which a device sends, with a queue as a small router has it.
+    pub fn limit(&self, device: &str, kbit: u32) {
+        let name = &self.name;
+        let words = format!(
+            "-n {name} qdisc replace dev {device} root tbf rate {kbit}kbit burst 16k latency 100ms"
+        );
+        attempt("tc", &words.split(' ').collect::<Vec<_>>(), "").unwrap();
+    }
+
+    /// The bytes that a device has received and sent.
+    pub fn bytes(&self, device: &str) -> [u64; 2] {
+        let table = self.within(|| fs::read_to_string("/proc/thread-self/net/dev"));
+        let table = table.unwrap();
+        let (_, row) = table.split_once(&format!(" {device}:")).unwrap();
+        [0, 8].map(|column| row.split_whitespace().nth(column).unwrap().parse().unwrap())
+    }
+
     /// Loads nftables rules.
     pub fn nft(&self, rules: &str) {
         attempt(
@@ -284,6 +301,7 @@ table ip fw {
     }
     chain input {
         type filter hook input priority 10; policy drop;
+        iifname "lo" accept
     }
     chain output {
         type filter hook output priority 10; policy accept;
@@ -636,7 +654,7 @@ const KERNEL_PORT: u16 = 4790;
 const RELAY_PORT: u16 = 4791;
 
 impl Wire {
-    fn between(
+    pub(crate) fn between(
         a: &Space,
         dev_a: &str,
         addr_a: &str,

@@ -2,7 +2,8 @@
 //! tests can use it cheaply.
 //!
 //! * [`harness`] starts processes of the executable, and [`subject`] a node of either Causeway or
-//!   Consul. [`deployment`] builds a federation of them as the manual says.
+//!   Consul. [`deployment`] builds a federation of them as the manual says, and [`company`] one
+//!   with the data and the lines of a middle-sized user.
 //! * [`peer`] plays a gateway that sends whatever a test wants.
 //! * [`lab`] builds network namespaces with NATs, and [`wan`] emulates a wide-area network on
 //!   loopback.
@@ -20,6 +21,8 @@
 )]
 
 pub mod bare;
+#[cfg(target_os = "linux")]
+pub mod company;
 pub mod corpus;
 #[cfg(target_os = "linux")]
 pub mod deployment;
