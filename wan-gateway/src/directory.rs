@@ -7,9 +7,8 @@
 //! [`Directory`] is sans-IO: the caller passes the time, and sends what it returns. The gateway's
 //! control loop verifies signatures, calls [`Directory::merge`] or [`Directory::merge_signed`] for
 //! each gossip frame, and forwards the updates in the [`MergeResult`]. Updates may be lost. So
-//! probes carry the [`Directory::digest`], and peers whose digests keep differing exchange their
-//! whole directories (anti-entropy). In a large federation they exchange a
-//! [`Directory::inventory`] instead, and then only the records that the other lacks.
+//! probes carry the [`Directory::digest`], and peers whose digests keep differing exchange a
+//! [`Directory::inventory`], and then the records that the other lacks (anti-entropy).
 //!
 //! # Merging a record
 //!

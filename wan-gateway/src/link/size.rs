@@ -21,8 +21,8 @@ impl FederationSize {
         self.0 <= MAX_SMALL
     }
 
-    /// Whether each change is announced at once, in a datagram, and a loss is repaired with the whole
-    /// directory. Otherwise changes go in paced batches on streams, and peers exchange inventories.
+    /// Whether each change is announced at once, in a datagram, and a new gateway is sent the whole
+    /// directory. Otherwise changes go in paced batches on streams.
     pub fn gossips_eagerly(self) -> bool {
         self.0 <= MAX_SMALL
     }

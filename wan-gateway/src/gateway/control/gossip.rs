@@ -10,8 +10,8 @@ use crate::directory::path::Table;
 use crate::directory::{Directory, NameStatus, lists_neighbour};
 use crate::link::{FederationSize, PathSummary, Reachable, Target, discovered_key};
 
-/// Approximate bytes of records in one frame; far below the limit of gateways of any release.
-const MAX_CHUNK_BYTES: usize = 256 << 10;
+/// Approximate bytes of records in one frame, which has to pass a thin line within its timeout.
+const MAX_CHUNK_BYTES: usize = 32 << 10;
 /// Most links in a path that makes a direct link unnecessary. Relays allow a few more, and choose
 /// their next hop by themselves.
 const MAX_DETOUR_HOPS: u32 = 4;
@@ -115,7 +115,7 @@ mod tests {
             })
             .collect();
         let sent = chunks(records.clone());
-        assert!((5..10).contains(&sent.len()), "{}", sent.len());
+        assert!((35..45).contains(&sent.len()), "{}", sent.len());
         for chunk in &sent {
             assert!(
                 GossipFrame {

@@ -1,10 +1,11 @@
 //! Decides when and how to synchronise the directory with a peer: on a new link, and when the
 //! digests in its probes differ from ours (anti-entropy).
 //!
-//! A small federation sends the whole directory. A large one sends an inventory, which the peer
-//! answers with the records that we lack, and with its own inventory if it lacks some itself.
-//! Gateways of release 0.2.0 ignore inventories, and are sent the whole directory after their first
-//! probe.
+//! A gateway sends an inventory, which the peer answers with the records that it lacks, and with its
+//! own inventory if it lacks some itself. Digests also differ while updates wait in the queue of a
+//! thin line, which whole directories would keep full. Only a new gateway of a small federation gets
+//! the whole directory at once. Gateways of release 0.2.0 ignore inventories, and are sent the whole
+//! directory after their first probe.
 
 use std::time::{Duration, Instant};
 
@@ -21,6 +22,8 @@ const PROPAGATION_MARGIN: Duration = Duration::from_millis(100);
 /// a loss. The shortest interval grows by this for each datacenter, up to the maximum.
 const RESEND_INTERVAL_PER_DATACENTER: Duration = Duration::from_millis(100);
 const MAX_SCALED_INTERVAL: Duration = Duration::from_secs(30);
+/// The shortest interval in round trips, which grow on a full line.
+const RESEND_ROUND_TRIPS: u32 = 6;
 /// Time after our inventory in which that of the peer is taken to have crossed it.
 const INVENTORY_CROSSING_TIME: Duration = Duration::from_secs(5);
 
@@ -34,9 +37,10 @@ pub(super) enum Resync {
 }
 
 impl Resync {
-    /// What to send on a link that has just been established.
-    pub(super) fn at_greeting(size: FederationSize) -> Self {
-        if size.gossips_eagerly() {
+    /// What to send on a link that has just been established. `is_known`: whether the directory
+    /// has a record of the peer's process already.
+    pub(super) fn at_greeting(size: FederationSize, is_known: bool) -> Self {
+        if size.gossips_eagerly() && !is_known {
             Self::Directory
         } else {
             Self::Inventory
@@ -119,11 +123,13 @@ impl PeerSync {
         let is_owed = !probe.takes_inventories
             && self.inventory_sent_at.is_some()
             && !self.has_sent_directory;
-        if is_owed || differs && size.gossips_eagerly() {
+        if is_owed {
             return Some(Resync::Directory);
         }
 
-        let interval = size.times(RESEND_INTERVAL_PER_DATACENTER, MAX_SCALED_INTERVAL);
+        let interval = size
+            .times(RESEND_INTERVAL_PER_DATACENTER, MAX_SCALED_INTERVAL)
+            .max(probe.rtt * RESEND_ROUND_TRIPS);
         let is_due = differs && self.sent_at.is_none_or(|at| now >= at + interval);
         is_due.then_some(if probe.takes_inventories {
             Resync::Inventory
@@ -157,6 +163,25 @@ impl PeerSync {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
+    fn a_full_line_of_a_small_federation_gets_few_inventories_and_no_directory() {
+        let (start, size) = (Instant::now(), FederationSize(4));
+        assert_eq!(Resync::at_greeting(size, true), Resync::Inventory);
+        let probe = PeerProbe {
+            is_same: false,
+            takes_inventories: true,
+            rtt: Duration::from_secs(1),
+        };
+        let mut sync = PeerSync::default();
+        let sent = (0..20).filter_map(|second| {
+            let now = start + Duration::from_secs(second);
+            sync.on_probe(now, probe, now, size)
+                .inspect(|_| sync.record_inventory(now))
+        });
+        assert_eq!(sent.collect::<Vec<_>>(), [Resync::Inventory; 4]);
+    }
 
     #[test]
     #[allow(clippy::disallowed_methods, reason = "an instant to count from")]

@@ -398,7 +398,11 @@ fn apply_greeting(
     // The file also says which peers have answered.
     records.schedule_save(now);
     connections.allow_calls(id);
-    let resync = Resync::at_greeting(connections.links.size());
+    let known = records
+        .directory
+        .incarnation(&received.datacenter, &received.frame.from_gateway);
+    let is_known = known.is_some() && known == gossip::sender_incarnation(&received.frame);
+    let resync = Resync::at_greeting(connections.links.size(), is_known);
     records.synchronise(now, id, resync, connections);
 
     let active = connections.active.get_mut(&id);
