@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
+/// Interval of the heartbeats of a view that is in no bundle.
+pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 /// Heartbeats fall on multiples of this time, so that those of many streams share their wake-ups.
 const GRID: Duration = Duration::from_millis(50);
 

@@ -67,6 +67,7 @@
 //! | This server is draining. | It returns `Draining`, and the client uses another server. |
 
 mod bundles;
+mod catch_up;
 mod client_limits;
 pub mod decide;
 mod large;

@@ -2,9 +2,10 @@
 //! forward it, and the agent's state machine.
 //!
 //! Streams advance step by step and imitate the runtime: a silent stream is closed and reopened at
-//! any server.
+//! any server. A link has a limited rate, and a new stream on it sends only what the gateway lacks.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -14,10 +15,10 @@ use causeway_agent::views::view::{
     backoff,
 };
 use causeway_gateway::calls::views::topic::{Next, Position, Topic};
-use causeway_gateway::calls::views::wire::{PREFIX, Splitter, with_complete};
 use causeway_gateway_testkit::world::World;
 use causeway_proto::rejection::Reason;
 use causeway_proto::view::ViewEvent;
+use causeway_rpc::view::{Content, Decoder, PREFIX_BYTES, Update, compressed};
 use causeway_server::rpc::view::{Subject, SubjectState, heartbeat};
 use causeway_server::store::Watch;
 use futures::FutureExt;
@@ -35,6 +36,9 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// [`BEHIND`], and its server may have heard no leader for as long, which it reports each second.
 const MAX_UNSEEN_CHANGE_AGE: Duration = Duration::from_secs(10);
 
+/// Bytes a second that a link leaves for one view. Services are small here, so this is too.
+const LINK_RATE: f64 = 2000.0;
+
 /// The stream of one view.
 struct Stream {
     /// The path to the publishing server.
@@ -43,20 +47,50 @@ struct Stream {
     subject_state: SubjectState,
     index: u64,
     next_heartbeat: Duration,
-    /// Events in flight, with the time at which they were sent.
+    /// Events in flight, with the time at which their last byte leaves.
     in_flight: VecDeque<(Duration, Bytes)>,
-    splitter: Splitter,
+    is_remote: bool,
+    decoder: Decoder,
     topic: Topic,
     position: Position,
 }
 
+fn encoded(event: &ViewEvent) -> Bytes {
+    let mut bytes = BytesMut::new();
+    bytes.put_u8(0);
+    bytes.put_u32(u32::try_from(event.encoded_len()).expect("events are short"));
+    event.encode(&mut bytes).expect("memory takes an event");
+    bytes.freeze()
+}
+
 impl Stream {
     fn send(&mut self, now: Duration, event: &ViewEvent) {
-        let mut bytes = BytesMut::new();
-        bytes.put_u8(0);
-        bytes.put_u32(u32::try_from(event.encoded_len()).expect("events are short"));
-        event.encode(&mut bytes).expect("memory takes an event");
-        self.in_flight.push_back((now, bytes.freeze()));
+        self.send_bytes(now, encoded(event));
+    }
+
+    fn send_bytes(&mut self, now: Duration, bytes: Bytes) {
+        let mut leaves = self
+            .in_flight
+            .back()
+            .map_or(now, |(last, _)| now.max(*last));
+        if self.is_remote {
+            leaves += Duration::from_secs_f64(bytes.len() as f64 / LINK_RATE);
+        }
+        self.in_flight.push_back((leaves, bytes));
+    }
+
+    /// The server sends the part of its snapshot that the gateway's copy lacks.
+    fn send_snapshot(&mut self, now: Duration, copy: Option<&Content>) {
+        let have = copy.map(Content::digests).unwrap_or_default();
+        let mut decoder = Decoder::default();
+        for event in self.subject_state.snapshot() {
+            decoder.push(&encoded(&event));
+            if let Some(Update::Snapshot(content, _)) = decoder.take().expect("an event") {
+                for event in content.snapshot(&have) {
+                    self.send_bytes(now, compressed(event));
+                }
+            }
+        }
     }
 
     /// The server publishes changes, of which only its watch informs it, and heartbeats.
@@ -92,9 +126,9 @@ impl Stream {
             let Some((_, bytes)) = self.in_flight.pop_front() else {
                 break;
             };
-            self.splitter.push(&bytes);
+            self.decoder.push(&bytes);
             while let Some(event) = self
-                .splitter
+                .decoder
                 .take()
                 .expect("a gateway reads what a server sends")
             {
@@ -104,11 +138,9 @@ impl Stream {
             }
         }
         let mut events = Vec::new();
-        while let Next::Event { bytes, complete } = self.topic.next(&mut self.position) {
-            let bytes =
-                complete.map_or_else(|| bytes.clone(), |complete| with_complete(&bytes, complete));
+        while let Next::Event(bytes) = self.topic.next(&mut self.position) {
             events.push(
-                ViewEvent::decode(bytes.slice(PREFIX..))
+                ViewEvent::decode(bytes.slice(PREFIX_BYTES..))
                     .expect("an agent reads what a gateway sends"),
             );
         }
@@ -130,6 +162,8 @@ pub(crate) struct Subscriber {
     /// The published state, as readers see it.
     seen: State<ServiceView>,
     stream: Option<Stream>,
+    /// The content that the gateway has kept from the last stream.
+    copy: Option<Arc<Content>>,
     last_received: Duration,
     /// Next attempt to open a stream, after `attempt` failures.
     retry_at: Duration,
@@ -150,6 +184,7 @@ impl Subscriber {
             view,
             seen,
             stream: None,
+            copy: None,
             last_received,
             retry_at,
             attempt: 0,
@@ -261,7 +296,7 @@ impl Subscriber {
             route,
             watch,
             index: subject_state.index,
-            subject_state: subject_state.clone(),
+            subject_state,
             // A server that is cut off reports this at once.
             next_heartbeat: if source.contact(server) > HEARTBEAT_INTERVAL {
                 now
@@ -269,19 +304,19 @@ impl Subscriber {
                 now + HEARTBEAT_INTERVAL
             },
             in_flight: VecDeque::new(),
-            splitter: Splitter::default(),
+            is_remote: self.own != self.source,
+            decoder: Decoder::new(self.copy.clone()),
             topic: Topic::default(),
             position: Position::default(),
         };
-        subject_state
-            .snapshot()
-            .for_each(|event| stream.send(now, &event));
+        stream.send_snapshot(now, self.copy.as_deref());
         Some(stream)
     }
 
     /// The stream broke, or could not be opened.
     fn fail(&mut self, now: Duration, random: f64) {
-        self.stream = None;
+        let last = self.stream.take().and_then(|stream| stream.topic.content());
+        self.copy = last.or(self.copy.take());
         self.attempt += 1;
         self.retry_at = now + backoff(self.attempt, random);
         if self.view.broken(Reason::Unreachable) == Effect::Publish {

@@ -9,7 +9,8 @@ use crate::transport::{Congestion, Proxy, Settings};
 /// Limits on the resources that other datacenters and our own servers can use in a gateway.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// Calls in flight to one datacenter; further ones are refused as overloaded.
+    /// Calls in flight to one datacenter; further ones are refused as overloaded. The watches of
+    /// programs leave an eighth of them free.
     pub calls_out: usize,
     /// Calls in flight from one datacenter; further ones are refused as overloaded.
     pub calls_in: usize,
@@ -49,9 +50,9 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Self {
-            calls_out: 4096,
-            calls_in: 4096,
-            views_in: 4096,
+            calls_out: 8192,
+            calls_in: 8192,
+            views_in: 16_384,
             streams_in: 10_240,
             flow_streams: 65_536,
             request_bytes: 16 << 20,
@@ -60,7 +61,7 @@ impl Default for Limits {
             connections: 8192,
             relayed: 256,
             relayed_rate: 32 << 20,
-            views: 8192,
+            views: 32_768,
             view_subscribers: 131_072,
             view_bytes: 256 << 20,
             handshakes: 64,

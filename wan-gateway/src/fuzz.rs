@@ -7,9 +7,10 @@ use bytes::Bytes;
 use causeway_proto::federation::GossipFrame;
 use causeway_proto::frame;
 use causeway_proto::frame::{Decoder, FrameError, Item, MAX_HEAD_BYTES};
+use causeway_rpc::view::{self, Digests, EventError, Update};
 use prost::Message as _;
 
-use crate::calls::views::wire::{Splitter, WireError, with_complete};
+use crate::calls::views::topic::Topic;
 use crate::directory::{Directory, Source};
 use crate::federation::join::token::Token;
 use crate::federation::membership::Membership;
@@ -116,34 +117,28 @@ fn call<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> Call {
     call
 }
 
-type Events = (Vec<((bool, bool, bool), Bytes)>, Option<WireError>);
+type Events = (Vec<Update>, Option<EventError>);
 
 fn events<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> Events {
-    let mut splitter = Splitter::default();
+    let mut decoder = view::Decoder::new(Some(Default::default()));
+    let mut topic = Topic::default();
     let mut all = Vec::new();
     for chunk in chunks {
-        splitter.push(chunk);
-        loop {
-            match splitter.take() {
-                Ok(None) => break,
-                Ok(Some(event)) => {
-                    let mark = event.mark;
-                    let mut again = Splitter::default();
-                    again.push(&with_complete(&event.bytes, !mark.complete));
-                    let other = again.take().map(|e| e.map(|e| e.mark));
-                    let expected = crate::calls::views::wire::EventFlags {
-                        complete: !mark.complete,
-                        ..mark
-                    };
-                    assert_eq!(other, Ok(Some(expected)), "only what is changed is changed");
-                    all.push((
-                        (mark.reset, mark.complete, mark.heartbeat.is_some()),
-                        event.bytes,
-                    ));
-                }
-                Err(error) => return (all, Some(error)),
+        decoder.push(chunk);
+        while let Some(update) = decoder.take().transpose() {
+            all.extend(update.clone());
+            if let Err(error) = update.and_then(|update| topic.take(update)) {
+                return (all, Some(error));
             }
         }
+    }
+    if let Some(content) = topic.content() {
+        let (mut decoder, mut copy) = (view::Decoder::default(), Topic::default());
+        for event in content.snapshot(&Digests::default()) {
+            decoder.push(&view::compressed(event));
+            copy.take(decoder.take().unwrap().unwrap()).unwrap();
+        }
+        assert_eq!(copy.content(), Some(content), "a subscriber gets the same");
     }
     (all, None)
 }

@@ -27,6 +27,8 @@ pub(crate) use settings::Settings;
 
 /// Stream priority of gossip, above all calls.
 pub(crate) const GOSSIP_PRIORITY: i32 = 30;
+/// Priority of large responses, relayed links and flows, which share what calls and views leave.
+pub(crate) const BULK_PRIORITY: i32 = -10;
 
 /// QUIC application close codes, known to both ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

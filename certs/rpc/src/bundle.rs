@@ -12,12 +12,18 @@
 //!
 //! So it does not matter which server a call reaches. [`bundled`] hides all of this: its callers
 //! get an ordinary stream for each view, with a heartbeat whenever the bundle confirms that view.
+//!
+//! An agent's views of another datacenter have a bundle of their own, which it requests with
+//! [`RELAY`]. Its server only passes those views on, so it confirms exactly the ones whose own
+//! heartbeats have just arrived.
 #![allow(
     clippy::disallowed_methods,
     reason = "reads the clock for a server's request to wait"
 )]
 
+mod delay;
 mod reader;
+pub mod runs;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,11 +41,15 @@ use tonic::Status;
 use tonic::body::Body;
 
 use self::reader::{Bundle, Seat};
+use crate::view::{Digests, HAVE};
 
 /// The method whose streams are bundled.
 pub const SUBSCRIBE: &str = "/causeway.view.v1.Views/Subscribe";
 /// In a request: a [`Ticket`] with the one view to open. In a response: see the module.
 pub const BUNDLE: HeaderName = HeaderName::from_static("causeway-bundle");
+/// In place of [`BUNDLE`], in an agent's request for a view of another datacenter. A server of an
+/// earlier release passes the header on, and the other datacenter must not take it for its own.
+pub const RELAY: HeaderName = HeaderName::from_static("causeway-bundle-relay");
 /// In a request: a [`Ticket`] with views to end, in place of a subscription. In a response: they
 /// have ended.
 pub const RELEASE: HeaderName = HeaderName::from_static("causeway-bundle-release");
@@ -95,7 +105,7 @@ pub fn crowded() -> Status {
     Reason::Overloaded.status("many agents are connecting to this server; retry in a few seconds")
 }
 
-/// The views that a channel bundles.
+/// The servers at the other end of a channel's bundles.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
     /// Those of this datacenter, for an agent.
@@ -110,14 +120,12 @@ pub fn bundled(channel: Channel, scope: Scope) -> Channel {
         channel,
         scope,
         targets: Mutex::default(),
-        next_view: AtomicU64::new(0),
         held_until: Mutex::default(),
     });
     Channel::from_fn(move |request: Request| {
         let client = Arc::clone(&client);
         async move {
-            let is_remote = request.headers().contains_key(DATACENTER);
-            if request.uri().path() != SUBSCRIBE || is_remote != (scope == Scope::Remote) {
+            if request.uri().path() != SUBSCRIBE {
                 return client.channel.call(request).await;
             }
             Box::pin(client.subscribe(request)).await
@@ -129,7 +137,6 @@ struct Client {
     channel: Channel,
     scope: Scope,
     targets: Mutex<HashMap<Option<HeaderValue>, Weak<Target>>>,
-    next_view: AtomicU64,
     /// See [`RETRY_AFTER`].
     held_until: Mutex<Option<Instant>>,
 }
@@ -137,7 +144,9 @@ struct Client {
 /// A datacenter. It is remembered while it has a bundle or a subscription in flight.
 struct Target {
     channel: Channel,
+    /// The datacenter whose server has the bundles; `None`: this one.
     datacenter: Option<HeaderValue>,
+    next_view: AtomicU64,
     /// The oldest comes first.
     bundles: Mutex<Vec<Arc<Bundle>>>,
     /// Subscriptions that go first. The rest of a burst waits for a response, or each of them would
@@ -155,10 +164,11 @@ impl Client {
         targets.retain(|_, target| target.strong_count() > 0);
         let target = Arc::new(Target {
             channel: self.channel.clone(),
-            datacenter: datacenter.clone(),
+            datacenter: datacenter.clone().filter(|_| self.scope == Scope::Remote),
+            next_view: AtomicU64::new(0),
             bundles: Mutex::default(),
             // A first lookup opens two views, and must cross a link only once.
-            first: Semaphore::new(if self.scope == Scope::Remote { 2 } else { 1 }),
+            first: Semaphore::new(if datacenter.is_some() { 2 } else { 1 }),
             answered: watch::Sender::new(()),
         });
         targets.insert(datacenter, Arc::downgrade(&target));
@@ -168,26 +178,28 @@ impl Client {
     async fn subscribe(&self, mut request: Request) -> Result<Response, TransportError> {
         let target = self.target(request.headers().get(DATACENTER).cloned());
         let mut answered = target.answered.subscribe();
-        // A server that is slow to start a bundle must not get more calls. The agent's own timeout
-        // ends that wait.
-        let may_overtake = self.scope == Scope::Remote || !target.bundles.lock().is_empty();
-        let patience = if self.scope == Scope::Local {
-            TURN_TIMEOUT / 10
-        } else {
-            TURN_TIMEOUT
+        let is_relayed = self.scope == Scope::Local && request.headers().contains_key(DATACENTER);
+        let has_bundle = !target.bundles.lock().is_empty();
+        let patience = match (self.scope, is_relayed, has_bundle) {
+            (Scope::Local, true, true) => Some(Duration::ZERO),
+            (Scope::Local, true, false) | (Scope::Remote, ..) => Some(TURN_TIMEOUT),
+            (Scope::Local, false, true) => Some(TURN_TIMEOUT / 10),
+            // A server that is slow to start a bundle must not get more calls. The agent's own
+            // timeout ends that wait.
+            (Scope::Local, false, false) => None,
         };
         let _turn = tokio::select! {
             biased;
             turn = target.first.acquire() => turn.ok(),
             _ = answered.changed() => None,
-            () = sleep(patience), if may_overtake => None,
+            () = sleep(patience.unwrap_or_default()), if patience.is_some() => None,
         };
-        if self.held_until.lock().is_some_and(|at| Instant::now() < at) {
+        if !is_relayed && self.held_until.lock().is_some_and(|at| Instant::now() < at) {
             return Ok(crowded().into_http());
         }
 
         // The seats are taken first, since events may overtake the response.
-        let view = self.next_view.fetch_add(1, Ordering::Relaxed);
+        let view = target.next_view.fetch_add(1, Ordering::Relaxed);
         let seats: Vec<Seat> = {
             let bundles = target.bundles.lock();
             let seats = bundles.iter().rev().filter_map(|bundle| bundle.seat(view));
@@ -197,7 +209,12 @@ impl Client {
             views: vec![view],
             bundles: seats.iter().map(|seat| seat.bundle().to_owned()).collect(),
         };
-        request.headers_mut().insert(BUNDLE, ticket.to_header());
+        let header = if is_relayed { RELAY } else { BUNDLE };
+        request.headers_mut().insert(header, ticket.to_header());
+        match request.extensions_mut().remove::<Digests>() {
+            Some(digests) => request.headers_mut().insert(HAVE, digests.to_header()),
+            None => request.headers_mut().remove(HAVE),
+        };
         if let Some(newest) = seats.first() {
             request.extensions_mut().extend(newest.path());
         }
@@ -206,6 +223,7 @@ impl Client {
         if let Some(wait) = parts.headers.get(RETRY_AFTER)
             && let Some(ms) = wait.to_str().ok().and_then(|ms| ms.parse().ok())
             && self.scope == Scope::Local
+            && !is_relayed
         {
             let wait = Duration::from_millis(ms).min(MAX_RETRY_AFTER);
             *self.held_until.lock() = Some(Instant::now() + wait);

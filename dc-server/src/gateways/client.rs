@@ -14,6 +14,7 @@ use causeway_proto::federation::{DirectoryRequest, GatewayStatus};
 use causeway_proto::member::{Member, MemberStatus, Members};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::{Reason, UNREACHABLE};
+use causeway_rpc::transfer::Transfer;
 use tokio::sync::watch;
 use tonic::Status;
 
@@ -110,7 +111,8 @@ impl Gateways {
 
     /// Calls another datacenter through one gateway after the other, until one returns a response.
     /// The call must be a read or a write with an idempotency key, since it is repeated if a
-    /// gateway does not respond. `call`: see [`client!`].
+    /// gateway does not respond. `within` limits a read in the background only until its response
+    /// begins. `call`: see [`client!`].
     pub(crate) async fn call<Q: Clone, T, F>(
         &self,
         meta: &Meta,
@@ -122,11 +124,16 @@ impl Gateways {
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
         let unreachable = || Reason::Unreachable.status(UNREACHABLE);
+        let transfer = Transfer::default();
         let tries = async {
             let mut refused: Option<Status> = None;
             for channel in self.channels() {
                 let mut request = meta.request(request.clone());
                 request.set_timeout(within);
+                let channel = match meta.is_background {
+                    true => transfer.watch(channel),
+                    false => channel,
+                };
                 let status = match call(channel, request).await {
                     Ok(reply) => return Ok(reply),
                     Err(status) => status,
@@ -145,7 +152,8 @@ impl Gateways {
             }
             Err(refused.unwrap_or_else(unreachable))
         };
-        tokio::time::timeout(within, tries)
+        transfer
+            .timeout(within, Box::pin(tries))
             .await
             .unwrap_or_else(|_| Err(unreachable()))
     }

@@ -5,6 +5,7 @@
     reason = "reads the clock, and draws the IDs of bundles"
 )]
 
+mod confirmations;
 mod stream;
 
 use std::collections::{HashMap, HashSet};
@@ -16,7 +17,9 @@ use std::time::Duration;
 use causeway_proto::channel::Response;
 use causeway_proto::meta::{Meta, direct_caller};
 use causeway_proto::rejection::Reason;
-use causeway_rpc::bundle::{ALONE, BUNDLE, LINK, NEW, RELEASE, RETRY_AFTER, Ticket, crowded};
+use causeway_rpc::bundle::{
+    ALONE, BUNDLE, LINK, NEW, RELAY, RELEASE, RETRY_AFTER, Ticket, crowded,
+};
 use causeway_util::quota::{QuotaGuard, Quotas};
 use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
@@ -25,7 +28,8 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 
-use self::stream::Bundle;
+use self::confirmations::{Confirmations, whole_events};
+use self::stream::{Beats, Bundle};
 use super::client_limits::refused;
 use crate::heartbeat::{self, Staleness};
 
@@ -41,6 +45,9 @@ const BUSY_TASKS: usize = 256;
 const RETRY_AFTER_MS: Range<u64> = 1000..5000;
 /// Interval of heartbeats. It is below that of the clients' pings, which then need not be sent.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(900);
+
+/// Stands for the link of a bundle whose views come from other datacenters.
+const RELAYED: HeaderValue = HeaderValue::from_static("relayed");
 
 /// The open bundles by ID, with the link that each uses.
 type Open = Arc<Mutex<HashMap<String, (Option<HeaderValue>, Arc<Bundle>)>>>;
@@ -62,6 +69,13 @@ pub(super) struct Place {
     /// `None`: it starts a new one.
     bundle: Option<(HeaderValue, Arc<Bundle>)>,
     quota: QuotaGuard<Option<String>>,
+}
+
+impl Place {
+    /// Whether the view's events come from a gateway.
+    fn is_relayed(&self) -> bool {
+        self.link == Some(RELAYED)
+    }
 }
 
 /// Removes a bundle when its stream is dropped.
@@ -118,9 +132,28 @@ impl Bundles {
             None => Some(MAX_VIEWS),
             Some(_) => link.and_then(|link| link.to_str().ok()?.split_once(';')?.0.parse().ok()),
         };
-        let (Some(Ticket { views, bundles }), Some(limit)) = (ticket, limit) else {
+        let (Some(ticket), Some(limit)) = (ticket, limit) else {
             return Ok(None);
         };
+        self.place(ticket, link, (from, limit), agent)
+    }
+
+    /// Admits an agent's subscription that goes on to another datacenter.
+    pub(super) fn admit_relayed(&self, headers: &mut HeaderMap) -> Result<Option<Place>, Status> {
+        match headers.remove(RELAY).as_ref().and_then(Ticket::parse) {
+            Some(ticket) => self.place(ticket, Some(&RELAYED), (None, MAX_VIEWS), None),
+            None => Ok(None),
+        }
+    }
+
+    /// Finds the bundle of a view, and counts the view towards the limit of its datacenter.
+    fn place(
+        &self,
+        Ticket { views, bundles }: Ticket,
+        link: Option<&HeaderValue>,
+        (from, limit): (Option<String>, usize),
+        agent: Option<IpAddr>,
+    ) -> Result<Option<Place>, Status> {
         let &[view] = views.as_slice() else {
             return Ok(None);
         };
@@ -174,12 +207,18 @@ impl Bundles {
     /// Moves the events of a response to its bundle, and returns what the client gets in its place.
     pub(super) fn join(&self, place: Place, response: Response) -> Response {
         let (mut parts, events) = response.into_parts();
-        let Some(staleness) = parts.extensions.remove::<Staleness>() else {
-            if !parts.headers.contains_key(Status::GRPC_STATUS) {
-                parts
-                    .headers
-                    .insert(BUNDLE, HeaderValue::from_static(ALONE));
-            }
+        if parts.headers.contains_key(Status::GRPC_STATUS) {
+            return Response::from_parts(parts, events);
+        }
+        let staleness = parts.extensions.remove::<Staleness>();
+        let events = if place.is_relayed() {
+            whole_events(events)
+        } else if staleness.is_some() {
+            events
+        } else {
+            parts
+                .headers
+                .insert(BUNDLE, HeaderValue::from_static(ALONE));
             return Response::from_parts(parts, events);
         };
         let mut view = (events, place.quota);
@@ -194,6 +233,14 @@ impl Bundles {
             view = refused;
         }
 
+        let beats = match staleness {
+            Some(staleness) => Beats::Own {
+                timer: heartbeat::timer(self.began, Instant::now(), HEARTBEAT_INTERVAL),
+                staleness,
+                origin: place.link.is_some().then(Instant::now),
+            },
+            None => Beats::Relayed(Confirmations::default()),
+        };
         let id = format!("{:032x}", rand::random::<u128>());
         let bundle = Arc::new(Bundle::new());
         bundle.add(place.view, view);
@@ -201,8 +248,7 @@ impl Bundles {
             .lock()
             .insert(id.clone(), (place.link, Arc::clone(&bundle)));
         let registration = Registration(Arc::clone(&self.open), id.clone());
-        let beat = heartbeat::timer(self.began, Instant::now(), HEARTBEAT_INTERVAL);
         parts.headers.insert(BUNDLE, HeaderValue::from_static(NEW));
-        Response::from_parts(parts, bundle.stream(id, beat, staleness, registration))
+        Response::from_parts(parts, bundle.stream(id, beats, registration))
     }
 }

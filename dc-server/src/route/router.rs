@@ -39,6 +39,7 @@ use causeway_proto::method::{Kind, Method, find};
 use causeway_proto::peer::Peer;
 use causeway_proto::rejection::{NO_LEADER, Reason};
 use causeway_proto::trace;
+use causeway_rpc::view::{Digests, HAVE};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
@@ -51,6 +52,7 @@ use self::admission::{BODY_TIMEOUT, REMOTE_SHARE};
 use self::body::{compact, encoded, hold_until_sent};
 use self::call::{Attempt, Call, is_in_doubt, is_retryable, timed_out};
 use super::bundles::Bundles;
+use super::catch_up;
 use super::client_limits::{ClientLimits, Sender, client_address};
 use super::decide::{Caller, Proof, Route, ServerState, deadline, decide, is_long};
 use super::large::executor::LargeReads;
@@ -374,20 +376,28 @@ impl Router {
         );
         let body = compact(arrival.await.map_err(|_| timed_out())??);
 
-        let mut place = None;
-        if method.kind == Kind::Stream
-            && matches!(self.decide(method, &meta, caller), Route::Here(_))
-        {
-            if let Some(response) = self.bundles.release(&parts.headers) {
-                return Ok(response);
+        let (mut place, mut have) = (None, None);
+        match (method.kind == Kind::Stream).then(|| self.decide(method, &meta, caller)) {
+            Some(Route::Here(_)) => {
+                if let Some(response) = self.bundles.release(&parts.headers) {
+                    return Ok(response);
+                }
+                place = self
+                    .bundles
+                    .admit(&parts.headers, &meta, from)?
+                    .map(Box::new);
+                if place.is_some() {
+                    parts.extensions.insert(MayBundle);
+                }
+                have = parts.headers.get(HAVE).map(Digests::parse);
             }
-            place = self
-                .bundles
-                .admit(&parts.headers, &meta, from)?
-                .map(Box::new);
-            if place.is_some() {
-                parts.extensions.insert(MayBundle);
+            Some(Route::Away(_)) => {
+                place = self
+                    .bundles
+                    .admit_relayed(&mut parts.headers)?
+                    .map(Box::new);
             }
+            _ => {}
         }
 
         let hold_until = end.min(start + self.limits.hold);
@@ -409,10 +419,23 @@ impl Router {
         self.check_reserved(&call).inspect_err(audit)?;
 
         let mut response = self.route(&call, doubt).await.inspect_err(audit)?;
-        if !matches!(sender, Sender::Own) && matches!(method.kind, Kind::Read | Kind::Local) {
+        // The response of another datacenter passes in pieces, of which the first may be late.
+        let is_here = call
+            .meta
+            .datacenter
+            .as_deref()
+            .is_none_or(|to| to == self.datacenter);
+        if is_here
+            && !matches!(sender, Sender::Own)
+            && matches!(method.kind, Kind::Read | Kind::Local)
+        {
             response = timeout_at(end, self.reserve_response(&sender, response))
                 .await
                 .map_err(|_| timed_out())??;
+        }
+        if let Some(have) = &have {
+            let reserve = |bytes| self.clients.reserve_response(&sender, bytes);
+            response = Box::pin(catch_up::shorten(response, have, reserve)).await?;
         }
         if let Some(place) = place {
             // Every view counts for its sender, but only a stream among the calls in flight.

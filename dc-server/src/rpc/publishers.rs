@@ -29,13 +29,11 @@ use tonic::body::Body;
 use super::Random;
 use super::view::{Subject, SubjectState, heartbeat};
 use crate::access::frame;
-use crate::heartbeat::{Staleness, timer};
+use crate::heartbeat::{INTERVAL as HEARTBEAT_INTERVAL, Staleness, timer};
 use crate::store::{State, Store, Watch};
 
 /// Deltas by which a subscriber may lag; beyond that it gets a new snapshot.
 const MAX_BACKLOG_DELTAS: usize = 64;
-/// Interval of the heartbeats of a view that is in no bundle.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// After a change, a publisher rests a millisecond for this many subscribers, and merges the changes
 /// of that time. So a subject that all agents follow cannot take up the server.
 const SUBSCRIBERS_PER_REST_MS: u64 = 10;

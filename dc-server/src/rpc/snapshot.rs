@@ -15,6 +15,9 @@ use crate::access::acl::resolver::now_ms;
 use crate::restore::{circumstances, restore};
 use crate::store::MAX_CHUNK_BYTES;
 
+/// The reader has a timeout for each piece of a snapshot, so a piece must suit a thin line.
+const SAVED_PIECE_BYTES: usize = 32 << 10;
+
 #[tonic::async_trait]
 impl<L: Log> Snapshots for Service<L> {
     type SaveStream = BoxStream<'static, Result<Piece, Status>>;
@@ -45,7 +48,7 @@ impl<L: Log> Snapshots for Service<L> {
             ..Piece::default()
         };
         let chunks =
-            futures::stream::iter([first]).chain(publishers::chunks(state, MAX_CHUNK_BYTES));
+            futures::stream::iter([first]).chain(publishers::chunks(state, SAVED_PIECE_BYTES));
         let stream: Self::SaveStream = Box::pin(chunks.map(Ok));
         Ok(self.answer(index).response(stream))
     }

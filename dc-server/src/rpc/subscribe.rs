@@ -9,6 +9,7 @@ use causeway_proto::channel::{Request, Response};
 use causeway_proto::meta::Meta;
 use causeway_proto::view::views_server::SERVICE_NAME;
 use causeway_rpc::bundle::SUBSCRIBE;
+use causeway_rpc::view::HAVE;
 use futures::future::BoxFuture;
 use http::HeaderValue;
 use http::header::CONTENT_TYPE;
@@ -22,8 +23,8 @@ use crate::access::frame;
 use crate::heartbeat::{MayBundle, Staleness};
 use crate::store::State;
 
-/// The most instances of a service that shares a stream over a link. On a slow link, the snapshot of
-/// a larger one would hold up the heartbeats of the others.
+/// The most instances of a service that shares a stream with a gateway of release 0.4.0. For later
+/// ones, the router keeps large snapshots out of bundles by their bytes.
 const MAX_BUNDLED_INSTANCES: usize = 256;
 
 pub(super) struct Views<L>(pub(super) Arc<Handlers<L>>);
@@ -65,7 +66,12 @@ async fn subscribe<L: Log>(handlers: &Handlers<L>, request: Request) -> Result<R
     let subject = Subject::parse(&frame::message(&body.collect().await?.to_bytes())?)?;
     let meta = Meta::read(&parts.headers);
     let is_bundled = parts.extensions.get::<MayBundle>().is_some()
-        && (meta.from.is_none() || shares_a_link(&handlers.store.state(), &subject));
+        && (meta.from.is_none()
+            || shares_a_link(
+                &handlers.store.state(),
+                &subject,
+                parts.headers.contains_key(HAVE),
+            ));
 
     // An agent must see its own writes, which may have gone through another server.
     if meta.min_index > 0 {
@@ -90,9 +96,10 @@ async fn subscribe<L: Log>(handlers: &Handlers<L>, request: Request) -> Result<R
 }
 
 /// Whether another datacenter's view may be bundled.
-fn shares_a_link(state: &State, subject: &Subject) -> bool {
+fn shares_a_link(state: &State, subject: &Subject, catches_up: bool) -> bool {
     match subject {
         Subject::Names => true,
+        Subject::Service(_) if catches_up => true,
         Subject::Service(name) => state
             .service(name)
             .is_none_or(|row| row.instances().len() <= MAX_BUNDLED_INSTANCES),

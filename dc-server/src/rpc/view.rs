@@ -129,21 +129,27 @@ impl SubjectState {
             (Content::Service(old), Content::Service(new)) => {
                 let mut upsert = Vec::new();
                 let mut remove = Vec::new();
+                // The key has the node's name as the view received it.
+                let key = |id: &str, gone: &Instance| InstanceKey {
+                    node: gone.node.name.clone(),
+                    service_id: id.to_owned(),
+                };
                 for item in old.diff(new) {
                     match item {
-                        DiffItem::Add(_, value)
-                        | DiffItem::Update {
-                            new: (_, value), ..
+                        DiffItem::Add(_, value) => upsert.push(value.to_message()),
+                        DiffItem::Update {
+                            old: ((_, id), old),
+                            new: (_, new),
                         } => {
-                            upsert.push(value.to_message());
+                            // ACL rules, and agents of earlier releases, tell spellings apart.
+                            if (&old.node.name, &old.service.name)
+                                != (&new.node.name, &new.service.name)
+                            {
+                                remove.push(key(id, old));
+                            }
+                            upsert.push(new.to_message());
                         }
-                        DiffItem::Remove((_, id), gone) => {
-                            // The node's name as the view received it.
-                            remove.push(InstanceKey {
-                                node: gone.node.name.clone(),
-                                service_id: id.as_ref().to_owned(),
-                            });
-                        }
+                        DiffItem::Remove((_, id), gone) => remove.push(key(id, gone)),
                     }
                 }
                 // Changes that cancel out still raise the index, for which blocking queries wait.

@@ -387,10 +387,7 @@ mod tests {
     #[test]
     fn a_token_stays_hidden() {
         let mut headers = HeaderMap::new();
-        headers.insert(
-            crate::meta::TOKEN,
-            HeaderValue::from_static("secret"),
-        );
+        headers.insert(crate::meta::TOKEN, HeaderValue::from_static("secret"));
         let mut bytes = request_head("/a.B/C", &headers).unwrap();
         let Ok(Some(Item::Head { headers, .. })) = Decoder::default().next(&mut bytes) else {
             panic!("no head")

@@ -371,6 +371,11 @@ impl Api {
         if request.uri().path().starts_with("/v1/snapshot") {
             limit += causeway_proto::method::RESTORE_TIMEOUT;
         }
+        // The agent ends a read of another datacenter that makes no progress.
+        let mut parameters = request.uri().query().unwrap_or_default().split('&');
+        if request.method() == http::Method::GET && parameters.any(|one| one.starts_with("dc=")) {
+            limit += causeway_rpc::transfer::MAX_TRANSFER_TIME;
+        }
         let answer = async {
             buffer_response(self.exchange(request).await?)
                 .await

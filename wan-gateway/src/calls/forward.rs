@@ -21,6 +21,7 @@ use causeway_proto::meta::{IDEMPOTENCY_KEY, IdempotencyKey, Meta};
 use causeway_proto::method::Kind;
 use causeway_proto::rejection::{self, Reason};
 use causeway_proto::trace;
+use causeway_rpc::transfer::{MAX_SILENCE, MAX_TRANSFER_TIME, PROGRESS_INTERVAL, is_stalled};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http::HeaderMap;
@@ -68,6 +69,8 @@ const REFUSAL_DELAY_PER_CALL: Duration = Duration::from_millis(2);
 const MAX_REFUSAL_DELAY: Duration = Duration::from_secs(1);
 /// Responses up to this size, in bytes, are read completely before they are returned.
 const MAX_READ_AHEAD_BYTES: usize = 256 << 10;
+/// A link that is still receiving after this time is slow, and its response is returned as it is.
+const READ_AHEAD_TIME: Duration = Duration::from_millis(750);
 
 /// State of the link that carries a response, as an extension of it. Readers of long streams move
 /// to another link when this one drains.
@@ -78,6 +81,11 @@ pub(crate) struct LinkState(pub(crate) watch::Receiver<State>);
 /// since only that one leads to the bundle.
 #[derive(Clone, Copy)]
 struct Via(ConnId);
+
+/// Marks a request of a burst, as an extension of it. Copies on other links would wait for the same
+/// line, so it is hedged only when its link is suspected.
+#[derive(Clone, Copy)]
+pub(crate) struct OneOfMany;
 
 /// Result of a failed call over one link.
 enum Failure {
@@ -153,7 +161,8 @@ async fn attempt_all(
             }
             NameStatus::Yes => {}
         }
-        table.permit(target).ok_or_else(|| {
+        let is_watch = meta.min_index > 0 && urgency == Urgency::Foreground;
+        table.permit(target, is_watch).ok_or_else(|| {
             // The label `why` has been in use since the first release.
             let labels = [
                 ("datacenter", target.to_owned()),
@@ -195,7 +204,7 @@ async fn attempt_all(
         )));
     }
 
-    let is_blocking_query = meta.min_index > 0;
+    let is_patient = meta.min_index > 0 || parts.extensions.get::<OneOfMany>().is_some();
     let sent = AtomicUsize::new(0);
     let response_begun = Arc::default();
     let call = OutboundCall {
@@ -208,7 +217,7 @@ async fn attempt_all(
         request_limit,
         class,
         urgency,
-        is_blocking_query,
+        is_patient,
         response_begun,
     };
 
@@ -235,6 +244,15 @@ async fn attempt_all(
 
     let mut answer = outcome.map_err(|status| call.or_uncertain(status))?;
     answer.until = until;
+    if class.kind == Kind::Read {
+        answer.progress = Some(Progress {
+            began: Instant::now(),
+            heard: Instant::now(),
+            own_bytes: 0,
+            link_bytes: answer.link_bytes(),
+        });
+        answer.until = Some(Instant::now() + PROGRESS_INTERVAL);
+    }
     answer.permit = Some(permit);
     let via = Via(answer.in_flight.link.id);
     let mut response = answer.into_response();
@@ -258,8 +276,8 @@ struct OutboundCall<'a> {
     request_limit: usize,
     class: Class,
     urgency: Urgency,
-    /// Whether it is a blocking query, for which a late response is normal.
-    is_blocking_query: bool,
+    /// Whether a late response is normal: for a blocking query, and for [`OneOfMany`].
+    is_patient: bool,
     /// Whether a response has begun.
     response_begun: Arc<AtomicBool>,
 }
@@ -268,7 +286,7 @@ impl OutboundCall<'_> {
     /// For calls that may be hedged when late: whether the response has begun. Large requests are
     /// not sent twice.
     fn late_response(&self) -> Option<Arc<AtomicBool>> {
-        (!self.is_blocking_query && self.size <= MAX_HEDGED_BYTES)
+        (!self.is_patient && self.size <= MAX_HEDGED_BYTES)
             .then(|| Arc::clone(&self.response_begun))
     }
 }
@@ -369,7 +387,7 @@ async fn first_response(
             attempts += 1;
             hedge_trigger = Box::pin(should_hedge(
                 Arc::clone(&link),
-                call.is_blocking_query,
+                call.is_patient,
                 call.late_response(),
             ));
             attempts_in_flight.push(attempt(link, call, rest.take()));
@@ -398,13 +416,13 @@ async fn first_response(
                             .increment(1);
                         tried.push(link.id);
                         attempts += 1;
-                        hedge_trigger = Box::pin(should_hedge(Arc::clone(&link), call.is_blocking_query, call.late_response()));
+                        hedge_trigger = Box::pin(should_hedge(Arc::clone(&link), call.is_patient, call.late_response()));
                         attempts_in_flight.push(attempt(link, call, None));
                     }
                     // Hedge later: when there is another link, or this one works again.
                     None => {
                         let last = tried.last().and_then(|id| table.link(target, *id));
-                        let is_blocking_query = call.is_blocking_query;
+                        let is_patient = call.is_patient;
                         let late = call.late_response();
                         hedge_trigger = Box::pin(async move {
                             table.replaced().await;
@@ -412,7 +430,7 @@ async fn first_response(
                             // will suspect it any more. If it works again, the request or response
                             // may have been lost, which QUIC notices late.
                             if let Some(link) = last.filter(|link| !link.is_doubted()) {
-                                should_hedge(link, is_blocking_query, late).await;
+                                should_hedge(link, is_patient, late).await;
                             }
                         });
                     }
@@ -446,11 +464,11 @@ async fn first_response(
 }
 
 /// Completes when the call should be hedged: the link may be broken, or the response is late
-/// (`late`) and there is credit. `is_blocking_query`: only when the link is suspected.
-async fn should_hedge(link: Arc<Link>, is_blocking_query: bool, late: Option<Arc<AtomicBool>>) {
+/// (`late`) and there is credit. `is_patient`: only when the link is suspected.
+async fn should_hedge(link: Arc<Link>, is_patient: bool, late: Option<Arc<AtomicBool>>) {
     let mut state = link.watch();
     let suspected = at_least(&mut state, State::Suspected);
-    if is_blocking_query {
+    if is_patient {
         return suspected.await;
     }
     let doubted = link.doubted.notified();
@@ -586,6 +604,7 @@ async fn attempt(
         sending: Some(Box::pin(sending)),
         state,
         until: None,
+        progress: None,
         permit: None,
         stage: Stage::Head,
         head: None,
@@ -631,11 +650,17 @@ async fn attempt(
     // Short responses are read completely first, so that the call can still be retried without the
     // caller noticing.
     let mut size = 0;
+    let mut is_slow = std::pin::pin!(still_receives(&link));
     while call.class.kind != Kind::Stream
         && answer.stage != Stage::Over
         && size < MAX_READ_AHEAD_BYTES
     {
-        match answer.next_item().await.map_err(broken)? {
+        let item = tokio::select! {
+            biased;
+            item = answer.next_item() => item.map_err(broken)?,
+            () = &mut is_slow, if call.class.kind == Kind::Read => break,
+        };
+        match item {
             Some(Item::Data(data)) => {
                 size += data.len();
                 answer.ready.push_back(Item::Data(data));
@@ -684,12 +709,35 @@ enum Stage {
     Over,
 }
 
+/// The progress of a read whose response has begun; see [`causeway_rpc::transfer`].
+struct Progress {
+    began: Instant,
+    /// When its last bytes arrived.
+    heard: Instant,
+    /// The bytes of this response since the last check.
+    own_bytes: u64,
+    /// The bytes that its link had received at that check.
+    link_bytes: u64,
+}
+
+/// Completes when a link turns out to be slow instead of broken. A broken one must not have begun
+/// the caller's response, so that another link can still answer.
+async fn still_receives(link: &Link) {
+    tokio::time::sleep(READ_AHEAD_TIME).await;
+    let (_, before) = link.traffic.rpc.read();
+    while link.traffic.rpc.read().1 == before {
+        tokio::time::sleep(READ_AHEAD_TIME / 3).await;
+    }
+}
+
 /// A response in progress. Dropping it early cancels the call at the other datacenter.
 struct ForwardedResponse {
     incoming: Incoming,
     sending: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     state: watch::Receiver<State>,
+    /// The deadline, or for a read the next check of its progress.
     until: Option<Instant>,
+    progress: Option<Progress>,
     permit: Option<OwnedSemaphorePermit>,
     stage: Stage,
     head: Option<(http::StatusCode, HeaderMap)>,
@@ -739,11 +787,37 @@ impl ForwardedResponse {
         }
     }
 
+    fn link_bytes(&self) -> u64 {
+        self.in_flight.link.traffic.rpc.read().1
+    }
+
+    /// Reads the next item; `None`: the deadline has passed, or a read has stalled.
+    async fn next_in_time(&mut self) -> Option<Result<Option<Item>, ResponseError>> {
+        loop {
+            if let Some(item) = within(self.until, self.next_item()).await {
+                if let (Ok(Some(Item::Data(data))), Some(progress)) = (&item, &mut self.progress) {
+                    progress.own_bytes += data.len() as u64;
+                    progress.heard = Instant::now();
+                }
+                return Some(item);
+            }
+            let link_bytes = self.link_bytes();
+            let progress = self.progress.as_mut()?;
+            if is_stalled(progress.own_bytes, link_bytes - progress.link_bytes)
+                || progress.heard.elapsed() > MAX_SILENCE
+                || progress.began.elapsed() > MAX_TRANSFER_TIME
+            {
+                return None;
+            }
+            (progress.own_bytes, progress.link_bytes) = (0, link_bytes);
+            self.until = Some(Instant::now() + PROGRESS_INTERVAL);
+        }
+    }
+
     async fn next_frame(mut self) -> Option<(Result<Frame<Bytes>, Status>, Self)> {
-        let until = self.until;
         let next = match self.ready.pop_front() {
             Some(item) => Some(Ok(Some(item))),
-            None => within(until, self.next_item()).await,
+            None => self.next_in_time().await,
         };
         let frame = match next {
             None => error_trailers(&deadline_exceeded("the other datacenter")),
@@ -851,6 +925,55 @@ mod tests {
             near.set_state(outcome);
             let is_answered = timeout(MOMENT, &mut response).await.is_ok();
             assert_eq!(is_answered, outcome == State::Up);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_read_outlasts_its_deadline_unless_it_drips_and_a_write_does_not() {
+        for (method, bytes_per_second, arrives) in [
+            ("List", 8000, true),
+            ("List", 10, false),
+            ("Apply", 8000, false),
+        ] {
+            let (near, far) = link(1, TransportKind::Relay).await;
+            let far = Transport::Tcp(Box::new(far));
+            near.set_state(State::Up);
+            let routes = table(&[near], &[("dc2".to_owned(), true)].into());
+            let routes = arc_swap::ArcSwap::from_pointee(routes);
+            let request = http::Request::post(format!("/causeway.kv.v1.Kv/{method}"))
+                .header(DATACENTER, "dc2")
+                .header("grpc-timeout", "10S")
+                .body(Body::empty());
+
+            let respond = async {
+                let (send, _request) = far.accept_bi().await.unwrap();
+                let mut out = Outgoing::new(send, 0, Arc::default());
+                let head = frame::answer_head(http::StatusCode::OK, &HeaderMap::new());
+                out.write(&mut [head.unwrap()]).await?;
+                for _ in 0..100 {
+                    tokio::time::sleep(Duration::from_secs(1)).await;
+                    out.write(&mut frame::data(vec![0; bytes_per_second].into()))
+                        .await?;
+                }
+                out.finish();
+                std::io::Result::Ok(())
+            };
+            let receive = async {
+                let response = call(&routes, "dc1", usize::MAX, request.unwrap()).await;
+                response
+                    .into_body()
+                    .collect()
+                    .await
+                    .unwrap()
+                    .to_bytes()
+                    .len()
+            };
+            let (_, received) = tokio::join!(respond, receive);
+            assert_eq!(
+                received == 100 * bytes_per_second,
+                arrives,
+                "{method} {received}"
+            );
         }
     }
 }

@@ -73,10 +73,13 @@ impl Routes {
             .map_or(NameStatus::No, |r| r.known)
     }
 
-    pub(crate) fn permit(&self, datacenter: &str) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.by_datacenter.get(datacenter)?.permits)
-            .try_acquire_owned()
-            .ok()
+    /// A watch leaves room for writes, views and replication.
+    pub(crate) fn permit(&self, datacenter: &str, is_watch: bool) -> Option<OwnedSemaphorePermit> {
+        let permits = &self.by_datacenter.get(datacenter)?.permits;
+        if is_watch && permits.available_permits() <= self.calls / 8 {
+            return None;
+        }
+        Arc::clone(permits).try_acquire_owned().ok()
     }
 
     /// Calls in flight to a datacenter.

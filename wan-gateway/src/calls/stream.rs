@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use causeway_proto::frame::{Decoder, FrameError, Item};
+use causeway_rpc::transfer::BULK_BYTES;
 
 use crate::transport::ReadError;
 use crate::transport::connection::{RecvHalf, SendHalf};
@@ -105,6 +106,8 @@ impl Drop for Incoming {
 /// The sending half.
 pub(crate) struct Outgoing {
     stream: SendHalf,
+    /// Whether large writes give way to other streams.
+    yields: bool,
     open: bool,
     traffic: Arc<Traffic>,
 }
@@ -115,6 +118,7 @@ impl Outgoing {
         stream.set_priority(priority);
         Self {
             stream,
+            yields: false,
             open: true,
             traffic,
         }
@@ -126,10 +130,19 @@ impl Outgoing {
         self
     }
 
+    /// Lets other streams pass this one if it has much to send.
+    pub(crate) fn yield_if_large(&mut self) {
+        self.yields = true;
+    }
+
     /// Writes all pieces; waits while the peer's flow control blocks.
     pub(crate) async fn write(&mut self, chunks: &mut [Bytes]) -> std::io::Result<()> {
         let size = chunks.iter().map(Bytes::len).sum();
-        self.stream.write(chunks).await?;
+        if self.yields && size > BULK_BYTES {
+            Box::pin(self.stream.write_bulk(chunks)).await?;
+        } else {
+            self.stream.write(chunks).await?;
+        }
         self.traffic.rpc.sent(size);
         Ok(())
     }

@@ -1,20 +1,35 @@
 //! Shares views of other datacenters: however many subscribers a remote topic has here, one stream
 //! crosses the WAN.
 //!
-//! [`multiplexer`] follows the remote stream; [`topic`] keeps its last snapshot and the changes
-//! since; subscribers receive these from memory, at their own pace. Events are kept as bytes:
-//! [`wire`] reads only heartbeats, and where a snapshot begins and ends. A subscriber has a
+//! [`multiplexer`] finds the topic of a subscriber, and [`follow`] keeps that topic current from a
+//! [`remote`] stream. Subscribers read the [`topic`] from memory, at their own pace. Each has a
 //! position instead of a queue, so a slow one costs nothing.
+//!
+//! # Thin lines
+//!
+//! * A subscription describes the gateway's copy, and gets only the rest ([`causeway_rpc::view`]).
+//! * The subscriptions to one datacenter take turns in its [`lane`].
+//! * A large snapshot has a stream of its own, which gives way to smaller responses. Its view joins
+//!   a bundle afterwards.
+//! * A view that waits while snapshots of its datacenter arrive is stale, but not broken. Its
+//!   subscribers are told so, and do not ask again.
 
+mod follow;
 mod freshness;
+mod lane;
 mod last_known;
+mod memory;
 pub(crate) mod multiplexer;
+mod remote;
+mod shared;
 mod token;
 pub mod topic;
-pub mod wire;
 
 use bytes::Bytes;
 use causeway_proto::meta::Meta;
+use causeway_proto::view::{SubscribeRequest, TopicKind};
+use causeway_rpc::view::PREFIX_BYTES;
+use prost::Message;
 
 use self::token::TokenVersion;
 
@@ -32,11 +47,12 @@ pub(crate) struct ViewKey {
 }
 
 impl ViewKey {
-    /// ViewKey for a request; `None`: it cannot be shared, since it is no valid gRPC message or
-    /// names no datacenter.
+    /// ViewKey for a request; `None`: it cannot be shared, since it is no valid gRPC message,
+    /// names no datacenter, or has a topic of a later release.
     pub(crate) fn of(meta: &Meta, request_body: &Bytes) -> Option<Self> {
         let datacenter = meta.datacenter.clone()?;
-        (request_body.len() >= wire::PREFIX).then(|| Self {
+        let request = SubscribeRequest::decode(request_body.get(PREFIX_BYTES..)?);
+        TopicKind::is_valid(request.unwrap_or_default().kind).then(|| Self {
             datacenter,
             token: meta.token.clone(),
             version: TokenVersion::Unchecked,

@@ -17,8 +17,8 @@ use super::fault::{DialError, Fault};
 use super::simulated::{Action, MAX_DATAGRAM_BYTES, Simulated};
 pub(crate) use super::tcp::connection::{Tcp, TcpPeer};
 use super::{
-    CloseCode, DisconnectReason, End, GOSSIP_PRIORITY, ReadError, SendError, TransportKind, quic,
-    tcp,
+    BULK_PRIORITY, CloseCode, DisconnectReason, End, GOSSIP_PRIORITY, ReadError, SendError,
+    TransportKind, quic, tcp,
 };
 
 /// Code with which a stream is reset or stopped: the caller cancelled the call, or the callee
@@ -397,6 +397,15 @@ impl SendHalf {
                 .map_err(io::Error::other),
             Self::Tcp(stream) => stream.write(chunks).await,
         }
+    }
+
+    /// As [`Self::write`], for a large response, which gives way to other streams.
+    pub(crate) async fn write_bulk(&mut self, chunks: &mut [Bytes]) -> io::Result<()> {
+        if let Self::Tcp(stream) = self {
+            return stream.write_paced(chunks).await;
+        }
+        self.set_priority(BULK_PRIORITY);
+        self.write(chunks).await
     }
 
     pub(crate) fn finish(&mut self) {

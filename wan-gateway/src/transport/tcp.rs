@@ -7,6 +7,7 @@
 //! endian) and a payload.
 
 pub(crate) mod connection;
+mod pacer;
 
 /// Channel of the HTTP/2 connection whose client dialled.
 pub(crate) const DIALLER: u8 = 0;

@@ -244,9 +244,16 @@ async fn too_many_calls_to_one_datacenter_are_refused_and_others_are_not_harmed(
 
     let mut open = tokio::task::JoinSet::new();
     for _ in 0..8 {
-        let channel = one.channel();
-        open.spawn(async move { channel.call(request(NEVER, "dc2", "")).await });
+        let (channel, mut watch) = (one.channel(), request(NEVER, "dc2", ""));
+        watch
+            .headers_mut()
+            .insert(causeway_proto::meta::INDEX, 1.into());
+        open.spawn(async move { channel.call(watch).await });
     }
+    // One watch is refused, which leaves room for another call.
+    until("one watch has ended", || open.try_join_next().is_some()).await;
+    let channel = one.channel();
+    open.spawn(async move { channel.call(request(NEVER, "dc2", "")).await });
     until("eight calls wait", || {
         two.toy.begun.load(Ordering::SeqCst) == 8
     })

@@ -288,8 +288,8 @@ async fn a_slow_subscriber_costs_nothing_and_misses_nothing() {
     }
     slow.until(now).await;
     assert!(
-        quick.resets > 1 && slow.resets > 1,
-        "a long log is replaced by a snapshot: {} {}",
+        quick.resets == 1 && slow.resets > 1,
+        "only a long backlog is replaced by a snapshot: {} {}",
         quick.resets,
         slow.resets
     );

@@ -8,25 +8,32 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use causeway_proto::channel::Request;
-use causeway_proto::meta::DATACENTER;
+use causeway_proto::meta::{DATACENTER, REASON};
 use causeway_proto::rejection::{Reason, UNREACHABLE};
-use causeway_proto::view::view_event::Change;
-use causeway_proto::view::{Batch, Heartbeat, ViewEvent};
+use causeway_proto::view::{Batch, Heartbeat};
 use http::{Extensions, HeaderMap, Method, Uri};
 use http_body_util::BodyExt;
 use hyper::body::Frame;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::{RELEASE, SUBSCRIBE, Target, Ticket};
+use super::delay::Delay;
+use super::{RELEASE, SUBSCRIBE, Target, Ticket, runs};
+use crate::view::{Event, PREFIX_BYTES};
 
-/// Bytes of gRPC's prefix: a flag and a length.
-const PREFIX_BYTES: usize = 5;
+/// A bundle whose batches wait longer is closed. Its views then catch up, which merges the changes
+/// that the link was too slow for.
+const MAX_DELAY: Duration = Duration::from_secs(5);
+/// Added for each view: the time in which a line of 256 kbit/s carries its new subscription.
+const DELAY_PER_VIEW: Duration = Duration::from_millis(10);
+/// If batches arrive for this long without a heartbeat, the last one is repeated with its age. Quiet
+/// views would otherwise time out behind a burst of changes.
+const REPEAT_AFTER: Duration = Duration::from_millis(1500);
 /// Largest batch, and the most that views may leave unread.
 const MAX_BYTES: usize = 17 << 20;
 /// Bytes that an unread event counts beyond its length.
@@ -144,32 +151,54 @@ impl Bundle {
     /// Returns why the stream has ended.
     async fn read(&self, mut batches: Batches) -> Status {
         let budget = Arc::new(Semaphore::new(MAX_BYTES));
+        let mut delay = Delay::default();
+        // The last heartbeat with its time of sending and its exceptions, and when it was passed on.
+        let mut last = (Heartbeat::default(), 0, Vec::new());
+        let mut passed_at = Instant::now();
         loop {
-            let batch = match batches.next().await {
+            let mut batch = match batches.next().await {
                 Ok(batch) => batch,
                 Err(status) => return status,
             };
-            let beats = batch
-                .heartbeat
-                .map_or(0, |_| self.members.lock().views.len());
+            let delay = delay.measure(Instant::now(), batch.sent_ms);
+            let views = self.members.lock().views.len();
+            if delay > MAX_DELAY + DELAY_PER_VIEW * u32::try_from(views).unwrap_or(u32::MAX) {
+                return ended();
+            }
+            if let Some(beat) = batch.heartbeat {
+                last = (beat, batch.sent_ms, batch.behind.clone());
+                passed_at = Instant::now();
+            } else if batch.sent_ms > 0 && passed_at.elapsed() >= REPEAT_AFTER {
+                let (beat, sent_ms, behind) = &last;
+                let age_ms = batch.sent_ms.saturating_sub(*sent_ms);
+                let last_contact_ms = beat.last_contact_ms.saturating_add(age_ms);
+                batch.heartbeat = Some(Heartbeat { last_contact_ms });
+                batch.behind.clone_from(behind);
+                passed_at = Instant::now();
+            }
+            let beats = batch.heartbeat.map_or(0, |_| views);
             let bytes = batch.encoded_len() + (batch.parts.len() + beats) * EVENT_OVERHEAD_BYTES;
             let bytes = u32::try_from(bytes.min(MAX_BYTES)).unwrap_or(u32::MAX);
             match timeout(STALL_TIMEOUT, Arc::clone(&budget).acquire_many_owned(bytes)).await {
-                Ok(Ok(share)) => self.deliver(batch, &Arc::new(share)),
+                Ok(Ok(share)) => self.deliver(batch, delay, &Arc::new(share)),
                 _ => return ended(),
             }
         }
     }
 
-    fn deliver(&self, mut batch: Batch, share: &Arc<OwnedSemaphorePermit>) {
+    fn deliver(&self, mut batch: Batch, delay: Duration, share: &Arc<OwnedSemaphorePermit>) {
         let mut members = self.members.lock();
         // Sending cannot fail: a seat removes its member before it drops the receiver.
         for part in batch.parts {
-            if let Some(reason) = part.end {
+            if let Some(text) = part.end {
                 if let Some(member) = members.views.remove(&part.view) {
-                    let _ = member
-                        .events
-                        .send(Err(Box::new(Reason::Draining.status(reason))));
+                    let mut status = Reason::Draining.status(text);
+                    if !part.reason.is_empty()
+                        && let Ok(reason) = part.reason.parse()
+                    {
+                        status.metadata_mut().as_mut().insert(REASON, reason);
+                    }
+                    let _ = member.events.send(Err(Box::new(status)));
                 }
             } else if let Some(member) = members.views.get_mut(&part.view) {
                 member.has_begun = true;
@@ -180,10 +209,16 @@ impl Bundle {
                 self.mark_unwanted(&mut members, part.view);
             }
         }
-        if let Some(beat) = batch.heartbeat.map(heartbeat_event) {
+        if let Some(beat) = batch.heartbeat {
+            let lag = Duration::from_millis(beat.last_contact_ms).saturating_add(delay);
+            let beat = Event::heartbeat(lag).to_bytes();
+            let is_confirmed = runs::decode(&batch.confirmed);
             batch.behind.sort_unstable();
             for (view, member) in &members.views {
-                if member.has_begun && batch.behind.binary_search(view).is_err() {
+                if member.has_begun
+                    && batch.behind.binary_search(view).is_err()
+                    && (batch.confirmed.is_empty() || is_confirmed(*view))
+                {
                     let _ = member.events.send(Ok((beat.clone(), Arc::clone(share))));
                 }
             }
@@ -237,17 +272,6 @@ impl Bundle {
             }
         }
     }
-}
-
-/// A heartbeat as one view's stream carries it. Readers keep their highest index, so it has none.
-fn heartbeat_event(beat: Heartbeat) -> Bytes {
-    let event = ViewEvent {
-        change: Some(Change::Heartbeat(beat)),
-        ..ViewEvent::default()
-    };
-    let message = event.encode_to_vec();
-    let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
-    [&[0][..], &length.to_be_bytes(), &message].concat().into()
 }
 
 /// The fields of a message, without their content. An empty part takes two bytes, but thirty times

@@ -738,6 +738,10 @@ impl VisibleInstances {
             }
             match &mut event.change {
                 Some(Change::ServiceHealth(change)) => {
+                    // Removals come first, as for the reader.
+                    let left = retain(&mut change.remove, |key: &InstanceKey| {
+                        self.0.remove(&(key.node.clone(), key.service_id.clone()))
+                    });
                     let mut is_visible = |health: &ServiceHealth| {
                         let (Some(on), Some(instance)) = (&health.node, &health.service) else {
                             return false;
@@ -749,11 +753,7 @@ impl VisibleInstances {
                         }
                         seen
                     };
-                    let left = retain(&mut change.upsert, &mut is_visible);
-                    let gone = |key: &InstanceKey| {
-                        self.0.remove(&(key.node.clone(), key.service_id.clone()))
-                    };
-                    retain(&mut change.remove, gone) | left
+                    retain(&mut change.upsert, &mut is_visible) | left
                 }
                 Some(Change::Names(names)) => {
                     let left = retain(&mut names.upsert, |name| service(name));

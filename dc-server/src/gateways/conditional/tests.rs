@@ -1,5 +1,7 @@
 //! Tests of a reader against a source whose responses are measured.
 
+use std::time::Duration;
+
 use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::kv::{Entry, ListReply, ListRequest};
 use causeway_proto::member::Members;
@@ -24,6 +26,10 @@ struct Source {
     corrupts: bool,
     /// Whether the response is lost on its way.
     loses: bool,
+    /// The link breaks after this many bytes of a response.
+    breaks_after: Option<usize>,
+    /// The time that a body takes.
+    transfer_time: Duration,
     /// The size of the last response.
     sent_bytes: usize,
 }
@@ -46,13 +52,22 @@ async fn respond(source: Arc<Mutex<Source>>, request: Request) -> Result<Respons
 
     let (parts, whole) = response.into_parts();
     let whole = whole.collect().await.unwrap();
-    let trailers = whole.trailers().cloned();
+    let mut trailers = whole.trailers().cloned();
     let mut bytes = whole.to_bytes().to_vec();
     if now.corrupts {
         *bytes.last_mut().unwrap() ^= 1;
     }
+    if let Some(length) = now.breaks_after.filter(|length| *length < bytes.len()) {
+        bytes.truncate(length);
+        let lost = Reason::Unreachable.status("link lost");
+        lost.add_header(trailers.insert(HeaderMap::new())).unwrap();
+    }
     source.lock().sent_bytes = bytes.len();
-    Ok(Response::from_parts(parts, body(bytes.into(), trailers)))
+    let body = Full::new(Bytes::from(bytes)).with_trailers(async move {
+        tokio::time::sleep(now.transfer_time).await;
+        trailers.map(Ok)
+    });
+    Ok(Response::from_parts(parts, Body::new(body)))
 }
 
 struct Reader {
@@ -77,7 +92,11 @@ impl Reader {
 
     /// Checks that a read returns the source's data, and returns the number of bytes that were sent.
     async fn read(&self) -> Result<usize, Reason> {
-        let (meta, request) = (Meta::default(), ListRequest::default());
+        let meta = Meta {
+            is_background: true,
+            ..Meta::default()
+        };
+        let request = ListRequest::default();
         let call = client!(KvClient::list);
         let result = self
             .gateways
@@ -166,4 +185,27 @@ async fn a_wrong_delta_is_an_error_and_the_next_read_fetches_everything() {
     assert_eq!(reader.read().await, Err(Reason::Internal));
     reader.source.lock().corrupts = false;
     assert!(reader.read().await.unwrap() > 20_000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_response_that_has_begun_outlasts_the_timeout() {
+    let reader = Reader::new();
+    reader.source.lock().transfer_time = 10 * crate::TEST_TIMEOUT;
+    assert!(reader.read().await.is_ok());
+}
+
+#[tokio::test]
+async fn a_broken_response_is_continued_by_any_server_unless_its_start_has_changed() {
+    let reader = Reader::new();
+    let mut rng = StdRng::seed_from_u64(1);
+    reader.source.lock().breaks_after = Some(6000);
+    for attempts in [2, 3] {
+        reader.source.lock().reply.entries = (0..100).map(|_| entry(&mut rng)).collect();
+        for _ in 0..attempts {
+            assert_eq!(reader.read().await, Err(Reason::Unreachable));
+            reader.source.lock().replicas = Arc::default();
+        }
+    }
+    let whole = frame::body(&reader.source.lock().reply).len();
+    assert_eq!(reader.read().await, Ok(whole - 18_000));
 }

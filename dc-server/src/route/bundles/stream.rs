@@ -8,8 +8,10 @@ use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
 
 use bytes::Bytes;
+use causeway_proto::meta::REASON;
 use causeway_proto::view::{Batch, Heartbeat, Part};
 use causeway_util::quota::QuotaGuard;
 use futures::task::AtomicWaker;
@@ -17,11 +19,12 @@ use http_body::{Body as _, Frame};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::task::coop::unconstrained;
-use tokio::time::Interval;
+use tokio::time::{Instant, Interval};
 use tonic::Status;
 use tonic::body::Body;
 
 use super::Registration;
+use super::confirmations::Confirmations;
 use crate::access::frame;
 use crate::heartbeat::Staleness;
 
@@ -46,6 +49,19 @@ impl Wake for ViewWaker {
         self.1.views.lock().insert(self.0);
         self.1.stream.wake();
     }
+}
+
+/// The source of a bundle's heartbeats.
+pub(super) enum Beats {
+    /// This server publishes the views.
+    Own {
+        timer: Interval,
+        staleness: Staleness,
+        /// On a link, each batch has the time since this moment.
+        origin: Option<Instant>,
+    },
+    /// Other datacenters publish them.
+    Relayed(Confirmations),
 }
 
 /// The server's end of a bundle.
@@ -90,16 +106,14 @@ impl Bundle {
     pub(super) fn stream(
         self: Arc<Self>,
         id: String,
-        beat: Interval,
-        staleness: Staleness,
+        beats: Beats,
         registration: Registration,
     ) -> Body {
         Body::new(Batches {
             bundle: self,
             id: Some(id),
             turn: 0,
-            beat,
-            staleness,
+            beats,
             _registration: registration,
         })
     }
@@ -111,8 +125,7 @@ struct Batches {
     id: Option<String>,
     /// Views take turns in the order of their numbers, from this one.
     turn: u64,
-    beat: Interval,
-    staleness: Staleness,
+    beats: Beats,
     _registration: Registration,
 }
 
@@ -154,20 +167,39 @@ impl Batches {
             } else {
                 woken.views.lock().insert(number);
             }
+            if let Beats::Relayed(confirmations) = &mut self.beats
+                && confirmations.absorb(&part)
+            {
+                continue;
+            }
             bytes += part.encoded_len();
             batch.parts.push(part);
         }
 
-        if self.beat.poll_tick(cx).is_ready() {
-            let last_contact_ms =
-                u64::try_from((self.staleness.0)().as_millis()).unwrap_or(u64::MAX);
-            batch.heartbeat = Some(Heartbeat { last_contact_ms });
-            batch.behind = woken.views.lock().iter().copied().collect();
-        } else if batch.parts.is_empty() {
+        match &mut self.beats {
+            Beats::Own {
+                timer,
+                staleness,
+                origin,
+            } => {
+                if timer.poll_tick(cx).is_ready() {
+                    let last_contact_ms = millis((staleness.0)());
+                    batch.heartbeat = Some(Heartbeat { last_contact_ms });
+                    batch.behind = woken.views.lock().iter().copied().collect();
+                }
+                batch.sent_ms = origin.map_or(0, |origin| 1 + millis(origin.elapsed()));
+            }
+            Beats::Relayed(confirmations) => confirmations.poll_into(cx, &mut batch),
+        }
+        if batch.parts.is_empty() && batch.heartbeat.is_none() {
             return Poll::Pending;
         }
         Poll::Ready(Some(batch))
     }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn part(view: u64, frame: Option<Result<Frame<Bytes>, Status>>) -> Part {
@@ -176,20 +208,24 @@ fn part(view: u64, frame: Option<Result<Frame<Bytes>, Status>>) -> Part {
             return Part {
                 view,
                 events: events.into(),
-                end: None,
+                ..Part::default()
             };
         }
         Some(Ok(Err(other))) => other.trailers_ref().and_then(Status::from_header_map),
         Some(Err(status)) => Some(status),
         None => None,
     };
-    let reason = status
+    let text = status
         .as_ref()
         .map_or("the view has ended; retry", Status::message);
+    let reason = status
+        .as_ref()
+        .and_then(|status| status.metadata().get(REASON.as_str())?.to_str().ok());
     Part {
         view,
         events: Vec::new(),
-        end: Some(reason.to_owned()),
+        end: Some(text.to_owned()),
+        reason: reason.unwrap_or_default().to_owned(),
     }
 }
 

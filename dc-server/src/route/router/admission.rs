@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use causeway_proto::channel::Response;
 use causeway_proto::meta::Meta;
-use causeway_proto::method::Method;
+use causeway_proto::method::{Kind, Method};
 use causeway_proto::rejection::Reason;
 use http_body::Frame;
 use http_body_util::{BodyExt, Limited};
@@ -165,15 +165,10 @@ impl Router {
         } else {
             self.limits.calls
         };
-        let limit = if to.is_some() {
-            limit / REMOTE_SHARE
-        } else {
-            limit
-        };
-        let class = client_limits::CallClass {
-            long,
-            remote: to.is_some(),
-        };
+        // A sender has one allowance for its views, wherever they come from.
+        let remote = to.is_some() && method.kind != Kind::Stream;
+        let limit = if remote { limit / REMOTE_SHARE } else { limit };
+        let class = client_limits::CallClass { long, remote };
         let own = self.clients.enter(from, class, limit)?;
 
         if let Some(to) = to {

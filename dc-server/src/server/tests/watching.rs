@@ -14,6 +14,7 @@ use causeway_proto::view::view_event::Change;
 use causeway_proto::view::views_client::ViewsClient;
 use causeway_proto::view::{Batch, SubscribeRequest, TopicKind, ViewEvent};
 use causeway_rpc::bundle::{BUNDLE, LINK, SUBSCRIBE, Scope, bundled};
+use causeway_rpc::view::{Content, Decoder, MAY_BUNDLE_LATER, Update};
 use futures::FutureExt;
 use futures::future::join_all;
 use http_body_util::{BodyExt, Full};
@@ -238,6 +239,57 @@ async fn each_link_has_its_own_bundle_and_a_datacenter_keeps_its_limit() {
     assert_eq!(watched.idle_messages().await, 20);
     let refusal = open(&gateway, "dns", "more").await.unwrap_err();
     assert_eq!(Reason::from_status(&refusal), Reason::Overloaded);
+}
+
+/// Subscribes to `web` with a copy. Returns the content, and whether the view has its own stream.
+async fn catch_up(
+    channel: &Channel,
+    token: &str,
+    copy: &Content,
+) -> Result<(Content, bool), Reason> {
+    let body = Body::new(Full::new(frame::body(&subscription("web"))));
+    let request = http::Request::post(SUBSCRIBE).extension(copy.digests());
+    let mut request = request.body(body).unwrap();
+    meta(token, 0).write(request.headers_mut());
+    let (head, mut body) = channel.call(request).await.unwrap().into_parts();
+    if let Some(refusal) = Status::from_header_map(&head.headers) {
+        return Err(Reason::from_status(&refusal));
+    }
+    let mut decoder = Decoder::new(Some(Arc::new(copy.clone())));
+    loop {
+        match decoder.take().unwrap() {
+            Some(Update::Snapshot(content, _)) => {
+                return Ok((content, head.headers.contains_key(MAY_BUNDLE_LATER)));
+            }
+            Some(_) => {}
+            None => decoder.push(body.frame().await.unwrap().unwrap().data_ref().unwrap()),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_gateway_gets_only_what_its_copy_lacks_and_no_large_snapshot_in_a_bundle() {
+    let watched = Watched::start().await;
+    for n in 0..1000 {
+        watched.register("web", &format!("n{n}"), "HTTP GET /health: 200 OK");
+    }
+    let gateway = watched.gateway(&Arc::new(Mutex::new("60;a")));
+    let sent = || watched.messages.lock().drain(..).sum::<usize>();
+    let _plain = open(&gateway, "dns", "web").await.unwrap();
+    let whole = sent();
+
+    let (copy, is_alone) = catch_up(&gateway, "dns", &Content::default())
+        .await
+        .unwrap();
+    assert!(is_alone && sent() < whole / 4);
+    assert!(catch_up(&gateway, "dns", &copy).await == Ok((copy.clone(), false)));
+    assert!(sent() < 150);
+    assert!(catch_up(&gateway, "unknown", &copy).await == Err(Reason::Denied));
+
+    watched.register("web", "n7", "changed");
+    let (newer, is_alone) = catch_up(&gateway, "dns", &copy).await.unwrap();
+    assert!(!is_alone && sent() < 1000 && newer != copy);
+    assert!(catch_up(&gateway, "dns", &Content::default()).await == Ok((newer, true)));
 }
 
 #[tokio::test]

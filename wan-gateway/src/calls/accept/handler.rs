@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -19,6 +19,7 @@ use causeway_proto::peer::Peer;
 use causeway_proto::rejection::{self, Reason};
 use causeway_proto::trace;
 use causeway_rpc::bundle;
+use causeway_rpc::transfer::MAX_TRANSFER_TIME;
 use causeway_util::tasks::Tasks;
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
@@ -193,10 +194,14 @@ async fn serve(handler: CallHandler, send: SendHalf, recv: RecvHalf) {
     metrics::counter!("causeway_gateway_calls_in_total", "datacenter" => handler.from.to_string())
         .increment(1);
 
+    let has_begun = AtomicBool::new(false);
     let late = async {
         match until {
             Some(until) => tokio::time::sleep_until(until).await,
             None => std::future::pending().await,
+        }
+        if class.kind == Kind::Read && has_begun.load(Ordering::Relaxed) {
+            tokio::time::sleep(MAX_TRANSFER_TIME).await;
         }
     };
 
@@ -217,14 +222,21 @@ async fn serve(handler: CallHandler, send: SendHalf, recv: RecvHalf) {
         // Dropping the call cancels it at the server.
         () = cancelled => "cancelled by the caller",
         () = late => "timed out",
-        () = Box::pin(answer(&handler, request, out, class)).instrument(span.clone()) => "answered",
+        () = Box::pin(answer(&handler, request, out, class, &has_begun)).instrument(span.clone()) => "answered",
     };
 
     let ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
     span.in_scope(|| tracing::debug!(ms, how, "call from another datacenter ended"));
 }
 
-async fn answer(handler: &CallHandler, request: Request, out: Outgoing, class: Class) {
+/// Sets `has_begun` once a server has responded.
+async fn answer(
+    handler: &CallHandler,
+    request: Request,
+    out: Outgoing,
+    class: Class,
+    has_begun: &AtomicBool,
+) {
     let mut out = out.with_priority(class.priority);
     let response = match handler.servers.call(request).await {
         Ok(response) => response,
@@ -242,6 +254,15 @@ async fn answer(handler: &CallHandler, request: Request, out: Outgoing, class: C
     };
     let (parts, body) = response.into_parts();
     let mut body = pin!(body);
+    has_begun.store(true, Ordering::Relaxed);
+    // A bundle has the changes and the heartbeats of many views, and no large snapshots.
+    if parts
+        .headers
+        .get(bundle::BUNDLE)
+        .is_none_or(|place| place != bundle::NEW)
+    {
+        out.yield_if_large();
+    }
     let Ok(head) = frame::answer_head(parts.status, &parts.headers) else {
         return refuse(
             out,

@@ -44,7 +44,7 @@ use crate::transport::{SendError, TransportKind};
 
 /// Stream priority of relayed data and of flows, below that of calls. QUIC sends a lower priority only
 /// when no higher one has data, so all streams that can fill a line must have the same.
-pub(crate) const PRIORITY: i32 = -10;
+pub(crate) const PRIORITY: i32 = crate::transport::BULK_PRIORITY;
 /// Timeout for opening a stream on the next link, and for sending the request.
 const OPEN_STREAM_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time without progress after which a relayed stream is closed.

@@ -1,12 +1,10 @@
-//! Last content of ended views, for agents that need data of an unreachable datacenter. Pure.
+//! Last content of ended views, for agents that need data of an unreachable datacenter, and as the
+//! base from which such a view catches up. Pure.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
 use super::ViewKey;
-
-/// Size of the largest empty snapshot in bytes: prefix, index, two flags and an empty change.
-const MAX_EMPTY_SNAPSHOT_BYTES: usize = 22;
 
 /// The last content of an ended view.
 struct StoredView<T> {
@@ -38,7 +36,7 @@ impl<T: Clone> LastKnown<T> {
     /// that do not exist are not kept.
     pub(super) fn insert(&mut self, key: ViewKey, content: T, bytes: usize, confirmed_at: Instant) {
         self.forget(&key);
-        if bytes <= MAX_EMPTY_SNAPSHOT_BYTES {
+        if bytes == 0 {
             return;
         }
         self.bytes += bytes;
@@ -151,7 +149,7 @@ mod tests {
             (None, 800),
             "more than all may have"
         );
-        last.insert(key("dc3", "b"), 7, MAX_EMPTY_SNAPSHOT_BYTES, at(9));
+        last.insert(key("dc3", "b"), 7, 0, at(9));
         assert_eq!(
             (recall(&last, "dc3", "b", 60), last.bytes),
             (None, 400),

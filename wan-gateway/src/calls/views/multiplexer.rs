@@ -11,48 +11,37 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use causeway_proto::channel::{Channel, Request, Response};
-use causeway_proto::meta::{GRPC_TIMEOUT, LAST_CONTACT, LAST_KNOWN, Meta, ResponseMeta};
-use causeway_proto::rejection::{Reason, UNREACHABLE};
-use causeway_proto::trace::TRACEPARENT;
+use causeway_proto::meta::{LAST_CONTACT, LAST_KNOWN, Meta};
+use causeway_proto::rejection::Reason;
 use causeway_util::tasks::Tasks;
-use futures::future::BoxFuture;
+use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, Limited, StreamBody};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::freshness::{Freshness, HEARTBEAT_TIMEOUT, is_late};
+use super::ViewKey;
+use super::follow::Follower;
+use super::lane::Lanes;
 use super::last_known::LastKnown;
+use super::memory::{Account, MEMORY_SHARE_DIVISOR, ViewMemory};
+use super::shared::Shared;
 use super::token::{self, TokenVersion};
-use super::topic::{Next, Position, Topic};
-use super::wire::Splitter;
-use super::{ViewKey, wire};
+use super::topic::{Next, Position};
 use crate::calls::admission;
-use crate::calls::forward::LinkState;
-use crate::link::State;
-use crate::link::peer_limits::{self, Bound};
 
 /// Largest subscription request, in bytes.
 const MAX_REQUEST_BYTES: usize = 64 << 10;
 /// Timeout for receiving it.
 const REQUEST_BODY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Requests for a remote stream whose responses may be late before that is an error.
-const MAX_OPEN_ATTEMPTS: usize = 2;
-/// Timeout for reopening a broken stream before subscribers are told.
-const REOPEN_TIMEOUT: Duration = Duration::from_secs(2);
-/// A stream that breaks within this time of its start is not reopened at once.
-const MIN_STABLE_STREAM_AGE: Duration = Duration::from_secs(1);
 /// How long a remote stream is kept without subscribers, so that one who returns at once finds it.
 const LINGER_TIME: Duration = Duration::from_secs(1);
-/// Interval between requests of a new snapshot for a long log.
-const SNAPSHOT_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Divisor of the memory limit: share of the views of one datacenter, and of ended views.
-const MEMORY_SHARE_DIVISOR: usize = 4;
+/// The same before its first snapshot, whose progress the next attempt of a program should find.
+const OPENING_LINGER_TIME: Duration = Duration::from_secs(10);
 
 /// Limits on shared views.
 #[derive(Debug, Clone, Copy)]
@@ -60,92 +49,6 @@ pub(crate) struct Bounds {
     pub(crate) topics: usize,
     pub(crate) subscribers: usize,
     pub(crate) bytes: usize,
-}
-
-/// Memory for views, in bytes: for each datacenter, and in total.
-#[derive(Debug, Default)]
-struct ViewMemory {
-    all: usize,
-    each: HashMap<String, usize>,
-}
-
-impl ViewMemory {
-    /// Updates the size of a view; returns an error if a limit is exceeded.
-    fn change(
-        &mut self,
-        datacenter: &str,
-        before: usize,
-        now: usize,
-        max: usize,
-    ) -> Option<Status> {
-        let each = self.each.entry(datacenter.to_owned()).or_default();
-        *each = *each - before + now;
-        self.all = self.all - before + now;
-        let part = max / MEMORY_SHARE_DIVISOR;
-        if *each > part {
-            let limit = Bound::ViewBytes.as_str();
-            return Some(Reason::Overloaded.status(format!(
-                "{datacenter} has reached the limit {limit:?} of this gateway: views of {datacenter} take up the {} MiB that one datacenter may have",
-                part >> 20
-            )));
-        }
-        if *each == 0 {
-            self.each.remove(datacenter);
-        }
-        (self.all > max).then(|| {
-            Reason::Overloaded.status(format!(
-                "views of other datacenters take up the {} MiB allowed",
-                max >> 20
-            ))
-        })
-    }
-}
-
-type Head = Result<HeaderMap, Status>;
-
-/// A shared topic and its subscribers.
-struct Shared {
-    topic: Mutex<Topic>,
-    /// Incremented after each event, and at the end.
-    changed: watch::Sender<u64>,
-    /// Headers of the remote response, or its error.
-    head: watch::Sender<Option<Head>>,
-    subscribers: watch::Sender<usize>,
-    freshness: Mutex<Freshness>,
-}
-
-impl Shared {
-    fn new(now: Instant) -> Self {
-        Self {
-            topic: Mutex::default(),
-            changed: watch::Sender::new(0),
-            head: watch::Sender::new(None),
-            subscribers: watch::Sender::new(0),
-            freshness: Mutex::new(Freshness::new(now, Duration::ZERO)),
-        }
-    }
-
-    fn topic(&self) -> MutexGuard<'_, Topic> {
-        self.topic.lock()
-    }
-
-    /// Another remote stream continues the topic, after a response with these headers.
-    fn reopened(&self, now: Instant, headers: &HeaderMap) {
-        self.topic().reopened();
-        self.freshness
-            .lock()
-            .reopened(now, ResponseMeta::read(headers).last_contact);
-    }
-
-    fn finish(&self, status: Status) {
-        self.topic().finish(status.clone());
-        self.head.send_if_modified(|head| {
-            let first = head.is_none();
-            head.get_or_insert(Err(status));
-            first
-        });
-        self.changed.send_modify(|n| *n += 1);
-    }
 }
 
 struct Inner {
@@ -156,6 +59,7 @@ struct Inner {
     topics: Mutex<HashMap<ViewKey, Arc<Shared>>>,
     subscribers: AtomicUsize,
     bytes: Mutex<ViewMemory>,
+    lanes: Lanes,
     last_known: Mutex<LastKnown<Arc<Shared>>>,
     bounds: Bounds,
     tasks: Tasks,
@@ -174,19 +78,6 @@ impl std::fmt::Debug for ViewMultiplexer {
             .field("topics", &self.0.topics.lock().len())
             .finish_non_exhaustive()
     }
-}
-
-fn subscription_request(head: &http::request::Parts, request_body: &Bytes) -> Request {
-    let mut request = http::Request::new(Body::new(Full::new(request_body.clone())));
-    *request.method_mut() = head.method.clone();
-    *request.uri_mut() = head.uri.clone();
-    *request.version_mut() = head.version;
-    *request.headers_mut() = head.headers.clone();
-    // The deadline of one subscriber does not apply to all.
-    request.headers_mut().remove(GRPC_TIMEOUT);
-    // Nor does the staleness that it accepts.
-    request.headers_mut().remove(LAST_KNOWN);
-    request
 }
 
 impl ViewMultiplexer {
@@ -221,6 +112,7 @@ impl ViewMultiplexer {
             topics: Mutex::default(),
             subscribers: AtomicUsize::new(0),
             bytes: Mutex::default(),
+            lanes: Lanes::default(),
             last_known: Mutex::new(LastKnown::new(
                 bounds.topics,
                 bounds.bytes / MEMORY_SHARE_DIVISOR,
@@ -294,34 +186,37 @@ impl ViewMultiplexer {
             );
         }
 
-        let mut head_changes = subscription.shared.head.subscribe();
-        let answer = match head_changes.wait_for(Option::is_some).await {
-            Ok(head) => head.clone().unwrap_or_else(|| Err(stopping())),
-            Err(_) => Err(stopping()),
-        };
-        let (subscription, mut headers, end) = match answer {
-            Ok(mut headers) => {
-                if let Some(age) = subscription.shared.freshness.lock().age(inner.now()) {
-                    headers.insert(LAST_KNOWN, in_ms(age));
-                }
-                (subscription, headers, None)
-            }
-            Err(status) => {
-                let (subscription, headers) = inner
-                    .recall(content_with, &status)
-                    .ok_or_else(|| status.clone())?;
-                (subscription, headers, Some(status))
-            }
+        let mut outcomes = subscription.shared.outcome.subscribe();
+        let outcome = outcomes
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|known| known.clone());
+        let (subscription, end) = match outcome.ok_or_else(stopping)? {
+            Ok(()) => (subscription, None),
+            Err(status) => match inner.recall(content_with, &status) {
+                Some(subscription) => (subscription, Some(status)),
+                None => return Err(status),
+            },
         };
 
         let changed = subscription.shared.changed.subscribe();
-        let position = subscription.shared.topic().subscribe();
-        // In place of the heartbeats before that position, and of what the server reported to the
-        // first subscriber.
-        headers.insert(
-            LAST_CONTACT,
-            in_ms(subscription.shared.freshness.lock().last_contact),
-        );
+        let (position, freshness) = {
+            let topic = subscription.shared.topic.lock();
+            (topic.subscribe(), *subscription.shared.freshness.lock())
+        };
+        let mut headers = HeaderMap::new();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        if let Some(freshness) = freshness {
+            // In place of the heartbeats before that position.
+            headers.insert(LAST_CONTACT, in_ms(freshness.last_contact));
+            let now = inner.now();
+            if end.is_some() || freshness.age(now).is_some() {
+                // At least a millisecond, since 0 would mean current.
+                let age = now.saturating_duration_since(freshness.confirmed);
+                headers.insert(LAST_KNOWN, in_ms(age.max(Duration::from_millis(1))));
+            }
+        }
         let subscriber = Subscriber {
             subscription,
             position,
@@ -375,7 +270,7 @@ impl Inner {
                 Arc::clone(
                     topics
                         .entry(key.clone())
-                        .or_insert_with(|| Arc::new(Shared::new(self.now()))),
+                        .or_insert_with(|| Arc::new(Shared::new())),
                 ),
                 true,
             ),
@@ -407,22 +302,34 @@ impl Inner {
         self: &Arc<Self>,
         content_with: Option<(ViewKey, Duration)>,
         reason: &Status,
-    ) -> Option<(Subscription, HeaderMap)> {
+    ) -> Option<Subscription> {
         let (key, max) =
             content_with.filter(|_| Reason::from_status(reason) == Reason::Unreachable)?;
-        let (shared, age) = self.last_known.lock().recall(&key, self.now(), max)?;
-        let mut headers = shared.head.borrow().clone()?.ok()?;
-        // At least a millisecond, since 0 would mean current.
-        headers.insert(LAST_KNOWN, in_ms(age.max(Duration::from_millis(1))));
+        let (shared, _) = self.last_known.lock().recall(&key, self.now(), max)?;
         self.subscribers.fetch_add(1, Ordering::Relaxed);
         shared.subscribers.send_modify(|n| *n += 1);
-        Some((
-            Subscription {
-                inner: Arc::clone(self),
-                shared,
-            },
-            headers,
-        ))
+        Some(Subscription {
+            inner: Arc::clone(self),
+            shared,
+        })
+    }
+
+    /// Keeps the content of a view that has ended.
+    fn keep(&self, key: &ViewKey, shared: &Arc<Shared>) {
+        let topic = shared.topic.lock();
+        if let Some((content, freshness)) = topic.content().zip(*shared.freshness.lock()) {
+            let bytes = if content.bytes() == 0 {
+                0
+            } else {
+                topic.bytes()
+            };
+            self.last_known.lock().insert(
+                key.clone(),
+                Arc::clone(shared),
+                bytes,
+                freshness.confirmed,
+            );
+        }
     }
 
     fn remove(&self, key: &ViewKey, shared: &Arc<Shared>) {
@@ -449,7 +356,13 @@ impl Inner {
         loop {
             // The sender lives as long as `shared`.
             let _ = subscribers.wait_for(|n| *n == 0).await;
-            if tokio::time::timeout(LINGER_TIME, subscribers.wait_for(|n| *n > 0))
+            let has_content = shared.topic.lock().content().is_some();
+            let linger = if has_content {
+                LINGER_TIME
+            } else {
+                OPENING_LINGER_TIME
+            };
+            if tokio::time::timeout(linger, subscribers.wait_for(|n| *n > 0))
                 .await
                 .is_ok()
             {
@@ -482,7 +395,7 @@ impl Drop for Subscription {
 struct Subscriber {
     subscription: Subscription,
     position: Position,
-    changed: watch::Receiver<u64>,
+    changed: watch::Receiver<()>,
     /// Final status for this subscriber, in place of the view's own.
     end: Option<Status>,
 }
@@ -491,16 +404,14 @@ impl Subscriber {
     async fn next(&mut self) -> Result<Bytes, Status> {
         loop {
             self.changed.mark_unchanged();
-            let next = self.subscription.shared.topic().next(&mut self.position);
+            let next = self
+                .subscription
+                .shared
+                .topic
+                .lock()
+                .next(&mut self.position);
             match next {
-                Next::Event {
-                    bytes,
-                    complete: None,
-                } => return Ok(bytes),
-                Next::Event {
-                    bytes,
-                    complete: Some(complete),
-                } => return Ok(wire::with_complete(&bytes, complete)),
+                Next::Event(bytes) => return Ok(bytes),
                 Next::End(status) => return Err(self.end.take().unwrap_or(status)),
                 Next::Wait => {}
             }
@@ -519,16 +430,29 @@ async fn follow(
     head: http::request::Parts,
     request_body: Bytes,
 ) {
-    let mut memory = ByteCount {
-        inner: &inner,
-        datacenter: &key.datacenter,
-        bytes: 0,
+    let follower = Follower {
+        away: &inner.away,
+        shared: &shared,
+        lane: inner.lanes.of(&key.datacenter),
+        account: Account {
+            memory: &inner.bytes,
+            max: inner.bounds.bytes,
+            datacenter: &key.datacenter,
+        },
+        clock: inner.clock,
+        head: Mutex::new(head),
+        body: request_body,
     };
+    let earlier = inner
+        .last_known
+        .lock()
+        .recall(&key, inner.now(), Duration::MAX);
+    let base = earlier.and_then(|(earlier, _)| earlier.topic.lock().content());
     let status = tokio::select! {
         biased;
         () = inner.stop.cancelled() => stopping(),
         () = inner.until_unused(&key, &shared) => stopping(),
-        status = Box::pin(follow_stream(&inner, &shared, &mut memory, head, request_body)) => status,
+        Err(status) = Box::pin(follower.run(base)) => status,
     };
     tracing::debug!(
         datacenter = key.datacenter,
@@ -539,16 +463,8 @@ async fn follow(
     match Reason::from_status(&status) {
         // It could not be told later whether such a token was deleted or changed.
         _ if key.version == TokenVersion::Unknown => {}
-        Reason::Unreachable | Reason::Draining | Reason::Deadline
-            if shared.topic().has_content() =>
-        {
-            let confirmed_at = shared.freshness.lock().confirmed;
-            inner.last_known.lock().insert(
-                key.clone(),
-                Arc::clone(&shared),
-                memory.bytes,
-                confirmed_at,
-            );
+        Reason::Unreachable | Reason::Draining | Reason::Deadline | Reason::Overloaded => {
+            inner.keep(&key, &shared);
         }
         Reason::Denied | Reason::NoPath => inner.last_known.lock().forget(&key),
         _ => {}
@@ -558,240 +474,7 @@ async fn follow(
     shared.finish(status);
 }
 
-/// Counts the memory of a topic until it is dropped.
-struct ByteCount<'a> {
-    inner: &'a Inner,
-    datacenter: &'a str,
-    bytes: usize,
-}
-
-impl ByteCount<'_> {
-    /// Updates the size; returns an error if a limit is exceeded.
-    fn set(&mut self, bytes: usize) -> Result<(), Status> {
-        let before = std::mem::replace(&mut self.bytes, bytes);
-        let over =
-            self.inner
-                .bytes
-                .lock()
-                .change(self.datacenter, before, bytes, self.inner.bounds.bytes);
-        over.map_or(Ok(()), |status| {
-            peer_limits::count(self.datacenter, Bound::ViewBytes);
-            Err(status)
-        })
-    }
-}
-
-impl Drop for ByteCount<'_> {
-    fn drop(&mut self) {
-        if self.bytes > 0 {
-            self.inner
-                .bytes
-                .lock()
-                .change(self.datacenter, self.bytes, 0, usize::MAX);
-        }
-    }
-}
-
-/// Follows the remote stream to its end; returns the status for all subscribers.
-async fn follow_stream(
-    inner: &Inner,
-    shared: &Shared,
-    memory: &mut ByteCount<'_>,
-    head: http::request::Parts,
-    request_body: Bytes,
-) -> Status {
-    let mut stream = match open(inner, &head, &request_body).await {
-        Ok((headers, stream)) => {
-            // The response may have taken long, but its content is current.
-            *shared.freshness.lock() =
-                Freshness::new(inner.now(), ResponseMeta::read(&headers).last_contact);
-            shared.head.send_replace(Some(Ok(headers)));
-            stream
-        }
-        Err(status) => return status,
-    };
-
-    // Later requests do not belong to the first subscriber's trace.
-    let mut later = head;
-    later.headers.remove(TRACEPARENT);
-    let mut link = stream.link.take();
-    let mut opened = inner.now();
-    let mut refresh: Option<BoxFuture<'_, Result<(HeaderMap, Remote), Status>>> = None;
-    let mut not_before = opened;
-
-    loop {
-        let leaves = async {
-            if let Some(LinkState(state)) = link.as_mut()
-                && state.wait_for(|s| *s == State::Draining).await.is_ok()
-            {
-                return;
-            }
-            // The view uses no link, or a lost one, which the stream reports too.
-            std::future::pending().await
-        };
-
-        let renewed = async {
-            match refresh.as_mut() {
-                Some(refresh) => refresh.await,
-                None => std::future::pending().await,
-            }
-        };
-
-        let event = tokio::select! {
-            renewed = renewed => {
-                refresh = None;
-                if let Ok((headers, renewed)) = renewed {
-                    stream = renewed;
-                    opened = inner.now();
-                    link = stream.link.take();
-                    not_before = opened;
-                    shared.reopened(opened, &headers);
-                }
-                continue;
-            }
-            () = leaves => {
-                // The link is draining: the view moves to another one before it is closed,
-                // unnoticed by subscribers.
-                link = None;
-                refresh = Some(Box::pin(open(inner, &later, &request_body)));
-                continue;
-            }
-            event = tokio::time::timeout(HEARTBEAT_TIMEOUT, stream.next()) => event,
-        };
-
-        let now = inner.now();
-        let is_late = is_late(shared.freshness.lock().last_event, now);
-        let broken = match event {
-            Ok(Ok(event)) if !is_late => {
-                let heartbeat = event.mark.heartbeat;
-                let mut topic = shared.topic();
-                if let Err(error) = topic.take(event) {
-                    return Reason::Internal.status(error.to_string());
-                }
-                shared
-                    .freshness
-                    .lock()
-                    .record_event(now, heartbeat, !topic.is_renewing());
-                let bytes = topic.bytes();
-                let long = topic.is_long();
-                let too_long = topic.is_too_long();
-                drop(topic);
-                shared.changed.send_modify(|n| *n += 1);
-                if let Err(status) = memory.set(bytes) {
-                    return status;
-                }
-                if too_long {
-                    return Reason::Draining
-                        .status("the view changes faster than it can be sent; subscribe again");
-                }
-                if long && refresh.is_none() && now >= not_before {
-                    not_before = now + SNAPSHOT_REFRESH_INTERVAL;
-                    refresh = Some(Box::pin(open(inner, &later, &request_body)));
-                }
-                continue;
-            }
-            Ok(Err(status)) => status,
-            Ok(Ok(_)) | Err(_) => {
-                Reason::Unreachable.status(format!("{UNREACHABLE}: the view stream timed out"))
-            }
-        };
-
-        // Another link or server may continue the view, unnoticed by subscribers.
-        if now.saturating_duration_since(opened) < MIN_STABLE_STREAM_AGE {
-            return broken;
-        }
-        refresh = None;
-
-        match tokio::time::timeout(REOPEN_TIMEOUT, open(inner, &later, &request_body)).await {
-            Ok(Ok((headers, again))) => {
-                tracing::debug!(
-                    why = broken.message(),
-                    "view of another datacenter failed; resubscribing"
-                );
-                metrics::counter!("causeway_gateway_view_reopened_total").increment(1);
-                stream = again;
-                opened = inner.now();
-                link = stream.link.take();
-                shared.reopened(opened, &headers);
-            }
-            Ok(Err(status)) => return status,
-            Err(_) => return broken,
-        }
-    }
-}
-
-/// A remote stream of events.
-struct Remote {
-    body: Body,
-    splitter: Splitter,
-    /// State of the link that carries it.
-    link: Option<LinkState>,
-}
-
-impl Remote {
-    /// Reads the next event, or the error that ended the stream. Cancel-safe.
-    async fn next(&mut self) -> Result<super::wire::Event, Status> {
-        loop {
-            match self.splitter.take() {
-                Ok(Some(event)) => return Ok(event),
-                Ok(None) => {}
-                Err(error) => return Err(Reason::Internal.status(error.to_string())),
-            }
-            let ended = || Reason::Unreachable.status(format!("{UNREACHABLE}: it ended the view"));
-            match self.body.frame().await {
-                None => return Err(ended()),
-                Some(Err(status)) => return Err(status),
-                Some(Ok(frame)) => match frame.into_data() {
-                    Ok(data) => self.splitter.push(&data),
-                    Err(frame) => {
-                        let trailers = frame.into_trailers().unwrap_or_default();
-                        let status = Status::from_header_map(&trailers)
-                            .filter(|s| s.code() != tonic::Code::Ok);
-                        return Err(status.unwrap_or_else(ended));
-                    }
-                },
-            }
-        }
-    }
-}
-
-/// Opens a remote stream. A late response is not used, since the snapshot behind it may be as old
-/// as the request.
-async fn open(
-    inner: &Inner,
-    head: &http::request::Parts,
-    request_body: &Bytes,
-) -> Result<(HeaderMap, Remote), Status> {
-    for _ in 0..MAX_OPEN_ATTEMPTS {
-        let requested_at = inner.now();
-        let opened = open_once(&inner.away, subscription_request(head, request_body)).await?;
-        if !is_late(requested_at, inner.now()) {
-            return Ok(opened);
-        }
-    }
-    Err(Reason::Deadline
-        .status("the other datacenter responds too slowly for a view; subscribe again"))
-}
-
-async fn open_once(away: &Channel, request: Request) -> Result<(HeaderMap, Remote), Status> {
-    let response = away
-        .call(request)
-        .await
-        .map_err(|broken| Reason::Unreachable.status(broken.to_string()))?;
-    if let Some(status) = Status::from_header_map(response.headers()) {
-        return Err(status);
-    }
-    let (mut parts, body) = response.into_parts();
-    let link = parts.extensions.remove::<LinkState>();
-    Ok((
-        parts.headers,
-        Remote {
-            body,
-            splitter: Splitter::default(),
-            link,
-        },
-    ))
-}
-
+#[cfg(test)]
+mod simulation;
 #[cfg(test)]
 mod tests;

@@ -1,115 +1,100 @@
-//! Events of a remote topic: the last complete snapshot and the changes since. Has no clock and no
-//! tasks.
+//! The content of a remote topic, its latest changes, and the positions of its subscribers. Has no
+//! clock and no tasks.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
+use causeway_rpc::view::{Content, Digests, Event, EventError, Update};
 use tonic::Status;
 
-use super::wire::{Event, WireError};
+use super::freshness::STALE_AFTER;
 
-/// Bytes of changes from which a new snapshot is worthwhile.
-const MIN_CHANGE_BYTES: usize = 64 << 10;
+/// Changes are kept up to the size of the content, within these bounds. A subscriber that is further
+/// behind gets a snapshot.
+const MIN_LOG_BYTES: usize = 4 << 10;
+const MAX_LOG_BYTES: usize = 64 << 10;
 
-/// Position of a subscriber in the kept events.
-#[derive(Debug, Clone, Copy, Default)]
+/// Position of a subscriber.
+#[derive(Debug, Clone, Default)]
 pub struct Position {
-    /// Number of the log, from 1.
-    log: u64,
-    /// Events of it that were returned.
-    delivered: usize,
-    /// Whether the subscriber has reached the end of that log.
-    caught_up: bool,
+    /// The number of the next change; 0: the subscriber has no content.
+    next: u64,
+    /// Whether the headers of its response have given the age of its first snapshot.
+    knows_age: bool,
+    /// The events that come first, and the shared snapshot that they keep in memory.
+    queued: VecDeque<Bytes>,
+    snapshot: Option<Arc<Vec<Bytes>>>,
     beats: u64,
 }
 
 /// Next item for a subscriber.
 #[derive(Debug)]
 pub enum Next {
-    /// An event.
-    Event {
-        /// Its bytes as received.
-        bytes: Bytes,
-        /// Value for the event's field `complete`; `None`: unchanged. All kept events form one
-        /// snapshot for a new subscriber, which must not take the old snapshot for the current
-        /// content.
-        complete: Option<bool>,
-    },
+    /// An event with its gRPC prefix.
+    Event(Bytes),
     /// Nothing new.
     Wait,
     /// The view has ended.
     End(Status),
 }
 
-/// The events of a topic.
+/// The state of a topic.
 #[derive(Debug, Default)]
 pub struct Topic {
-    /// Number of the current log; subscribers of an older one start again.
-    count: u64,
-    /// Events, and whether each completes a snapshot.
-    log: Vec<(Bytes, bool)>,
-    bytes: usize,
-    /// Size of the snapshot at the start of the log, in bytes, once it is complete.
-    snapshot: Option<usize>,
-    /// A newer snapshot that is still incomplete.
-    coming: Option<(Vec<(Bytes, bool)>, usize)>,
-    heartbeat: Bytes,
+    content: Option<Arc<Content>>,
+    /// Its encoded events, while a subscriber is reading them.
+    snapshot: Weak<Vec<Bytes>>,
+    /// The latest changes, and the number of the first of them.
+    log: VecDeque<Bytes>,
+    first: u64,
+    log_bytes: usize,
+    /// The age that the last heartbeat has reported, and the number of heartbeats.
+    lag: Duration,
     beats: u64,
     end: Option<Status>,
 }
 
 impl Topic {
-    /// Adds the next event of the remote stream.
-    pub fn take(&mut self, event: Event) -> Result<(), WireError> {
-        let Event { mark, bytes } = event;
-        if mark.heartbeat.is_some() {
-            self.heartbeat = bytes;
-            self.beats += 1;
-            return Ok(());
-        }
-        if mark.reset {
-            // An incomplete snapshot is discarded at once; a complete one is used until the next
-            // one is complete.
-            if self.snapshot.is_none() {
-                self.begin(Vec::new(), 0);
-                self.coming = None;
-            } else {
-                self.coming = Some((Vec::new(), 0));
+    /// Applies the next update. Before the first snapshot, a heartbeat only keeps the subscribers
+    /// waiting.
+    pub fn take(&mut self, update: Update) -> Result<(), EventError> {
+        match update {
+            Update::Partial => {}
+            Update::Heartbeat(lag) => {
+                self.lag = lag;
+                self.beats += 1;
             }
-        }
-
-        let len = bytes.len();
-        match &mut self.coming {
-            Some((log, size)) => {
-                log.push((bytes, mark.complete));
-                *size += len;
-                if mark.complete
-                    && let Some((log, size)) = self.coming.take()
+            Update::Snapshot(content, lag) => {
+                self.lag = lag;
+                // Only a heartbeat ends the age that an earlier one has reported.
+                self.beats += u64::from(self.content.is_some());
+                if self.content.as_deref() != Some(&content) {
+                    self.content = Some(Arc::new(content));
+                    self.snapshot = Weak::new();
+                    self.first += self.log.len() as u64 + 1;
+                    (self.log, self.log_bytes) = Default::default();
+                }
+            }
+            Update::Delta(event) => {
+                // A change that fails takes the content with it.
+                let mut content = self.content.take().ok_or(EventError::NoSnapshot)?;
+                let bytes = event.to_bytes();
+                Arc::make_mut(&mut content).apply(event)?;
+                while self.log_bytes > content.bytes().clamp(MIN_LOG_BYTES, MAX_LOG_BYTES)
+                    && let Some(oldest) = self.log.pop_front()
                 {
-                    self.begin(log, size);
-                    self.snapshot = Some(size);
+                    self.log_bytes -= oldest.len();
+                    self.first += 1;
                 }
-            }
-            None if self.count == 0 => return Err(WireError::NoSnapshot),
-            None => {
-                self.log.push((bytes, mark.complete));
-                self.bytes += len;
-                if mark.complete && self.snapshot.is_none() {
-                    self.snapshot = Some(self.bytes);
-                }
+                self.log_bytes += bytes.len();
+                self.log.push_back(bytes);
+                self.content = Some(content);
+                self.snapshot = Weak::new();
             }
         }
         Ok(())
-    }
-
-    fn begin(&mut self, log: Vec<(Bytes, bool)>, bytes: usize) {
-        self.count += 1;
-        self.log = log;
-        self.bytes = bytes;
-        self.snapshot = None;
-    }
-
-    /// Notes that the remote stream was reopened: an incomplete snapshot is useless.
-    pub fn reopened(&mut self) {
-        self.coming = None;
     }
 
     /// Ends the view for all subscribers.
@@ -117,295 +102,163 @@ impl Topic {
         self.end.get_or_insert(status);
     }
 
-    /// Whether the view has ended.
-    pub fn is_over(&self) -> bool {
-        self.end.is_some()
+    /// The content, once a snapshot is complete.
+    pub fn content(&self) -> Option<Arc<Content>> {
+        self.content.clone()
     }
 
-    /// Whether there is a complete snapshot.
-    pub fn has_content(&self) -> bool {
-        self.snapshot.is_some()
-    }
-
-    /// Whether a newer snapshot is arriving, which subscribers do not get yet.
-    pub fn is_renewing(&self) -> bool {
-        self.coming.is_some()
-    }
-
-    /// Memory for events, in bytes.
+    /// Memory of the content and the changes, in bytes.
     pub fn bytes(&self) -> usize {
-        self.bytes + self.coming.as_ref().map_or(0, |(_, size)| *size)
-    }
-
-    /// Whether a new snapshot is worthwhile: it crosses the WAN with fewer bytes than the changes
-    /// did.
-    pub fn is_long(&self) -> bool {
-        self.coming.is_none()
-            && self
-                .snapshot
-                .is_some_and(|size| self.bytes > size + MIN_CHANGE_BYTES.max(size * 2))
-    }
-
-    /// Whether the log has grown too long without a new snapshot, so that the view must end.
-    pub fn is_too_long(&self) -> bool {
-        self.snapshot
-            .is_some_and(|size| self.bytes > size + 8 * MIN_CHANGE_BYTES.max(size * 2))
+        self.content.as_deref().map_or(0, Content::bytes) + self.log_bytes
     }
 
     /// Position of a new subscriber: before the snapshot, after the last heartbeat.
     pub fn subscribe(&self) -> Position {
         Position {
+            knows_age: self.content.is_some(),
             beats: self.beats,
             ..Position::default()
         }
     }
 
-    /// Returns the next item at a position.
-    pub fn next(&self, position: &mut Position) -> Next {
-        // All events are returned before the end.
-        if position.log != self.count {
-            position.log = self.count;
-            position.delivered = 0;
-            position.caught_up = false;
-        }
-        if let Some((bytes, says)) = self.log.get(position.delivered) {
-            position.delivered += 1;
-            let bytes = bytes.clone();
-            if position.caught_up {
-                return Next::Event {
-                    bytes,
-                    complete: None,
-                };
+    /// Returns the next item at a position. All content is returned before the end.
+    pub fn next(&mut self, position: &mut Position) -> Next {
+        if position.queued.is_empty() {
+            position.snapshot = None;
+            if position.next < self.first {
+                self.queue_snapshot(position);
             }
-            let complete = self.has_content() && position.delivered == self.log.len();
-            position.caught_up = complete;
-            return Next::Event {
-                bytes,
-                complete: (complete != *says).then_some(complete),
-            };
+        }
+        if let Some(event) = position.queued.pop_front() {
+            return Next::Event(event);
+        }
+        let offset = position.next.checked_sub(self.first);
+        if let Some(change) = offset.and_then(|at| self.log.get(usize::try_from(at).ok()?)) {
+            position.next += 1;
+            return Next::Event(change.clone());
         }
         if let Some(status) = &self.end {
             return Next::End(status.clone());
         }
-        if position.beats < self.beats {
-            position.beats = self.beats;
-            return Next::Event {
-                bytes: self.heartbeat.clone(),
-                complete: None,
-            };
+        if std::mem::replace(&mut position.beats, self.beats) == self.beats {
+            return Next::Wait;
         }
-        Next::Wait
+        Next::Event(match self.content {
+            Some(_) => Event::heartbeat(self.lag).to_bytes(),
+            None => Event::start().to_bytes(),
+        })
+    }
+
+    fn queue_snapshot(&mut self, position: &mut Position) {
+        let Some(content) = &self.content else { return };
+        let encode = || Arc::new(content.snapshot(&Digests::default()).collect());
+        let events: Arc<Vec<Bytes>> = self.snapshot.upgrade().unwrap_or_else(encode);
+        self.snapshot = Arc::downgrade(&events);
+
+        // Readers take a snapshot for current, unless a heartbeat within it says otherwise.
+        if !std::mem::take(&mut position.knows_age) && self.lag > STALE_AFTER {
+            let notice = [Event::start(), Event::heartbeat(self.lag)];
+            position.queued.extend(notice.iter().map(Event::to_bytes));
+        }
+        position.queued.extend(events.iter().cloned());
+        position.snapshot = Some(events);
+        position.next = self.first + self.log.len() as u64;
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-    use std::time::Duration;
-
-    use causeway_proto::rejection::Reason;
+    use causeway_proto::view::view_event::Change;
+    use causeway_proto::view::{NamesChange, ViewEvent};
+    use causeway_rpc::view::Decoder;
+    use prost::Message;
     use rand::rngs::StdRng;
     use rand::{RngExt, SeedableRng};
 
-    use super::super::wire::EventFlags;
     use super::*;
 
-    fn event(reset: bool, complete: bool, text: &str) -> Event {
-        Event {
-            mark: EventFlags {
-                reset,
-                complete,
-                heartbeat: None,
-            },
-            bytes: Bytes::copy_from_slice(text.as_bytes()),
-        }
+    /// Adds one long name, and removes another.
+    fn change(added: u32, removed: u32) -> Event {
+        let [upsert, remove] = [added, removed].map(|n| vec![format!("{n:20000}")]);
+        let event = ViewEvent {
+            change: Some(Change::Names(NamesChange { upsert, remove })),
+            ..ViewEvent::default()
+        };
+        Event::decode(&*event.encode_to_vec()).unwrap()
     }
-    fn beat() -> Event {
-        Event {
-            mark: EventFlags {
-                reset: false,
-                complete: false,
-                heartbeat: Some(Duration::ZERO),
-            },
-            bytes: Bytes::from_static(b"beat"),
-        }
+
+    #[derive(Default)]
+    struct Reader {
+        position: Position,
+        decoder: Decoder,
+        content: Content,
     }
-    fn all(topic: &Topic, position: &mut Position) -> Vec<String> {
-        let mut out = Vec::new();
-        loop {
-            match topic.next(position) {
-                Next::Event { bytes, complete } => {
-                    let mark = complete.map_or("", |complete| if complete { "!" } else { "~" });
-                    out.push(format!("{}{mark}", std::str::from_utf8(&bytes).unwrap()));
-                }
-                Next::Wait => return out,
-                Next::End(status) => {
-                    out.push(format!("end: {}", status.message()));
-                    return out;
-                }
+
+    impl Reader {
+        fn read(&mut self, topic: &mut Topic) -> Option<Update> {
+            let Next::Event(bytes) = topic.next(&mut self.position) else {
+                return None;
+            };
+            self.decoder.push(&bytes);
+            let update = self.decoder.take().unwrap().unwrap();
+            match update.clone() {
+                Update::Snapshot(content, _) => self.content = content,
+                Update::Delta(event) => self.content.apply(event).unwrap(),
+                Update::Partial | Update::Heartbeat(_) => {}
             }
+            Some(update)
         }
     }
 
     #[test]
-    fn who_comes_late_gets_the_same() {
-        let mut t = Topic::default();
-        let mut early = t.subscribe();
-        assert!(all(&t, &mut early).is_empty());
-        t.take(event(true, false, "a")).unwrap();
-        assert_eq!(all(&t, &mut early), ["a"]);
-        assert!(!t.has_content());
-        t.take(event(false, true, "b")).unwrap();
-        t.take(event(false, true, "+c")).unwrap();
-        t.take(beat()).unwrap();
-        let mut late = t.subscribe();
-        assert_eq!(all(&t, &mut early), ["b~", "+c", "beat"]);
-        assert_eq!(
-            all(&t, &mut late),
-            ["a", "b~", "+c"],
-            "whole with the change, not before it"
-        );
-        t.take(event(false, true, "-c")).unwrap();
-        t.finish(Reason::Unreachable.status("gone"));
-        for position in [&mut early, &mut late] {
-            assert_eq!(all(&t, position), ["-c", "end: gone"]);
-        }
+    fn a_subscriber_waits_learns_the_age_and_gets_no_snapshot_twice() {
+        let (mut topic, mut reader) = (Topic::default(), Reader::default());
+        let mut after = |update| {
+            topic.take(update).unwrap();
+            std::iter::from_fn(|| reader.read(&mut topic)).collect::<Vec<_>>()
+        };
+        let snapshot = |age| Update::Snapshot(Content::default(), Duration::from_secs(age));
+        assert_eq!(after(Update::Heartbeat(Duration::ZERO)), [Update::Partial]);
+        assert_eq!(after(snapshot(30)).last(), Some(&snapshot(30)));
+        assert_eq!(after(snapshot(0)), [Update::Heartbeat(Duration::ZERO)]);
     }
 
     #[test]
-    fn a_new_snapshot_takes_over_when_it_is_whole() {
-        let mut t = Topic::default();
-        t.take(event(true, true, "a")).unwrap();
-        let mut quick = t.subscribe();
-        let mut slow = t.subscribe();
-        assert_eq!(all(&t, &mut quick), ["a"]);
-        t.take(event(false, true, "+b")).unwrap();
-        t.take(event(true, false, "A")).unwrap();
-        assert_eq!(all(&t, &mut quick), ["+b"], "half of it is not shown");
-        t.reopened();
-        t.take(event(true, false, "A")).unwrap();
-        t.take(event(false, true, "B")).unwrap();
-        t.take(event(false, true, "+c")).unwrap();
-        assert_eq!(all(&t, &mut quick), ["A", "B~", "+c"]);
-        assert_eq!(
-            all(&t, &mut slow),
-            ["A", "B~", "+c"],
-            "who is slow skips what is over"
-        );
-        assert_eq!(t.bytes(), 4);
-    }
-
-    #[test]
-    fn half_a_first_snapshot_is_forgotten() {
-        let mut t = Topic::default();
-        assert_eq!(t.take(event(false, true, "x")), Err(WireError::NoSnapshot));
-        let mut position = t.subscribe();
-        t.take(event(true, false, "a")).unwrap();
-        assert_eq!(all(&t, &mut position), ["a"]);
-        t.reopened();
-        t.take(event(true, true, "A")).unwrap();
-        assert_eq!(all(&t, &mut position), ["A"]);
-    }
-
-    #[test]
-    fn a_long_log_wants_a_new_snapshot() {
-        let mut t = Topic::default();
-        t.take(event(true, true, &"s".repeat(1000))).unwrap();
-        let change = "c".repeat(1000);
-        let mut taken = 0;
-        while !t.is_long() {
-            t.take(event(false, true, &change)).unwrap();
-            taken += 1;
-        }
-        assert_eq!(taken, MIN_CHANGE_BYTES / 1000 + 1);
-        assert!(!t.is_too_long());
-        t.take(event(true, false, "s")).unwrap();
-        assert!(!t.is_long(), "one is coming");
-        t.take(event(false, true, "s")).unwrap();
-        assert!(!t.is_long() && t.bytes() == 2);
-    }
-
-    /// Subscribers of any speed end with the same content as one that received every event,
-    /// whatever the stream did.
-    #[test]
-    fn everybody_ends_with_the_same_content() {
-        for seed in 0..200 {
+    fn subscribers_of_any_speed_end_with_the_same_content() {
+        for seed in 0..50 {
             let mut rng = StdRng::seed_from_u64(seed);
-            let mut t = Topic::default();
-            let mut truth = BTreeSet::new();
-            let mut others: Vec<(Position, BTreeSet<String>, BTreeSet<String>)> = Vec::new();
-
-            // An event adds a key; a snapshot sets all keys.
-            let apply =
-                |content: &mut BTreeSet<String>, building: &mut BTreeSet<String>, text: &str| {
-                    let (kind, keys) = text.split_at(1);
-                    let keys = keys.split(',').filter(|k| !k.is_empty()).map(str::to_owned);
-                    match kind {
-                        "r" => *building = keys.collect(),
-                        "R" => *content = keys.collect(),
-                        "m" => building.extend(keys),
-                        "C" => {
-                            building.extend(keys);
-                            *content = std::mem::take(building);
-                        }
-                        "+" => content.extend(keys),
-                        _ => keys.for_each(|k| _ = content.remove(&k)),
-                    }
-                };
-
+            let (mut topic, mut truth) = (Topic::default(), Content::default());
+            let mut readers = vec![Reader::default()];
             for step in 0..rng.random_range(1..120) {
-                let key = format!("{}", rng.random_range(0..9));
-                match rng.random_range(0..10) {
-                    0 if step > 0 => {
-                        t.reopened();
-                        let keys: Vec<&str> = truth.iter().map(String::as_str).collect();
-                        let (one, two) = keys.split_at(keys.len() / 2);
-                        t.take(event(true, false, &format!("r{}", one.join(","))))
-                            .unwrap();
-                        // Sometimes cut off in the middle.
-                        if rng.random_bool(0.7) {
-                            t.take(event(false, true, &format!("C{}", two.join(","))))
-                                .unwrap();
-                        } else {
-                            t.reopened();
-                            t.take(event(true, true, &format!("R{}", keys.join(","))))
-                                .unwrap();
-                        }
-                    }
-                    _ if step == 0 => t.take(event(true, true, "R")).unwrap(),
-                    1..6 => {
-                        truth.insert(key.clone());
-                        t.take(event(false, true, &format!("+{key}"))).unwrap();
-                    }
-                    6..9 => {
-                        truth.remove(&key);
-                        t.take(event(false, true, &format!("-{key}"))).unwrap();
-                    }
-                    _ => t.take(beat()).unwrap(),
-                }
+                let event = change(rng.random_range(0..16), rng.random_range(0..16));
+                truth.apply(event.clone()).unwrap();
+                let update = if step == 0 || rng.random_bool(0.1) {
+                    Update::Snapshot(truth.clone(), Duration::ZERO)
+                } else {
+                    Update::Delta(event)
+                };
+                topic.take(update).unwrap();
+                assert!(topic.bytes() < truth.bytes() + 2 * MAX_LOG_BYTES);
 
-                if rng.random_bool(0.2) {
-                    others.push((t.subscribe(), BTreeSet::new(), BTreeSet::new()));
+                if rng.random_bool(0.05) {
+                    let position = topic.subscribe();
+                    readers.push(Reader {
+                        position,
+                        ..Reader::default()
+                    });
                 }
-                let count = others.len();
-                if let Some((position, content, building)) =
-                    others.get_mut(rng.random_range(0..count.max(1)))
-                {
-                    for _ in 0..rng.random_range(0..4) {
-                        if let Next::Event { bytes, .. } = t.next(position)
-                            && *bytes != *b"beat"
-                        {
-                            apply(content, building, std::str::from_utf8(&bytes).unwrap());
-                        }
+                for reader in &mut readers {
+                    for _ in 0..rng.random_range(0..3) {
+                        reader.read(&mut topic);
                     }
                 }
             }
 
-            for (position, content, building) in &mut others {
-                for text in all(&t, position).iter().filter(|t| *t != "beat") {
-                    apply(content, building, text.trim_end_matches(['~', '!']));
-                }
-                assert_eq!(*content, truth, "seed {seed}");
+            topic.finish(Status::unavailable("gone"));
+            for reader in &mut readers {
+                while reader.read(&mut topic).is_some() {}
+                assert!(reader.content == truth, "seed {seed}");
+                assert!(matches!(topic.next(&mut reader.position), Next::End(_)));
             }
         }
     }

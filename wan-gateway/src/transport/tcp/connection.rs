@@ -23,6 +23,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, D
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::pacer::Pacer;
 use super::{
     ACCEPTOR, CLOSE, DATAGRAM, DIALLER, MAX_CHUNK_BYTES, MAX_PAYLOAD_BYTES, PREFIX, parse, prefix,
 };
@@ -49,6 +50,8 @@ const MAX_QUEUED_FRAMES: usize = 16;
 const MAX_QUEUED_DATAGRAMS: usize = 64;
 /// Send buffer of a stream, in bytes.
 const SEND_BUFFER_BYTES: usize = 1 << 20;
+/// Headers, trailers and prefixes do not wait for a turn of the pacer.
+const MAX_UNPACED_BYTES: usize = 512;
 /// Time to send the last frame.
 const CLOSE_FRAME_TIMEOUT: Duration = Duration::from_millis(300);
 /// Assumed round trip before the first measurement.
@@ -264,7 +267,7 @@ impl Tcp {
     pub(crate) async fn open_bi(&self) -> Result<(SendHalf, RecvHalf), SendError> {
         let (answer, send) = self.request(CALL_URI).await?;
         Ok((
-            SendHalf(Arc::new(Mutex::new(send))),
+            SendHalf(Arc::new(Mutex::new(send)), None),
             RecvHalf::Requested(answer),
         ))
     }
@@ -290,7 +293,7 @@ impl Tcp {
     /// Sends a message; completes when the peer has received it.
     pub(crate) async fn send_message(&self, bytes: Vec<u8>) -> Result<(), SendError> {
         let (answer, send) = self.request(MESSAGE_URI).await?;
-        let send = SendHalf(Arc::new(Mutex::new(send)));
+        let send = SendHalf(Arc::new(Mutex::new(send)), None);
         send.write(&mut [Bytes::from(bytes)]).await?;
         send.finish();
         answer.await?;
@@ -405,6 +408,7 @@ async fn incoming(
     mut wider: watch::Receiver<u32>,
 ) -> Result<(), h2::Error> {
     let mut connection = builder.handshake::<_, Bytes>(io).await?;
+    let pacer = connection.ping_pong().map(Pacer::new).map(Arc::new);
     loop {
         let stream = tokio::select! {
             stream = connection.accept() => stream,
@@ -424,7 +428,7 @@ async fn incoming(
                     continue;
                 };
                 let _ = calls.try_send((
-                    SendHalf(Arc::new(Mutex::new(send))),
+                    SendHalf(Arc::new(Mutex::new(send)), pacer.clone()),
                     RecvHalf::Open(request.into_body()),
                 ));
             }
@@ -560,9 +564,9 @@ impl Pump {
     }
 }
 
-/// The sending half of a call's stream.
+/// The sending half of a call's stream. That of a response has the pacer of its connection.
 #[derive(Debug)]
-pub(crate) struct SendHalf(Arc<Mutex<SendStream<Bytes>>>);
+pub(crate) struct SendHalf(Arc<Mutex<SendStream<Bytes>>>, Option<Arc<Pacer>>);
 
 fn refused_by_peer() -> io::Error {
     io::Error::new(io::ErrorKind::BrokenPipe, "refused by the other gateway")
@@ -591,6 +595,23 @@ impl SendHalf {
                     )
                 })
                 .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes no faster than the peer receives, so that other streams find no long queue.
+    pub(crate) async fn write_paced(&self, chunks: &mut [Bytes]) -> io::Result<()> {
+        let Some(pacer) = &self.1 else {
+            return self.write(chunks).await;
+        };
+        for rest in chunks {
+            while !rest.is_empty() {
+                let size = match rest.len() {
+                    size @ ..=MAX_UNPACED_BYTES => size,
+                    size => pacer.admit(size).await,
+                };
+                self.write(&mut [rest.split_to(size)]).await?;
             }
         }
         Ok(())

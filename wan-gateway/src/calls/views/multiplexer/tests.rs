@@ -1,6 +1,6 @@
 use std::cell::Cell;
 
-use causeway_proto::meta::last_known;
+use causeway_proto::meta::{ResponseMeta, last_known};
 use causeway_proto::view::view_event::Change;
 use causeway_proto::view::{Heartbeat, NamesChange, ViewEvent};
 use prost::Message;
@@ -140,10 +140,9 @@ async fn a_new_subscriber_learns_how_stale_the_server_is() {
 async fn a_response_that_waited_through_a_pause_is_requested_again() {
     let (views, mut server) = gateway();
     let both = async {
-        (
-            server.accept(TEST_TIMEOUT).await,
-            server.accept(Duration::ZERO).await,
-        )
+        let late = server.accept(TEST_TIMEOUT).await;
+        late.snapshot(true, true).await;
+        (late, server.accept(Duration::ZERO).await)
     };
     let (answer, (late, timely)) = tokio::join!(subscribe(&views), both);
     assert!(late.0.is_closed() && !timely.0.is_closed());
@@ -169,35 +168,4 @@ async fn events_that_waited_through_a_pause_confirm_nothing() {
     );
     events.snapshot(false, true).await;
     assert_eq!(age().await, None);
-}
-
-#[test]
-fn views_of_one_datacenter_have_their_part_of_the_memory() {
-    let mut memory = ViewMemory::default();
-    let max = 8 << 20;
-    assert!(memory.change("dc3", 0, 2 << 20, max).is_none());
-    let refused = memory.change("dc3", 0, 1, max).unwrap();
-    assert!(
-        refused.message().contains("views of dc3 take up the 2 MiB"),
-        "{refused}"
-    );
-    for other in ["dc2", "dc4"] {
-        assert!(
-            memory.change(other, 0, 2 << 20, max).is_none(),
-            "{other} has its own"
-        );
-    }
-    assert!(
-        memory.change("dc3", 1, 0, max).is_none()
-            && memory.change("dc3", 2 << 20, 1 << 20, max).is_none()
-    );
-    assert!(memory.change("dc5", 0, 2 << 20, max).is_none());
-    assert!(
-        memory.change("dc6", 0, (1 << 20) + 1, max).is_some(),
-        "all there is"
-    );
-    for (datacenter, bytes) in [("dc2", 2), ("dc4", 2), ("dc3", 1), ("dc5", 2)] {
-        memory.change(datacenter, bytes << 20, 0, max);
-    }
-    assert_eq!((memory.all, memory.each.len()), ((1 << 20) + 1, 1));
 }

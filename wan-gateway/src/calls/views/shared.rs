@@ -1,0 +1,85 @@
+//! The state that the task of a topic shares with its subscribers.
+
+use std::time::{Duration, Instant};
+
+use causeway_rpc::view::Update;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tonic::Status;
+
+use super::freshness::Freshness;
+use super::topic::Topic;
+
+/// A shared topic and its subscribers.
+pub(super) struct Shared {
+    pub(super) topic: Mutex<Topic>,
+    /// Sent after each update, and at the end.
+    pub(super) changed: watch::Sender<()>,
+    /// Whether subscribers get a stream or a refusal; `None`: they wait.
+    pub(super) outcome: watch::Sender<Option<Result<(), Status>>>,
+    pub(super) subscribers: watch::Sender<usize>,
+    /// Changed under the lock of the topic. `None`: there is no content.
+    pub(super) freshness: Mutex<Option<Freshness>>,
+}
+
+impl Shared {
+    pub(super) fn new() -> Self {
+        Self {
+            topic: Mutex::default(),
+            changed: watch::Sender::new(()),
+            outcome: watch::Sender::new(None),
+            subscribers: watch::Sender::new(0),
+            freshness: Mutex::default(),
+        }
+    }
+
+    /// Lets the subscribers have their responses. Only the first call has an effect.
+    pub(super) fn respond(&self, outcome: Result<(), Status>) {
+        self.outcome.send_if_modified(|known| {
+            let is_first = known.is_none();
+            known.get_or_insert(outcome);
+            is_first
+        });
+    }
+
+    /// Applies an update of the remote stream, and returns the memory of the topic.
+    pub(super) fn update(&self, now: Instant, update: Update) -> Result<usize, Status> {
+        let mut topic = self.topic.lock();
+        let mut freshness = self.freshness.lock();
+        let last_contact = match &update {
+            Update::Partial => return Ok(topic.bytes()),
+            Update::Snapshot(_, lag) | Update::Heartbeat(lag) => *lag,
+            Update::Delta(_) => freshness.map_or(Duration::ZERO, |last| last.last_contact),
+        };
+        topic.take(update)?;
+        *freshness = Some(Freshness {
+            confirmed: now,
+            last_contact,
+        });
+        self.changed.send_replace(());
+        Ok(topic.bytes())
+    }
+
+    /// Tells the subscribers that the view is waiting for the link, and how old it is.
+    pub(super) fn report_wait(&self, now: Instant) {
+        self.respond(Ok(()));
+        let mut topic = self.topic.lock();
+        let lag = match *self.freshness.lock() {
+            Some(last) => last
+                .age(now)
+                .map(|age| age.saturating_add(last.last_contact)),
+            None => Some(Duration::ZERO),
+        };
+        if let Some(lag) = lag {
+            // A heartbeat cannot fail.
+            let _ = topic.take(Update::Heartbeat(lag));
+            self.changed.send_replace(());
+        }
+    }
+
+    pub(super) fn finish(&self, status: Status) {
+        self.topic.lock().finish(status.clone());
+        self.respond(Err(status));
+        self.changed.send_replace(());
+    }
+}
