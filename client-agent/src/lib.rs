@@ -6,6 +6,7 @@ pub mod checks;
 pub mod coordinates;
 pub mod events;
 pub mod exec;
+pub mod limits;
 pub mod metrics;
 mod process;
 pub mod registry;

@@ -28,7 +28,8 @@
 //!    the last content with its age, while the task subscribes again if the stream is down.
 //! 4. **Dropped.** The view was idle ([`Limits::idle`]), it was evicted from a full table, its
 //!    subject does not exist, it failed for good, or the agent got another token. Stale views are
-//!    not dropped as idle while they may be served, since they could not be fetched again.
+//!    not dropped as idle while they may be served, since they could not be fetched again. A view on
+//!    which a failover decision rests is neither idle nor evicted.
 //!
 //! # Guarantees
 //!
@@ -84,6 +85,7 @@ use causeway_proto::rejection::Reason;
 pub use observations::Observer;
 pub use reverse::Owners;
 pub use subscriptions::{Limits, Lookup, Views};
+pub(crate) use table::ViewPin;
 pub use table::{LiveValue, ViewVersion};
 pub use view::{NamesView, NodeView, ServiceView, State};
 
@@ -147,9 +149,14 @@ impl ViewError {
         }
     }
 
-    /// Whether the datacenter may still answer: it was not reached in time, which is no refusal.
+    /// Whether the datacenter may still answer: it was not reached in time, or a limit was reached.
     pub fn is_transient(&self) -> bool {
-        let reasons = [Reason::Deadline, Reason::Draining, Reason::Unreachable];
+        let reasons = [
+            Reason::Deadline,
+            Reason::Draining,
+            Reason::Unreachable,
+            Reason::Overloaded,
+        ];
         matches!(self, Self::Deadline)
             || matches!(self, Self::Other { reason, .. } if reasons.contains(reason))
     }

@@ -12,6 +12,7 @@ mod patroni;
 mod rules;
 mod sockets;
 mod steering;
+mod watchers;
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};

@@ -17,11 +17,13 @@ use causeway_proto::meta::{Consistency, MAX_WAIT, Meta, ResponseMeta, Source};
 use causeway_proto::rejection::Reason;
 use causeway_proto::trace::Trace;
 use causeway_proto::{audit, member, registration};
+use causeway_rpc::transfer::Transfer;
 use causeway_tunnel::host::Host;
 use causeway_tunnel::{Asker, Demand, Family, Tunnel};
 use futures::future::BoxFuture;
 use http::{HeaderMap, Method, StatusCode};
 use serde::Serialize;
+use tokio::time::error::Elapsed;
 
 use self::backend::Context;
 use super::message::failure::Failure;
@@ -477,17 +479,27 @@ pub(crate) async fn once<T, F>(meta: &Meta, call: F) -> Result<(T, ResponseMeta)
 where
     F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 {
-    let deadline = match meta.min_index {
+    outcome(meta, tokio::time::timeout(call_timeout(meta), call).await)
+}
+
+fn call_timeout(meta: &Meta) -> Duration {
+    match meta.min_index {
         0 => meta.timeout.unwrap_or(CALL_TIMEOUT),
         _ => meta.wait_time(1.0).min(MAX_WAIT + MAX_WAIT / 16) + CALL_TIMEOUT,
-    };
-    match tokio::time::timeout(deadline, call).await {
+    }
+}
+
+fn outcome<T>(
+    meta: &Meta,
+    result: Result<Result<tonic::Response<T>, tonic::Status>, Elapsed>,
+) -> Result<(T, ResponseMeta), Failure> {
+    match result {
         Ok(Ok(response)) => {
             let answer = ResponseMeta::from_response(&response);
             Ok((response.into_inner(), answer))
         }
         Ok(Err(status)) => Err(Failure::from_status(&status, meta.datacenter.is_some())),
-        Err(_) => Err(timed_out(deadline)),
+        Err(_) => Err(timed_out(call_timeout(meta))),
     }
 }
 
@@ -500,24 +512,34 @@ pub(crate) fn timed_out(deadline: Duration) -> Failure {
 }
 
 /// Makes a read. If a stale response is older than `max_stale`, repeats the read at the leader.
+/// The response of another datacenter only has to begin in time.
 pub(crate) async fn current<T, F, Fut>(
+    channel: &Channel,
     options: &mut Options,
     call: F,
 ) -> Result<(T, ResponseMeta), Failure>
 where
-    F: Fn(Meta) -> Fut,
+    F: Fn(Channel, &Meta) -> Fut,
     Fut: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 {
-    let (reply, answer) = once(&options.meta, call(options.meta.clone())).await?;
-    if options.meta.consistency == Consistency::Stale
-        && options
+    loop {
+        let (meta, transfer) = (&options.meta, Transfer::default());
+        let channel = match meta.datacenter {
+            Some(_) => transfer.watch(channel.clone()),
+            None => channel.clone(),
+        };
+        let result = transfer
+            .timeout(call_timeout(meta), call(channel, meta))
+            .await;
+        let (reply, answer) = outcome(meta, result)?;
+        let is_too_old = options
             .max_stale
-            .is_some_and(|max| answer.last_contact > max)
-    {
+            .is_some_and(|max| answer.last_contact > max);
+        if meta.consistency != Consistency::Stale || !is_too_old {
+            return Ok((reply, answer));
+        }
         options.meta.consistency = Consistency::Default;
-        return once(&options.meta, call(options.meta.clone())).await;
     }
-    Ok((reply, answer))
 }
 
 /// Refuses a token that lacks this permission.
@@ -551,9 +573,9 @@ pub(crate) fn headed(reply: Reply, answer: &ResponseMeta, options: &Options) -> 
 macro_rules! read {
     ($call:expr, $options:expr, $client:ty, $method:ident, $request:expr) => {{
         let request = $request;
-        $crate::call::current($options, |meta| {
-            let mut client = <$client>::new($call.channel())
-                .max_decoding_message_size($crate::call::MAX_RESPONSE_BYTES);
+        $crate::call::current(&$call.ctx.channel, $options, |channel, meta| {
+            let mut client =
+                <$client>::new(channel).max_decoding_message_size($crate::call::MAX_RESPONSE_BYTES);
             let request = meta.request(request.clone());
             // Boxed, since each layer of timeouts above it would hold a copy of its size.
             Box::pin(async move { client.$method(request).await })

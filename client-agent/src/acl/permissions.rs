@@ -28,6 +28,12 @@ impl Permissions {
         token.authorizer(datacenter)
     }
 
+    /// Whether they allow reading all services and nodes in every datacenter.
+    pub fn read_every_instance(&self, own: &str) -> bool {
+        Authorizers::new(self, own)
+            .is_ok_and(|all| TokenState::Valid(all.into()).reads_everywhere(None))
+    }
+
     /// Whether both allow the same in every datacenter.
     pub fn are_same(&self, other: &Self) -> bool {
         self.here.has_same_permissions(&other.here)

@@ -29,7 +29,7 @@
 //! - The published decision of a choice names the current target of its machine, unless the lookups
 //!   are divided, and waiters have been sent its number of changes. `Resolver::check_invariants`
 //!   asserts this in tests.
-//! - There are at most [`MAX_CHOICES`] choices. A new one displaces the least recently used one;
+//! - There are at most [`choices::MAX_CHOICES`]. A new one displaces the least recently used one;
 //!   if all have waiters, the lookup is decided each time and is not cached.
 //! - A guard's version is read before the target, so a later move always invalidates it.
 //!
@@ -48,7 +48,8 @@
 //! Without servers the last rules stay valid, also across a restart ([`rules_file`]), and without a
 //! gateway the last datacenters do. An agent that has never had rules lets lookups wait and then
 //! fail, since any answer could include instances that a subset excludes. A view that cannot be
-//! read counts as a target without instances, and is opened again. A view may lag behind a server's
+//! read counts as a target without instances, and is opened again. But the serving target stays
+//! while its view is only missing, or refused for a limit. A view may lag behind a server's
 //! response; [`Resolver::settle`] waits for it, so that a client does not get an empty answer while
 //! another target is about to take over.
 #![allow(
@@ -56,6 +57,7 @@
     reason = "reads the clock, draws jitter and owns the tasks"
 )]
 
+mod choices;
 mod clients;
 mod datacenters;
 #[cfg(any(test, fuzzing, feature = "testing"))]
@@ -68,6 +70,7 @@ mod rules_file;
 mod takeover;
 #[cfg(test)]
 mod tests;
+mod variants;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -80,6 +83,7 @@ use arc_swap::ArcSwap;
 use causeway_proto::catalog::Locality;
 use causeway_proto::channel::Channel;
 use causeway_proto::config::EntriesReply;
+use causeway_proto::rejection::Reason;
 use causeway_util::tasks::Tasks;
 use futures::future::join_all;
 use parking_lot::{Mutex, RwLock};
@@ -87,15 +91,17 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
 
+use self::choices::Choices;
 pub use self::clients::ClientResolver;
 use self::clients::Clients;
 pub use self::report::{Explanation, RemoteServices};
+pub use self::variants::{Variant, Variants};
 use crate::resolver::machine::Machine;
 use crate::resolver::{
     self, KnownDatacenter, Place, Plan, Request, RuleError, Rules, Snapshot, Split, Steering,
     Target, TargetId, Way,
 };
-use crate::views::{LiveValue, Lookup, ServiceView, ViewError, ViewVersion, Views};
+use crate::views::{LiveValue, Lookup, ServiceView, ViewError, ViewPin, ViewVersion, Views};
 
 /// Interval at which idle choices are re-evaluated, and so the maximum delay of a reported change.
 const REEVALUATE_INTERVAL: Duration = Duration::from_millis(100);
@@ -105,12 +111,16 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum time between attempts to open the views of a choice.
 const MIN_PREFETCH_INTERVAL: Duration = Duration::from_secs(1);
+/// The time after which a serving target without a view counts as failed, unless it is local
+/// and the servers send other views.
+const MAX_VIEW_WAIT: Duration = Duration::from_secs(15);
+/// The number of choices that are re-evaluated before other tasks run.
+const CHOICES_PER_YIELD: usize = 64;
+/// After a long re-evaluation, the next waits this many times as long, up to the maximum.
+const REST_FACTOR: u32 = 8;
+const MAX_REST: Duration = Duration::from_secs(2);
 /// Idle time after which a choice is dropped.
 const CHOICE_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Maximum number of choices.
-const MAX_CHOICES: usize = 4096;
-/// Maximum number of those that have a filter, which clients can vary without end.
-pub(super) const MAX_FILTERED_CHOICES: usize = 512;
 /// Maximum size of a response with entries or datacenters.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Number of turns that an agent can start at. Indexes have room for twice as many.
@@ -257,7 +267,7 @@ impl Selection {
 }
 
 /// A decision, and the versions of its inputs.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Decision {
     target: Arc<Target>,
     is_fallback: bool,
@@ -265,16 +275,22 @@ struct Decision {
     steering: Option<Arc<Steering>>,
     change_count: u64,
     /// The views and their versions.
-    from: Vec<(Arc<ViewVersion>, u64)>,
+    from: Vec<(ViewPin, u64)>,
     /// Version of the datacenters; `None`: nothing was decided yet.
     inputs_version: Option<u64>,
     /// The targets whose views had no content.
     unknown: Vec<Arc<Target>>,
+    /// Since when the view of the serving target has been awaited.
+    awaited_since: Option<Instant>,
     /// When to decide again even without a change.
     wakeup: Option<Instant>,
 }
 
 impl Decision {
+    fn lacks_own_view(&self) -> bool {
+        self.unknown.iter().any(|one| one.id == self.target.id)
+    }
+
     fn is_current(&self, inputs_version: u64, now: Instant) -> bool {
         self.unknown.is_empty()
             && self.inputs_version == Some(inputs_version)
@@ -282,7 +298,7 @@ impl Decision {
             && self
                 .from
                 .iter()
-                .all(|(view_version, version)| view_version.version() == *version)
+                .all(|(pin, version)| pin.view().version() == *version)
     }
 }
 
@@ -309,6 +325,7 @@ impl Choice {
             from: Vec::new(),
             inputs_version: None,
             unknown: Vec::new(),
+            awaited_since: None,
             wakeup: None,
         };
         Self {
@@ -346,6 +363,7 @@ impl Choice {
             from: Vec::new(),
             inputs_version: None,
             unknown: Vec::new(),
+            awaited_since: None,
             wakeup: None,
         }));
         Some(next)
@@ -390,7 +408,7 @@ struct Inner {
     /// Sent again whenever the rules change.
     rules_state: watch::Sender<RulesState>,
     datacenters: Arc<ArcSwap<Datacenters>>,
-    choices: RwLock<HashMap<Request, Arc<Choice>>>,
+    choices: RwLock<Choices>,
     /// Wakes the re-evaluation of choices, which rests while there are none.
     chosen: Notify,
     /// Services that were looked for in other datacenters only for a report.
@@ -408,6 +426,7 @@ struct Inner {
     /// The agent's `dns_config.only_passing`.
     dns_only_passing: Arc<AtomicBool>,
     clients: Clients,
+    variants: Variants,
     started: Instant,
     tasks: Tasks,
     stop: CancellationToken,
@@ -482,6 +501,7 @@ impl Resolver {
             wake: Arc::default(),
             dns_only_passing: Arc::default(),
             clients: Clients::default(),
+            variants: Variants::default(),
             started,
             tasks: Tasks::new(),
             stop,
@@ -507,6 +527,11 @@ impl Resolver {
     /// The views that the decisions rest on.
     pub fn views(&self) -> &Views {
         &self.0.views
+    }
+
+    /// The answers that differ from the catalog's or from the decision's.
+    pub fn variants(&self) -> &Variants {
+        &self.0.variants
     }
 
     /// The current rules.
@@ -653,22 +678,44 @@ impl Resolver {
             if inner.stop.run_until_cancelled(next).await.is_none() {
                 return;
             }
-            self.reevaluate(Instant::now());
+            // Thousands of choices must not starve the streams whose views they wait for.
+            let mut busy = Duration::ZERO;
+            for some in self
+                .current_choices(Instant::now())
+                .chunks(CHOICES_PER_YIELD)
+            {
+                let now = Instant::now();
+                self.reevaluate_some(some, now);
+                busy += now.elapsed();
+                tokio::task::yield_now().await;
+            }
+            if busy * REST_FACTOR > REEVALUATE_INTERVAL {
+                tick.reset_after(MAX_REST.min(busy * REST_FACTOR));
+            }
         }
     }
 
+    #[cfg(any(test, fuzzing, feature = "testing"))]
     pub(super) fn reevaluate(&self, now: Instant) {
-        let inner = &*self.0;
+        self.reevaluate_some(&self.current_choices(now), now);
+    }
+
+    fn current_choices(&self, now: Instant) -> Vec<Arc<Choice>> {
+        let mut choices = self.0.choices.write();
         // New rules replace only the choices for the agent's own token at once.
-        inner.replace_outdated(&mut inner.choices.write(), now);
-        let all: Vec<_> = inner.choices.read().values().cloned().collect();
-        for choice in all {
+        self.0.replace_outdated(&mut choices, now);
+        choices.iter().map(|(_, choice)| choice.clone()).collect()
+    }
+
+    fn reevaluate_some(&self, some: &[Arc<Choice>], now: Instant) {
+        let inner = &*self.0;
+        for choice in some {
             if choice.view_version.idle_time(now) > CHOICE_IDLE_TIMEOUT {
                 let request = &choice.plan.request;
                 let mut choices = inner.choices.write();
                 if choices
                     .get(request)
-                    .is_some_and(|stored| Arc::ptr_eq(stored, &choice))
+                    .is_some_and(|stored| Arc::ptr_eq(stored, choice))
                 {
                     choices.remove(request);
                 }
@@ -676,11 +723,11 @@ impl Resolver {
                 continue;
             }
 
-            inner.update_decision(&choice, now);
-            for (view_version, _) in &choice.decided.load().from {
-                view_version.touch(now);
+            inner.update_decision(choice, now);
+            for (pin, _) in &choice.decided.load().from {
+                pin.view().touch(now);
             }
-            self.0.prefetch_views(&choice, now);
+            self.0.prefetch_views(choice, now);
         }
     }
 
@@ -688,12 +735,7 @@ impl Resolver {
     #[cfg(any(test, fuzzing, feature = "testing"))]
     pub(super) fn check_invariants(&self) {
         let choices = self.0.choices.read();
-        assert!(
-            choices.len() <= MAX_CHOICES,
-            "{} choices exceed the limit",
-            choices.len()
-        );
-
+        choices.check_invariants();
         for (request, choice) in choices.iter() {
             // Decisions are published under this lock.
             let machine = choice.machine.lock();
@@ -742,31 +784,6 @@ impl Resolver {
     }
 }
 
-/// Drops the least recently used choice that nobody waits for, if the table is full. Returns
-/// whether there is room for the request. One with a filter never displaces one without.
-fn make_room(choices: &mut HashMap<Request, Arc<Choice>>, request: &Request, now: Instant) -> bool {
-    let has_filter = |request: &Request| request.matcher.selector().has_filters();
-    let rivals = || {
-        choices
-            .iter()
-            .filter(|(other, _)| has_filter(other) || !has_filter(request))
-    };
-    let is_full = choices.len() >= MAX_CHOICES
-        || has_filter(request) && rivals().count() >= MAX_FILTERED_CHOICES;
-    if !is_full {
-        return true;
-    }
-
-    let oldest = rivals()
-        .filter(|(_, choice)| choice.changes.receiver_count() == 0)
-        .max_by_key(|(_, choice)| choice.view_version.idle_time(now))
-        .map(|(other, _)| other.clone());
-    let dropped = oldest.and_then(|other| choices.remove(&other));
-    dropped
-        .inspect(|choice| choice.view_version.invalidate())
-        .is_some()
-}
-
 fn has_instance(target: &Target, live: &LiveValue<ServiceView>) -> bool {
     target.select(&live.value).next().is_some()
 }
@@ -795,9 +812,9 @@ impl Inner {
     }
 
     /// Drops or replaces the choices that hold earlier rules, and invalidates their answers.
-    fn replace_outdated(&self, choices: &mut HashMap<Request, Arc<Choice>>, now: Instant) {
+    fn replace_outdated(&self, choices: &mut Choices, now: Instant) {
         let rules = self.rules.load_full();
-        choices.retain(|_, choice| {
+        choices.update(&rules, |choice| {
             if choice.plan.is_of(&rules) {
                 return true;
             }
@@ -821,20 +838,20 @@ impl Inner {
             return (choice.clone(), true);
         }
 
-        let same = choices
-            .iter()
-            .find(|(other, _)| other.service == request.service);
-        let shared = same.map(|(_, other)| other.shared.clone());
+        let shared = choices
+            .of_service(&request.service)
+            .next()
+            .map(|other| other.shared.clone());
         let choice = Arc::new(Choice::new(plan, shared.unwrap_or_default(), self.started));
         let waiting = choices
-            .values()
+            .of_service(&request.service)
             .filter(|other| other.plan.request.stands_for(&request))
             .map(|other| other.machine.lock().clone())
             .find(Machine::awaits_return);
         if let Some(machine) = waiting {
             *choice.machine.lock() = machine;
         }
-        let is_kept = make_room(&mut choices, &request, now);
+        let is_kept = choices.make_room(&request, now);
         if is_kept {
             choice.view_version.touch(now);
             choices.insert(request, choice.clone());
@@ -880,7 +897,10 @@ impl Inner {
         let first = self
             .live_view(&plan.first, if is_here { deadline } else { soon() })
             .await;
-        if !first.is_ok_and(|live| plan.is_served_by_first(&live.value)) {
+        // The views of fallbacks would only delay one that waits for its turn.
+        let is_late =
+            is_here && matches!(first, Err(ViewError::Deadline)) && self.views.hears(&self.own);
+        if !is_late && !first.is_ok_and(|live| plan.is_served_by_first(&live.value)) {
             self.query_fallbacks(plan, soon()).await;
         }
     }
@@ -937,15 +957,35 @@ impl Inner {
         }
 
         let mut machine = choice.machine.lock();
+        let last = choice.decided.load_full();
+        if self.awaits_view(&last, now) {
+            let mut held = Decision::clone(&last);
+            held.awaited_since.get_or_insert(now);
+            if !held.lacks_own_view() {
+                held.unknown.push(held.target.clone());
+            }
+            return choice.decided.store(Arc::new(held));
+        }
         machine.share(choice.shared.lock().clone());
         let mut from = Vec::new();
         let mut recheck = None;
+        // A healthy service is not moved to a later target because its view has arrived first.
+        let (mut can_wait, mut is_waiting) = (false, false);
         let view = |target: &Target| {
-            let live = self.cached_view(target)?;
+            let live = match self.lookup(target) {
+                _ if is_waiting && target.id != last.target.id => return None,
+                Lookup::Warm(live) => live,
+                Lookup::Cold => {
+                    is_waiting |= can_wait && self.views.hears(&target.id.datacenter);
+                    return None;
+                }
+                Lookup::Failed(_) => return None,
+            };
+            can_wait |= target.id == choice.plan.first.id && has_instance(target, &live);
             if self.views.is_frozen(&target.id.datacenter, &live) {
                 recheck = Some(now + REEVALUATE_INTERVAL);
             }
-            from.push((live.view_version, live.version));
+            from.push((ViewPin::new(live.view_version), live.version));
             Some(Snapshot {
                 view: live.value,
                 is_current: live.up,
@@ -959,7 +999,6 @@ impl Inner {
             view,
         );
 
-        let last = choice.decided.load_full();
         let at_point = resolution
             .split
             .at(self.point_for(&choice.plan.request.service))
@@ -993,6 +1032,9 @@ impl Inner {
             from,
             inputs_version: Some(inputs_version),
             unknown: unknown.map(|one| one.target).collect(),
+            awaited_since: last
+                .awaited_since
+                .filter(|_| !has_moved && self.cached_view(&target).is_none()),
             wakeup: resolution.wakeup.into_iter().chain(recheck).min(),
         }));
 
@@ -1015,6 +1057,28 @@ impl Inner {
                 tracing::info!(%service, datacenter, "service failed over to another datacenter");
             }
             metrics::counter!("causeway_failover_changes").increment(1);
+        }
+    }
+
+    /// Whether nothing is known of the serving target, which is no reason to leave it. If its view
+    /// cannot be opened, a failure follows.
+    fn awaits_view(&self, decision: &Decision, now: Instant) -> bool {
+        let is_here = decision.target.id.datacenter == self.own;
+        let has_answered = decision.awaited_since.is_some()
+            || decision.inputs_version.is_some() && !decision.lacks_own_view();
+        let may_arrive = || {
+            decision
+                .awaited_since
+                .is_none_or(|at| now < at + MAX_VIEW_WAIT)
+                || is_here && self.views.hears(&self.own)
+        };
+        match self.lookup(&decision.target) {
+            // Another datacenter that has never answered may be cut off.
+            _ if !is_here && !has_answered => false,
+            Lookup::Warm(_) => false,
+            Lookup::Cold => may_arrive(),
+            Lookup::Failed(ViewError::Deadline) => is_here && may_arrive(),
+            Lookup::Failed(error) => error.reason() == Reason::Overloaded,
         }
     }
 

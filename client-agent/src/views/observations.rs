@@ -3,13 +3,12 @@
 //! Without a leader, no failure reaches the catalog. The agent still runs its own checks, and gossip
 //! still finds dead machines.
 
+use std::borrow::Borrow;
 use std::collections::HashSet;
-use std::sync::Arc;
+use std::hash::{DefaultHasher, Hash, Hasher};
 
 use causeway_proto::catalog::{Check, ServiceHealth};
 use causeway_proto::member::{MemberStatus, Members};
-
-use super::view::ServiceView;
 
 /// The check with which the leader reports the result of gossip.
 const MEMBER_CHECK: &str = "serfHealth";
@@ -26,7 +25,7 @@ pub trait Observer: Send + Sync {
 }
 
 /// The names of the members that have failed or left.
-pub(super) fn gone(members: &Members) -> HashSet<&str> {
+fn gone(members: &Members) -> HashSet<&str> {
     members
         .iter()
         .filter(|member| matches!(member.status, MemberStatus::Failed | MemberStatus::Left))
@@ -35,7 +34,7 @@ pub(super) fn gone(members: &Members) -> HashSet<&str> {
 }
 
 /// An instance with the checks that a leader would record; `None`: the agent knows no better.
-pub(super) fn corrected(
+fn corrected(
     observer: &dyn Observer,
     gone: &HashSet<&str>,
     instance: &ServiceHealth,
@@ -74,41 +73,72 @@ pub(super) fn corrected(
     })
 }
 
-/// Corrects a whole view. An agent that reaches no server may be the one that is cut off, so its
-/// gossip never takes the last healthy instance away.
-pub(super) fn corrected_view(
+/// Corrects the instances of a service, and returns a fingerprint of the changes; 0: there are none.
+///
+/// An agent that reaches no server, or has lost most members, may be on the side that is cut off.
+/// Its gossip then never takes the last healthy instance away.
+pub(super) fn correct<E: Borrow<ServiceHealth> + From<ServiceHealth>>(
     observer: &dyn Observer,
-    view: &ServiceView,
+    instances: &mut [E],
     reaches_server: bool,
-) -> ServiceView {
-    let without = |gone: &HashSet<&str>| {
-        let correct = |old: &Arc<ServiceHealth>| {
-            corrected(observer, gone, old).map_or_else(|| old.clone(), Arc::new)
-        };
-        ServiceView {
-            instances: view.instances.iter().map(correct).collect(),
-        }
+) -> u64 {
+    let members = observer.members();
+    let without = |gone: &HashSet<&str>| -> Vec<Option<ServiceHealth>> {
+        let correct = |old: &E| corrected(observer, gone, old.borrow());
+        instances.iter().map(correct).collect()
     };
-    let view = without(&gone(&observer.members()));
-    let is_healthy =
-        |one: &Arc<ServiceHealth>| one.checks.iter().all(|check| check.status != CRITICAL);
-    if reaches_server || view.instances.iter().any(is_healthy) {
-        view
-    } else {
-        without(&HashSet::new())
+    let mut changes = without(&gone(&members));
+    let count = |status| {
+        members
+            .iter()
+            .filter(|member| member.status == status)
+            .count()
+    };
+    let may_be_cut_off =
+        !reaches_server || count(MemberStatus::Failed) > count(MemberStatus::Alive);
+    let has_healthy = changes.iter().zip(&*instances).any(|(new, old)| {
+        let checks = &new.as_ref().unwrap_or(old.borrow()).checks;
+        checks.iter().all(|check| check.status != CRITICAL)
+    });
+    if may_be_cut_off && !has_healthy {
+        changes = without(&HashSet::new());
     }
+
+    let mut fingerprint = 0_u64;
+    for (new, old) in changes.into_iter().zip(instances) {
+        if let Some(new) = new {
+            let change = health_hash(&new).wrapping_sub(health_hash((*old).borrow()));
+            fingerprint = fingerprint.wrapping_add(change);
+            *old = new.into();
+        }
+    }
+    fingerprint
+}
+
+/// Hashes the states of an instance's checks, in any order.
+fn health_hash(instance: &ServiceHealth) -> u64 {
+    let node = instance.node.as_ref().map(|node| &node.name);
+    instance.checks.iter().fold(0, |sum, check| {
+        let mut hasher = DefaultHasher::new();
+        (node, &check.id, &check.status).hash(&mut hasher);
+        sum.wrapping_add(hasher.finish())
+    })
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use causeway_proto::member::Member;
 
     use super::*;
     use crate::resolver::Matcher;
+    use crate::views::ServiceView;
     use crate::views::fake::{check, instance};
 
-    /// The agent of `own`, whose check has this status, and for which `dead` has failed.
-    struct Agent(&'static str);
+    /// The agent of `own`, whose check has this status, and for which `dead` has failed. It sees
+    /// this many live members.
+    struct Agent(&'static str, usize);
 
     impl Observer for Agent {
         fn node(&self) -> &str {
@@ -120,12 +150,15 @@ mod tests {
         }
 
         fn members(&self) -> Members {
-            Arc::new(vec![Member {
-                name: "dead".into(),
+            let member = |name: &str, status| Member {
+                name: name.into(),
                 addr: "127.0.0.1:1".parse().unwrap(),
                 tags: Default::default(),
-                status: MemberStatus::Failed,
-            }])
+                status,
+            };
+            let mut all = vec![member("alive", MemberStatus::Alive); self.1];
+            all.extend(["dead", "server"].map(|name| member(name, MemberStatus::Failed)));
+            Arc::new(all)
         }
     }
 
@@ -142,13 +175,16 @@ mod tests {
         let frozen = ServiceView {
             instances: vec![on("own"), on("dead")],
         };
-        for (status, reaches_server, expected) in [
-            ("passing", true, "own"),
-            ("passing", false, "own"),
-            ("critical", true, ""),
-            ("critical", false, "dead"),
+        for (status, reaches_server, alive, expected) in [
+            ("passing", true, 2, "own"),
+            ("passing", false, 2, "own"),
+            ("critical", true, 2, ""),
+            ("critical", true, 1, "dead"),
+            ("critical", false, 2, "dead"),
         ] {
-            let view = corrected_view(&Agent(status), &frozen, reaches_server);
+            let mut view = frozen.clone();
+            let mut apply = || correct(&Agent(status, alive), &mut view.instances, reaches_server);
+            assert_eq!([apply() == 0, apply() == 0], [false, true]);
             let healthy: String = Matcher::default()
                 .select("dc1", &view)
                 .map(|one| one.instance.node.clone().unwrap().name)

@@ -1,11 +1,12 @@
 //! Saves views of other datacenters on disk, so that an agent that restarts while a link is down
 //! can still answer for them.
 //!
-//! Saved views are used only when a view is opened and its datacenter cannot be reached.
+//! Saved views are used only when a view is opened and its datacenter cannot be reached. A
+//! second file of the same form has the HTTP responses that other tokens have read.
 
 pub(super) mod file;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use causeway_proto::view::{SavedView, SavedViews, TopicKind, ViewEvent};
@@ -15,7 +16,7 @@ use crate::acl::TokenState;
 
 /// Limits on the number and bytes of saved views. The ones that were current the longest ago are
 /// evicted.
-const MAX_VIEWS: usize = 4096;
+const MAX_VIEWS: usize = 32_768;
 const MAX_BYTES: usize = 64 << 20;
 /// How far the clock may be set back before ages count as unknown, in milliseconds.
 const CLOCK_STEP_MS: u64 = 60_000;
@@ -24,6 +25,8 @@ const CLOCK_STEP_MS: u64 = 60_000;
 #[derive(Debug, Default)]
 struct ViewCopies {
     views: BTreeMap<(i32, String), SavedView>,
+    /// Their keys, by the time at which they were last current.
+    by_age: BTreeSet<(u64, (i32, String))>,
     bytes: usize,
     /// Whether the file is out of date.
     changed: bool,
@@ -62,21 +65,27 @@ impl ViewCopies {
         self.changed |= !same;
         self.remove(&key);
         self.bytes += view.event.len();
+        self.by_age.insert((view.heard_unix_ms, key.clone()));
         self.views.insert(key, view);
-        while self.views.len() > MAX_VIEWS || self.bytes > MAX_BYTES {
-            let oldest = self
-                .views
-                .iter()
-                .min_by_key(|(_, view)| view.heard_unix_ms)
-                .map(|(key, _)| key.clone());
-            let Some(oldest) = oldest else { return };
-            self.remove(&oldest);
+        self.evict(0);
+    }
+
+    /// Removes the views that were last current before this time, and the oldest beyond the limits.
+    fn evict(&mut self, before_unix_ms: u64) {
+        while let Some((heard_unix_ms, oldest)) = self.by_age.first()
+            && (*heard_unix_ms < before_unix_ms
+                || self.views.len() > MAX_VIEWS
+                || self.bytes > MAX_BYTES)
+        {
+            self.remove(&oldest.clone());
+            self.changed = true;
         }
     }
 
     fn remove(&mut self, key: &(i32, String)) {
         if let Some(old) = self.views.remove(key) {
             self.bytes -= old.event.len();
+            self.by_age.remove(&(old.heard_unix_ms, key.clone()));
         }
     }
 
@@ -124,6 +133,13 @@ impl ViewCopies {
         now_unix_ms: u64,
         max_age: Duration,
     ) -> Option<(ViewEvent, Duration)> {
+        let (view, age) = self.get(kind, key, now_unix_ms)?;
+        let event = ViewEvent::decode(view.event.as_slice()).ok()?;
+        (age <= max_age).then_some((event, age))
+    }
+
+    /// A copy and its age.
+    fn get(&self, kind: TopicKind, key: &str, now_unix_ms: u64) -> Option<(&SavedView, Duration)> {
         let view = self.views.get(&(kind.into(), key.to_owned()))?;
         // A time in the future means that the clock was set back or is not set yet: the age is
         // unknown.
@@ -131,8 +147,7 @@ impl ViewCopies {
             return None;
         }
         let age = Duration::from_millis(now_unix_ms.saturating_sub(view.heard_unix_ms));
-        let event = ViewEvent::decode(view.event.as_slice()).ok()?;
-        (age <= max_age).then_some((event, age))
+        Some((view, age))
     }
 }
 

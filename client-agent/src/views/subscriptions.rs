@@ -5,22 +5,24 @@
 )]
 
 mod follow;
+mod frozen;
 pub(super) mod outage;
+mod saving;
 mod token;
+mod window;
 mod written;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
-use causeway_proto::catalog::ServiceHealth;
 use causeway_proto::channel::Channel;
 use causeway_proto::jobs;
 use causeway_proto::meta::{Consistency, Meta};
+use causeway_proto::rejection::Reason;
 use causeway_proto::trace::Trace;
 use causeway_util::boot_clock;
 use causeway_util::tasks::Tasks;
@@ -32,11 +34,12 @@ use tokio_util::sync::CancellationToken;
 
 use self::follow::{Subject, run_view};
 use self::outage::Outages;
+use self::window::Windows;
 use super::expiring_cache::ExpiringCache;
-use super::observations::{self, Observer};
+use super::observations::Observer;
 use super::reverse::{Catalog, Owners, Reverse};
-use super::saved::file::{SAVE_INTERVAL, SavedFile};
-use super::table::{LiveValue, Reader, Slot, Table, ViewVersion};
+use super::saved::file::SavedFile;
+use super::table::{LiveValue, Slot, Table, ViewVersion};
 use super::view::{
     Content, NamesContent, NamesView, NodeContent, NodeView, ServiceContent, ServiceView,
 };
@@ -54,7 +57,8 @@ const STALE_NAMES_TIMEOUT: Duration = Duration::from_secs(1);
 /// Limits on the memory of views.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// Maximum number of views of each kind. The least recently used one is evicted.
+    /// Maximum number of views of services for one token. The least recently used one is evicted,
+    /// unless a failover decision rests on it.
     pub views: usize,
     /// Idle time after which a view is dropped.
     pub idle: Duration,
@@ -63,7 +67,7 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Self {
-            views: 4096,
+            views: 32_768,
             idle: Duration::from_secs(600),
         }
     }
@@ -96,10 +100,13 @@ struct Inner {
     failures: Mutex<ExpiringCache<ViewError>>,
     absences: Mutex<ExpiringCache<u64>>,
     outages: Outages,
+    windows: Windows,
     observer: OnceLock<Arc<dyn Observer>>,
     reverse: Reverse,
     /// Copies of views of other datacenters.
     saved: SavedFile,
+    /// Responses of other datacenters to the tokens of clients.
+    saved_responses: SavedFile,
     absent_version: Arc<ViewVersion>,
     /// Milliseconds; see [`Views::set_stale_limit`].
     stale_limit: AtomicU64,
@@ -181,14 +188,16 @@ impl Views {
             token_replaced: Notify::new(),
             token_state: watch::Sender::new(TokenState::Unchecked),
             services: Table::new(max_views),
-            nodes: Table::new(max_views),
+            nodes: Table::new(max_views.min(4096)),
             names: Table::new(max_views.min(1024)),
             failures: Mutex::new(ExpiringCache::new(4096)),
             absences: Mutex::new(ExpiringCache::new(4096)),
             outages: Outages::default(),
+            windows: Windows::default(),
             observer: OnceLock::new(),
             reverse: Reverse::default(),
             saved: SavedFile::default(),
+            saved_responses: SavedFile::default(),
             absent_version: Arc::new(ViewVersion::new(started)),
             stale_limit: AtomicU64::new(millis(DEFAULT_STALE_LIMIT)),
             started,
@@ -226,61 +235,10 @@ impl Views {
         self.0.names.drop_where(|_| true);
     }
 
-    /// Saves views of other datacenters in this file, and serves its content while those are
-    /// unreachable. Call it once, after [`Views::set_token`].
-    pub async fn save_in(&self, path: PathBuf) {
-        let inner = self.0.clone();
-        let open = move || {
-            inner
-                .saved
-                .open(path, inner.token.load().as_deref().map(String::as_str))
-        };
-        // Fails only when the runtime shuts down.
-        let _ = tokio::task::spawn_blocking(open).await;
-        self.0.tasks.spawn(save(self.0.clone()));
-    }
-
     /// Sets how stale answers of an unreachable datacenter may be
     /// (`federation.stale_if_unreachable`).
     pub fn set_stale_limit(&self, limit: Duration) {
         self.0.stale_limit.store(millis(limit), Ordering::Relaxed);
-    }
-
-    /// Corrects stale views of this datacenter from now on. Only the first call has an effect.
-    pub fn observe_with(&self, observer: Arc<dyn Observer>) {
-        self.0.observer.get_or_init(|| observer);
-    }
-
-    /// Corrects the instances that a server of this datacenter has returned without a leader.
-    pub fn correct(&self, instances: &mut [ServiceHealth]) {
-        let Some(observer) = self.0.observer.get() else {
-            return;
-        };
-        let members = observer.members();
-        let gone = observations::gone(&members);
-        for instance in instances {
-            if let Some(corrected) = observations::corrected(&**observer, &gone, instance) {
-                *instance = corrected;
-            }
-        }
-    }
-
-    /// Whether the agent's observations apply to a view. It can then change without a new version.
-    pub(crate) fn is_frozen(&self, dc: &str, live: &LiveValue<ServiceView>) -> bool {
-        (!live.up || live.behind) && dc == self.0.datacenter
-    }
-
-    fn observed(&self, dc: &str, mut live: LiveValue<ServiceView>) -> LiveValue<ServiceView> {
-        if self.is_frozen(dc, &live)
-            && let Some(observer) = self.0.observer.get()
-        {
-            live.value = Arc::new(observations::corrected_view(
-                &**observer,
-                &live.value,
-                live.up,
-            ));
-        }
-        live
     }
 
     /// See [`Views::set_stale_limit`].
@@ -307,6 +265,14 @@ impl Views {
     pub async fn stopped(&self) {
         self.0.stop.cancelled().await;
         self.0.tasks.wait().await;
+    }
+
+    /// Whether a datacenter is sending views.
+    pub(crate) fn hears(&self, dc: &str) -> bool {
+        let names = self.0.names.get(&key(dc, ""));
+        names
+            .and_then(|slot| slot.live())
+            .is_some_and(|live| live.up)
     }
 
     /// A service from memory, if its view is open.
@@ -342,8 +308,18 @@ impl Views {
             return Lookup::Warm(inner.absent(index));
         }
         inner
-            .failure(now, dc, &key)
+            .failure::<ServiceContent>(now, dc, &key)
             .map_or(Lookup::Cold, Lookup::Failed)
+    }
+
+    /// Whether an open view shows a node. This does not count as a use of that view.
+    pub fn shows_node(&self, dc: &str, name: &str) -> bool {
+        let live = self
+            .0
+            .nodes
+            .get(&key(dc, name))
+            .and_then(|slot| slot.live());
+        live.is_some_and(|live| live.value.node.is_some())
     }
 
     /// Looks a node up in memory. `dc` and `name` are in lower case.
@@ -359,7 +335,7 @@ impl Views {
             return Lookup::Warm(inner.absent(index));
         }
         inner
-            .failure(now, dc, &format!("node {key}"))
+            .failure::<NodeContent>(now, dc, &key)
             .map_or(Lookup::Cold, Lookup::Failed)
     }
 
@@ -411,12 +387,10 @@ impl Views {
         let live = match self.0.names.get(&slot_key).and_then(|s| s.live()) {
             Some(live) => live,
             None => {
-                if let Some(error) = self.0.failure(now, &dc, &format!("names {slot_key}")) {
+                if let Some(error) = self.0.failure::<NamesContent>(now, &dc, &slot_key) {
                     return Err(error);
                 }
-                let slot = self
-                    .open::<NamesContent>(&dc, "", "")
-                    .ok_or(ViewError::Stopped)?;
+                let slot = self.open::<NamesContent>(&dc, "", "")?;
                 with_deadline(deadline, slot.ready()).await?
             }
         };
@@ -451,14 +425,10 @@ impl Views {
         dc: &str,
         name: &str,
     ) -> Result<LiveValue<ServiceView>, ViewError> {
-        let names = self
-            .open::<NamesContent>(dc, "", "")
-            .ok_or(ViewError::Stopped)?;
+        let names = self.open::<NamesContent>(dc, "", "")?;
         let spelled = names.live().and_then(|n| n.value.find(name).cloned());
         let requested_spelling = spelled.as_deref().unwrap_or(name);
-        let service = self
-            .open::<ServiceContent>(dc, name, requested_spelling)
-            .ok_or(ViewError::Stopped)?;
+        let service = self.open::<ServiceContent>(dc, name, requested_spelling)?;
         let known = tokio::select! {
             // The names first: once they are known, a concurrent lookup may already have closed the
             // service's stream.
@@ -512,9 +482,7 @@ impl Views {
             Some(spelling) if **spelling != *requested_spelling => {
                 self.0.services.remove(&key(dc, name), &service);
                 service.cancel.cancel();
-                let service = self
-                    .open::<ServiceContent>(dc, name, spelling)
-                    .ok_or(ViewError::Stopped)?;
+                let service = self.open::<ServiceContent>(dc, name, spelling)?;
                 service.ready().await
             }
             Some(_) => service.ready().await,
@@ -534,9 +502,7 @@ impl Views {
             Lookup::Failed(error) => return Err(error),
             Lookup::Cold => {}
         }
-        let slot = self
-            .open::<NodeContent>(dc, &lower, name)
-            .ok_or(ViewError::Stopped)?;
+        let slot = self.open::<NodeContent>(dc, &lower, name)?;
         with_deadline(deadline, slot.ready()).await
     }
 
@@ -576,10 +542,15 @@ impl Views {
         dc.map_or_else(|| self.0.datacenter.clone(), str::to_lowercase)
     }
 
-    fn open<C: Topic>(&self, dc: &str, name: &str, spelled: &str) -> Option<Arc<Slot<C::Value>>> {
+    fn open<C: Topic>(
+        &self,
+        dc: &str,
+        name: &str,
+        spelled: &str,
+    ) -> Result<Arc<Slot<C::Value>>, ViewError> {
         let inner = &self.0;
         if inner.stop.is_cancelled() {
-            return None;
+            return Err(ViewError::Stopped);
         }
         let now = Instant::now();
         let key = key(dc, name);
@@ -592,7 +563,14 @@ impl Views {
                 inner.saved.token_version(),
             )
         };
-        let (slot, new) = C::table(inner).get_or_new(&key, new)?;
+        let (slot, new) = C::table(inner).get_or_new(&key, new).ok_or_else(|| {
+            let text = "this agent has no room for more views; spread the lookups over more agents";
+            crate::limits::reached("views", text);
+            ViewError::Other {
+                reason: Reason::Overloaded,
+                text: text.to_owned(),
+            }
+        })?;
         slot.view_version.touch(now);
         if new {
             let subject = Subject {
@@ -605,7 +583,7 @@ impl Views {
                 &inner.home,
             );
         }
-        Some(slot)
+        Ok(slot)
     }
 }
 
@@ -627,9 +605,15 @@ impl Inner {
         Duration::from_millis(self.stale_limit.load(Ordering::Relaxed))
     }
 
-    fn failure(&self, now: Instant, dc: &str, key: &str) -> Option<ViewError> {
+    /// A recent failure of a view or of its datacenter. The latter does not hide a saved copy.
+    fn failure<C: Content>(&self, now: Instant, dc: &str, key: &str) -> Option<ViewError> {
         let failures = self.failures.lock();
-        failures.get(now, dc).or_else(|| failures.get(now, key))
+        let (own, general) = (
+            failures.get(now, &fact_key::<C>(key)),
+            failures.get(now, dc),
+        );
+        drop(failures);
+        own.or_else(|| general.filter(|_| !self.saved.has(C::KIND, key)))
     }
 
     fn absent<T: Default>(&self, index: u64) -> LiveValue<T> {
@@ -696,23 +680,22 @@ async fn drop_idle_views(inner: Arc<Inner>) {
         }
         let second = inner.started.elapsed().as_secs();
         let idle = inner.limits.idle.as_secs();
-        let unused = |touched: u32| u64::from(touched) + idle < second;
+        let unused = |view: &ViewVersion| {
+            !view.is_pinned() && u64::from(view.touched.load(Ordering::Relaxed)) + idle < second
+        };
         // Views of unreachable datacenters cannot be fetched again, so they stay for as long as
         // they may be served, idle or not.
         let now = Instant::now();
         let limit = inner.stale_limit();
-        inner.services.drop_where(|s| {
-            unused(s.view_version.touched.load(Ordering::Relaxed))
-                && !is_served_stale(s, now, limit)
-        });
-        inner.nodes.drop_where(|s| {
-            unused(s.view_version.touched.load(Ordering::Relaxed))
-                && !is_served_stale(s, now, limit)
-        });
-        inner.names.drop_where(|s| {
-            unused(s.view_version.touched.load(Ordering::Relaxed))
-                && !is_served_stale(s, now, limit)
-        });
+        inner
+            .services
+            .drop_where(|s| unused(&s.view_version) && !is_served_stale(s, now, limit));
+        inner
+            .nodes
+            .drop_where(|s| unused(&s.view_version) && !is_served_stale(s, now, limit));
+        inner
+            .names
+            .drop_where(|s| unused(&s.view_version) && !is_served_stale(s, now, limit));
     }
 }
 
@@ -724,61 +707,6 @@ fn is_served_stale<T>(slot: &Slot<T>, now: Instant, limit: Duration) -> bool {
 
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Saves the views of other datacenters periodically, when the permissions of the token change, and
-/// once more at shutdown.
-async fn save(inner: Arc<Inner>) {
-    let mut token_state = inner.token_state.subscribe();
-    loop {
-        let goes_on = inner
-            .stop
-            .run_until_cancelled(timeout(SAVE_INTERVAL, token_state.changed()))
-            .await
-            .is_some();
-        let token = token_state.borrow_and_update().clone();
-        let inner = inner.clone();
-        let write = move || {
-            save_copies::<ServiceContent>(&inner);
-            save_copies::<NodeContent>(&inner);
-            save_copies::<NamesContent>(&inner);
-            inner.saved.discard_unreadable(&token);
-            inner.saved.write(Instant::now(), !goes_on);
-        };
-        let _ = tokio::task::spawn_blocking(write).await;
-        if !goes_on {
-            return;
-        }
-    }
-}
-
-fn save_copies<C: Topic>(inner: &Inner) {
-    let mut all = Vec::new();
-    C::table(inner).for_each(|key, slot| {
-        let reader = slot.reader();
-        all.extend(slot.live().map(|live| (key.to_owned(), live, reader)));
-    });
-    for (key, live, reader) in all {
-        save_copy::<C>(inner, &key, &live, reader);
-    }
-}
-
-/// Copies a view to the saved ones if it belongs to another datacenter. `reader`: that of its slot.
-fn save_copy<C: Topic>(inner: &Inner, key: &str, live: &LiveValue<C::Value>, reader: Reader) {
-    if key
-        .split_once('/')
-        .is_some_and(|(dc, _)| dc != inner.datacenter)
-    {
-        let age = live.age(Instant::now()).unwrap_or_default();
-        inner.saved.insert(
-            C::KIND,
-            key,
-            live.index,
-            age,
-            C::to_snapshot(&live.value),
-            reader,
-        );
-    }
 }
 
 /// Reports the number of views and the age of the oldest one, for each datacenter.

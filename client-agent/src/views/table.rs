@@ -26,7 +26,8 @@
 //! `Table::check_invariants` asserts them.
 //!
 //! - Every key is in the shard that its hash selects.
-//! - No shard exceeds its share of the capacity. A full shard evicts its least recently used view.
+//! - No shard exceeds its share of the capacity. A full shard evicts its least recently used view
+//!   that has no [`ViewPin`], or refuses the new one.
 //! - A slot that is `Ready` has content.
 //!
 //! Evicting or dropping a slot cancels its task. That task removes only its own slot, so that it
@@ -57,6 +58,8 @@ const NO_STREAM: u64 = u64::MAX;
 pub struct ViewVersion {
     pub(super) version: AtomicU64,
     pub(super) touched: AtomicU32,
+    /// The number of its [`ViewPin`]s.
+    pins: AtomicU32,
     /// When the view's stream last sent something, in milliseconds since `started`; [`NO_STREAM`]:
     /// it has none.
     last_event_ms: AtomicU64,
@@ -73,6 +76,7 @@ impl ViewVersion {
         Self {
             version: AtomicU64::new(0),
             touched: AtomicU32::new(0),
+            pins: AtomicU32::new(0),
             last_event_ms,
             started,
             suspended: || Duration::ZERO,
@@ -123,6 +127,10 @@ impl ViewVersion {
             .saturating_sub(touched)
     }
 
+    pub(super) fn is_pinned(&self) -> bool {
+        self.pins.load(Ordering::Relaxed) > 0
+    }
+
     /// Marks the view as used, which keeps it from being dropped as idle.
     pub fn touch(&self, now: Instant) {
         let second = u32::try_from(now.saturating_duration_since(self.started).as_secs())
@@ -130,6 +138,33 @@ impl ViewVersion {
         if self.touched.load(Ordering::Relaxed) != second {
             self.touched.store(second, Ordering::Relaxed);
         }
+    }
+}
+
+/// Keeps a view from being evicted or dropped as idle, because a decision rests on it.
+#[derive(Debug)]
+pub(crate) struct ViewPin(Arc<ViewVersion>);
+
+impl ViewPin {
+    pub(crate) fn new(view: Arc<ViewVersion>) -> Self {
+        view.pins.fetch_add(1, Ordering::Relaxed);
+        Self(view)
+    }
+
+    pub(crate) fn view(&self) -> &ViewVersion {
+        &self.0
+    }
+}
+
+impl Clone for ViewPin {
+    fn clone(&self) -> Self {
+        Self::new(Arc::clone(&self.0))
+    }
+}
+
+impl Drop for ViewPin {
+    fn drop(&mut self) {
+        self.0.pins.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -349,7 +384,7 @@ impl<T> Table<T> {
     }
 
     /// The slot of a key, created if missing. `true`: it is new, and the caller has to start its
-    /// stream.
+    /// stream. `None`: all room is taken by pinned views.
     pub(super) fn get_or_new(
         &self,
         key: &str,
@@ -359,14 +394,13 @@ impl<T> Table<T> {
         if let Some(slot) = shard.get(key) {
             return Some((slot.clone(), false));
         }
-        if shard.len() >= self.capacity
-            && let Some(oldest) = shard
+        if shard.len() >= self.capacity {
+            let oldest = shard
                 .iter()
-                .min_by_key(|(_, s)| s.view_version.touched.load(Ordering::Relaxed))
-                .map(|(k, _)| k.clone())
-            && let Some(slot) = shard.remove(&oldest)
-        {
-            slot.cancel.cancel();
+                .filter(|(_, slot)| !slot.view_version.is_pinned())
+                .min_by_key(|(_, slot)| slot.view_version.touched.load(Ordering::Relaxed))
+                .map(|(key, _)| key.clone())?;
+            shard.remove(&oldest)?.cancel.cancel();
         }
         let slot = Arc::new(new());
         shard.insert(key.into(), slot.clone());

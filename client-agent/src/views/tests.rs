@@ -466,6 +466,8 @@ async fn an_agent_that_restarts_while_a_datacenter_is_cut_off_knows_its_names() 
         stop.clone(),
     );
     views.save_in(file.clone()).await;
+    // The failure of a name that was not saved must not hide the others.
+    assert!(views.node(Some("dc2"), "new", soon()).await.is_err());
     let old = views.service(Some("dc2"), "web", soon()).await.unwrap();
     assert_eq!(
         (old.value.instances.len(), old.down),

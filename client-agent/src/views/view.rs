@@ -76,7 +76,7 @@ const UNKNOWN_AGE_THRESHOLD: Duration = Duration::from_secs(100 * 365 * 24 * 360
 /// The instances of one service with their nodes and checks.
 #[derive(Debug, Default, Clone)]
 pub struct ServiceView {
-    /// Sorted by node name, then service ID.
+    /// Sorted by node name in lower case, then service ID.
     pub instances: Vec<Arc<ServiceHealth>>,
 }
 
@@ -131,7 +131,8 @@ pub trait Content: Default + Clone + Send + 'static {
     fn to_snapshot(value: &Self::Value) -> Change;
 }
 
-/// Content of a service's view, by node name and service ID.
+/// Content of a service's view, by node name and service ID. The catalog ignores the case of the
+/// former.
 #[derive(Debug, Default, Clone)]
 pub struct ServiceContent(BTreeMap<(String, String), Arc<ServiceHealth>>);
 
@@ -144,13 +145,13 @@ impl Content for ServiceContent {
             return false;
         };
         for gone in change.remove {
-            self.0.remove(&(gone.node, gone.service_id));
+            self.0.remove(&(gone.node.to_lowercase(), gone.service_id));
         }
         for instance in change.upsert {
             let node = instance
                 .node
                 .as_ref()
-                .map(|n| n.name.clone())
+                .map(|n| n.name.to_lowercase())
                 .unwrap_or_default();
             let id = instance
                 .service
@@ -494,6 +495,9 @@ impl<C: Content> Machine<C> {
         // Only complete content gets here: a partial snapshot does not confirm what is served
         // meanwhile.
         self.confirmed_at = Some(now);
+        // The view of a remote node has heartbeats of its own, which a deleted node must not cost.
+        self.is_absent |=
+            C::KIND == TopicKind::Node && self.content.as_ref().is_some_and(C::is_absent);
         let was_behind = std::mem::take(&mut self.behind);
         Ok(if changed || was_behind {
             Effect::Publish
@@ -544,7 +548,7 @@ impl<C: Content> Machine<C> {
         }
     }
 
-    /// Whether the last snapshot said that the subject does not exist, so that the stream can be
+    /// Whether the stream has said that the subject does not exist, so that the stream can be
     /// closed.
     pub fn is_absent(&self) -> bool {
         self.is_absent

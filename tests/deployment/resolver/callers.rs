@@ -26,7 +26,7 @@ pub(super) fn until<T: PartialEq<E> + Debug, E: Debug>(
 }
 
 /// The IDs in a health list, each with the types of its failing checks.
-fn rows(answer: &Answer) -> Result<String, String> {
+pub(super) fn rows(answer: &Answer) -> Result<String, String> {
     let row = |row: &Value| {
         let failing = row["Checks"]
             .as_array()
@@ -62,7 +62,7 @@ fn serving(caller: &Machine, name: &str) -> Result<String, String> {
 }
 
 /// dc1 and dc2 run `db`, `lock`, which stays local, and `private`, which is not exported.
-fn start() -> (Deployment, Responder) {
+pub(super) fn start() -> (Deployment, Responder) {
     let prepare = |machine: &Machine| {
         if machine.is_server() {
             machine.edit_config("exports.json", |config| {

@@ -25,7 +25,7 @@ const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(5);
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 const CACHE: HeaderName = HeaderName::from_static("x-cache");
 /// Milliseconds since the view lost contact with its datacenter; 0 while it is connected.
-const AGE: HeaderName = HeaderName::from_static("x-causeway-view-age");
+pub(crate) const AGE: HeaderName = HeaderName::from_static("x-causeway-view-age");
 const REASON: HeaderName = HeaderName::from_static("x-causeway-reason");
 
 /// Whether the instance has these tags (in any case, as in Consul) and its node this metadata.

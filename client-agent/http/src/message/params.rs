@@ -18,7 +18,7 @@ pub(crate) fn unescape(text: &str, plus: bool) -> Option<String> {
 
 /// Query parameters, in order. As in Go, a pair with an invalid escape is dropped. Bytes that are
 /// not UTF-8 become U+FFFD, so that a damaged filter or datacenter is refused and not ignored.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, serde::Serialize)]
 pub(crate) struct Params(Vec<(String, String)>);
 
 impl Params {

@@ -9,8 +9,11 @@ pub(crate) mod in_flight;
 
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
 use causeway_proto::meta::Consistency;
 use causeway_proto::trace::Trace;
+use causeway_rpc::transfer::MAX_TRANSFER_TIME;
 
 use crate::call::Call;
 use crate::message::failure::Failure;
@@ -55,6 +58,8 @@ impl QueryKey {
             .filter(|options| !options.cached || options.meta.min_index > 0)?
             .meta;
         let wait = match meta.min_index {
+            // The read that it waits for has a timeout of its own, unless it makes progress.
+            0 if large && meta.datacenter.is_some() => MAX_TRANSFER_TIME,
             0 if large => meta.timeout.unwrap_or(CALL_TIMEOUT),
             0 => (may_share && meta.datacenter.is_none()).then_some(SHARE_TIMEOUT)?,
             _ => meta.wait?,
@@ -108,6 +113,19 @@ impl QueryKey {
             },
             oldest,
         ))
+    }
+
+    /// Names the read in a file, without revealing its token.
+    pub(crate) fn digest(&self) -> String {
+        let fields = (
+            self.endpoint,
+            &self.rest,
+            &self.params,
+            &self.token,
+            self.virtual_addresses,
+        );
+        let text = serde_json::json!(fields).to_string();
+        STANDARD_NO_PAD.encode(ring::digest::digest(&ring::digest::SHA256, text.as_bytes()))
     }
 
     pub(crate) fn token(&self) -> Option<&str> {

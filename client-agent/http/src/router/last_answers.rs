@@ -4,6 +4,7 @@
 //! Programs that follow another datacenter use blocking queries with `?stale`. They accept old data
 //! but count errors, and some exit after a few. Reads that must be current are refused at once.
 
+mod saved;
 pub(crate) mod store;
 
 use std::collections::{BTreeMap, HashMap};

@@ -4,6 +4,7 @@ mod inventory;
 pub(crate) mod resolved;
 pub(super) mod steering;
 mod streamed;
+mod variant;
 
 use std::borrow::Borrow;
 use std::sync::Arc;
@@ -119,7 +120,9 @@ pub(crate) async fn service(call: &Call<'_>) -> Result<Reply, Failure> {
         Some(resolver) => resolved::query(call, resolver, &request, options).await,
         None => {
             let selection = Selection::without_rules(&call.ctx.info.datacenter, &request)?;
-            Ok(query_target(call, &selection, options, Role::Only).await?.0)
+            Ok(query_target(call, &selection, options, Role::Only)
+                .await?
+                .reply)
         }
     }
 }
@@ -208,23 +211,59 @@ async fn instances<E: Borrow<ServiceHealth> + Sync>(
     )
 }
 
-/// Asks for the instances of a target, in the datacenter of the options. Returns the response, and
-/// whether the target can serve. That is checked only if it is [`Role::Replaceable`].
+/// The response for one target.
+struct Listing {
+    reply: Reply,
+    /// Whether the target can serve. That is checked only if it is [`Role::Replaceable`].
+    can_serve: bool,
+    /// The fingerprint of the agent's corrections, or 0.
+    corrections: u64,
+}
+
+/// The request for the instances of a target.
+fn server_request(call: &Call<'_>, selection: &Selection) -> ServiceHealthRequest {
+    let target = &selection.target;
+    ServiceHealthRequest {
+        // Consul, behind a gateway, may need the spelling of the request.
+        service: match target.id.service == selection.plan.request.service {
+            true => call.rest.clone(),
+            false => target.id.service.to_string(),
+        },
+        tags: call.params.all("tag").map(str::to_owned).collect(),
+        node_meta: target.matcher.selector().node_meta.clone(),
+        near: call.near(),
+    }
+}
+
+/// Asks for the instances of a target, in the datacenter of the options.
 async fn query_target(
     call: &Call<'_>,
     selection: &Selection,
     mut options: Options,
     role: Role<'_>,
-) -> Result<(Reply, bool), Failure> {
+) -> Result<Listing, Failure> {
     let target = &selection.target;
-    // Consul, behind a gateway, may need the spelling of the request.
-    let name = match target.id.service == selection.plan.request.service {
-        true => call.named("Missing service name")?,
-        false => &target.id.service,
-    };
-    let tags: Vec<String> = call.params.all("tag").map(str::to_owned).collect();
-    let node_meta = &target.matcher.selector().node_meta;
-    if let Some(found) = view::service(call, name, &tags, node_meta, &options).await? {
+    let name = &*target.id.service;
+    let request = server_request(call, selection);
+    let local_views = call
+        .ctx
+        .resolver
+        .as_ref()
+        .filter(|_| !options.remote())
+        .map(Resolver::views);
+    if let Some(found) = view::service(
+        call,
+        &request.service,
+        &request.tags,
+        &request.node_meta,
+        &options,
+    )
+    .await?
+    {
+        let frozen = local_views.filter(|_| found.age.is_some());
+        let is_wanted =
+            |entry: &ServiceHealth| view::matches(entry, &request.tags, &request.node_meta);
+        let corrections = frozen.map_or(0, |views| views.corrections_of(name, is_wanted));
         let reply = instances(
             call,
             selection,
@@ -233,15 +272,13 @@ async fn query_target(
             role,
         )
         .await?;
-        return Ok((view::headed(reply, &found, &options), true));
+        return Ok(Listing {
+            reply: view::headed(reply, &found, &options),
+            can_serve: true,
+            corrections,
+        });
     }
 
-    let request = ServiceHealthRequest {
-        service: name.to_owned(),
-        tags,
-        node_meta: node_meta.clone(),
-        near: call.near(),
-    };
     let (mut reply, answer) = match from_memory(call, &options, &request).await {
         Some(read) => read,
         None => match Box::pin(streamed::read(call, &mut options, request)).await? {
@@ -251,7 +288,11 @@ async fn query_target(
                     role != Role::Replaceable || found.iter().any(|entry| target.admits(entry));
                 let list = instances(call, selection, &found, (&options, true), role).await?;
                 let reply = headed(list, &answer, &options).header(BACKEND, "streaming");
-                return Ok((reply, can_serve));
+                return Ok(Listing {
+                    reply,
+                    can_serve,
+                    corrections: 0,
+                });
             }
         },
     };
@@ -265,26 +306,21 @@ async fn query_target(
     });
     let mut answer = answer;
     if let Some(mut options) = older {
-        let request = ServiceHealthRequest {
-            service: name.to_owned(),
-            tags: call.params.all("tag").map(str::to_owned).collect(),
-            node_meta: node_meta.clone(),
-            near: call.near(),
-        };
+        let request = server_request(call, selection);
         if let Ok(newer) = Box::pin(from_server(call, &mut options, request)).await {
             (reply, answer) = newer;
         }
     }
-    if let Some(resolver) = &call.ctx.resolver
-        && !answer.known_leader
-        && !options.remote()
-    {
-        resolver.views().correct(&mut reply.instances);
-    }
+    let frozen = local_views.filter(|_| !answer.known_leader);
+    let corrections = frozen.map_or(0, |views| views.correct(&mut reply.instances));
     let can_serve =
         role != Role::Replaceable || reply.instances.iter().any(|entry| target.admits(entry));
     let list = instances(call, selection, &reply.instances, (&options, true), role).await?;
-    Ok((headed(list, &answer, &options), can_serve))
+    Ok(Listing {
+        reply: headed(list, &answer, &options),
+        can_serve,
+        corrections,
+    })
 }
 
 /// The response of a server in this process, if it is as fresh as requested.

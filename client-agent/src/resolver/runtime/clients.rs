@@ -15,10 +15,10 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 use tokio_util::sync::DropGuard;
 
-use super::{Inner, Resolver};
+use super::{Inner, Resolver, Variants};
 
 /// Maximum number of tokens whose decisions are kept between requests. The least recently used one
-/// is evicted.
+/// is evicted, unless a request is using it.
 const MAX_TOKENS: usize = 256;
 /// Idle time after which the decisions and views of a token are dropped.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -60,10 +60,11 @@ impl Resolver {
         let inner = &*self.0;
         let now = Instant::now();
         let mut clients = inner.clients.0.lock();
-        if clients.len() >= MAX_TOKENS
+        while clients.len() >= MAX_TOKENS
             && !clients.contains_key(&token)
             && let Some(oldest) = clients
                 .iter()
+                .filter(|(_, client)| Arc::strong_count(&client.decisions) == 1)
                 .min_by_key(|(_, client)| client.used)
                 .map(|(token, _)| token.clone())
         {
@@ -102,6 +103,7 @@ impl Inner {
             wake: Arc::clone(&self.wake),
             dns_only_passing: Arc::clone(&self.dns_only_passing),
             clients: Clients::default(),
+            variants: Variants::default(),
             started: self.started,
             tasks: Tasks::new(),
             stop: stop.clone(),

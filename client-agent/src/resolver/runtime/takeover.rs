@@ -1,12 +1,14 @@
 //! Lets blocking queries wait for a change of the decision.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use causeway_proto::rejection::Reason;
 use tokio::time::{sleep, timeout_at};
 
 use super::{FIRST_LOOKUP_TIMEOUT, Resolver, Selection, has_instance};
 use crate::resolver::{Plan, RuleError};
-use crate::views::{LiveValue, ServiceView};
+use crate::views::{LiveValue, Lookup, ServiceView};
 
 /// Interval at which a lookup without a choice is decided again while a client waits.
 const DECISION_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -91,6 +93,20 @@ impl Resolver {
         let target = &selection.target;
         let view = self.0.cached_view(target);
         view.is_some_and(|live| live.index > index && has_instance(target, &live))
+    }
+
+    /// The datacenter of a fallback that may have instances, but whose view was refused for a limit.
+    /// With `has_waited`, a view that is still arriving counts too.
+    pub fn unread_fallback(&self, selection: &Selection, has_waited: bool) -> Option<Arc<str>> {
+        let (fallbacks, _) = selection.plan.fallbacks(&self.0.datacenters.load().list);
+        let unread = fallbacks
+            .iter()
+            .find(|one| match self.0.lookup(&one.target) {
+                Lookup::Warm(_) => false,
+                Lookup::Cold => has_waited,
+                Lookup::Failed(error) => error.reason() == Reason::Overloaded,
+            })?;
+        Some(unread.target.id.datacenter.clone())
     }
 
     async fn follow_up(&self, selection: &Selection, index: u64, deadline: Instant) {

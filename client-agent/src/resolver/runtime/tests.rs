@@ -15,12 +15,13 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status};
 
+use super::Resolver;
+use super::choices::MAX_FILTERED_CHOICES;
 use super::fake::{at, entry, plain, site, stage};
-use super::{MAX_FILTERED_CHOICES, Resolver};
 use crate::TEST_TIMEOUT;
 use crate::resolver::{Matcher, Place, Request, RuleError, Way};
 use crate::views::fake::instance;
-use crate::views::{LiveValue, Lookup, ServiceView};
+use crate::views::{Limits, LiveValue, Lookup, ServiceView, Views};
 
 #[tokio::test]
 async fn nothing_defined_stays_here() {
@@ -504,4 +505,35 @@ async fn a_drain_moves_a_service_at_once_and_leaves_the_hysteresis_of_others_alo
     assert_eq!(drain("dc2").await, "own");
     assert_eq!(drain("dc1").await, "dc2");
     assert_eq!(drain("dc3").await, "own");
+}
+
+#[tokio::test]
+async fn a_full_table_neither_evicts_the_view_of_a_decision_nor_moves_a_service() {
+    let s = stage();
+    let names: Vec<String> = (0..40).map(|n| format!("s{n}")).collect();
+    for (name, dc) in names.iter().flat_map(|name| [(name, "dc1"), (name, "dc2")]) {
+        s.fake.put(dc, instance("n1", "10.0.0.1", name, name, 80));
+    }
+    let stop = CancellationToken::new();
+    let limits = Limits {
+        views: 32,
+        ..Limits::default()
+    };
+    let views = Views::start(s.fake.channel(), "dc1".into(), limits, stop.clone());
+    let resolver = Resolver::idle(s.fake.channel(), views.clone(), stop);
+    resolver.define(&[entry("*", &["dc2"], false, "")]);
+
+    for name in names.iter().chain(&names) {
+        let selection = resolver
+            .decide(&plain(name), Instant::now() + TEST_TIMEOUT)
+            .await;
+        assert_eq!(at(&selection.unwrap()), "own", "{name}");
+        assert!(views.peek_service("dc1", "s0").is_some(), "after {name}");
+        resolver.check_invariants();
+    }
+    assert!(
+        names
+            .iter()
+            .any(|name| views.peek_service("dc1", name).is_none())
+    );
 }

@@ -129,6 +129,38 @@ impl SavedFile {
         ))
     }
 
+    /// Whether a view has a saved copy.
+    pub(in crate::views) fn has(&self, kind: TopicKind, key: &str) -> bool {
+        self.lock().saved.get(kind, key, unix_ms()).is_some()
+    }
+
+    /// Saves a response in place of a view.
+    pub(in crate::views) fn insert_response(&self, key: &str, permissions: u64, response: Vec<u8>) {
+        let mut state = self.lock();
+        if state.path.is_some() && response.len() <= MAX_BYTES / 4 {
+            state.saved.insert(SavedView {
+                kind: TopicKind::Unspecified.into(),
+                key: key.to_owned(),
+                heard_unix_ms: unix_ms(),
+                event: response,
+                permissions,
+            });
+        }
+    }
+
+    /// Such a response, with its age and its permissions.
+    pub(in crate::views) fn response(&self, key: &str) -> Option<(Vec<u8>, Duration, u64)> {
+        let state = self.lock();
+        let (saved, age) = state.saved.get(TopicKind::Unspecified, key, unix_ms())?;
+        Some((saved.event.clone(), age, saved.permissions))
+    }
+
+    /// Discards the copies that are too old to be served.
+    pub(in crate::views) fn expire(&self, max_age: Duration) {
+        let max_age = u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX);
+        self.lock().saved.evict(unix_ms().saturating_sub(max_age));
+    }
+
     /// Discards the views that the token may no longer read, so that they are gone also after a
     /// start without servers.
     pub(in crate::views) fn discard_unreadable(&self, token: &TokenState) {

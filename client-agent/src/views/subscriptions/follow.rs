@@ -19,8 +19,9 @@ use super::super::table::Slot;
 use super::super::view::{Effect, Machine, STALE_THRESHOLD, STREAM_TIMEOUT, Violation, backoff};
 use super::super::{MAX_MESSAGE_BYTES, ViewError};
 use super::outage::{MAX_RETRY_INTERVAL, Outage};
+use super::saving::save_copy;
 use super::token::recheck;
-use super::{Inner, Topic, fact_key, key, save_copy};
+use super::{Inner, Topic, fact_key, key};
 use crate::acl::TokenState;
 
 /// How long the absence of a name is cached.
@@ -168,6 +169,9 @@ pub(super) async fn run_view<C: Topic>(
         if error == ViewError::Denied {
             inner.saved.forget(C::KIND, &key);
         }
+        if is_remote && error.reason() == Reason::Overloaded {
+            crate::limits::reached("remote_views", &error.to_string());
+        }
         let is_outage =
             is_remote && matches!(error.reason(), Reason::Unreachable | Reason::Deadline);
         // If a gateway had a newer copy of this view, it may have those of the others. The same
@@ -194,15 +198,12 @@ pub(super) async fn run_view<C: Topic>(
         };
         if is_permanent {
             let whole_dc = matches!(error, ViewError::NoPath(_) | ViewError::Unreachable(_));
-            let name = if whole_dc {
-                dc.clone()
-            } else {
-                fact_key::<C>(&key)
-            };
-            inner
-                .failures
-                .lock()
-                .insert(Instant::now(), &name, error.clone(), FAILURE_TTL);
+            for name in [fact_key::<C>(&key)].iter().chain(whole_dc.then_some(&dc)) {
+                inner
+                    .failures
+                    .lock()
+                    .insert(Instant::now(), name, error.clone(), FAILURE_TTL);
+            }
             C::table(&inner).remove(&key, &slot);
             slot.fail(error);
             return;
@@ -254,6 +255,11 @@ async fn follow_stream<C: Topic>(
     outage: &mut Option<Arc<Outage>>,
 ) -> StreamEnd {
     let is_remote = dc != inner.datacenter;
+    // The list of names shows whether a datacenter answers, so it does not wait behind services.
+    let place = match C::KIND {
+        causeway_proto::view::TopicKind::ServiceNames => None,
+        _ => inner.windows.enter(dc).await,
+    };
     let takes_copies = is_remote && inner.token_state.borrow().may_read_copies();
     let meta = Meta {
         datacenter: is_remote.then(|| dc.to_owned()),
@@ -311,6 +317,7 @@ async fn follow_stream<C: Topic>(
         }
         Err(_) => return StreamEnd::Broken(ViewError::Deadline),
     };
+    drop(place);
 
     loop {
         let mut event = timeout(STALE_THRESHOLD, stream.message()).await;
@@ -337,6 +344,9 @@ async fn follow_stream<C: Topic>(
 
         let now = boot_clock::now();
         *last_event_at = Instant::now();
+        // A gateway sends empty events while the snapshot waits for its link.
+        let shows_saved_copy =
+            event.change.is_none() && machine.has_content() && slot.live().is_none();
         let effect = match machine.handle(now, event) {
             Ok(effect) => effect,
             Err(violation) => return StreamEnd::Broken(unusable(violation)),
@@ -349,7 +359,7 @@ async fn follow_stream<C: Topic>(
 
         // Before the content is published, so that readers take it for current.
         slot.view_version.record_event(now);
-        if effect == Effect::Publish {
+        if effect == Effect::Publish || shows_saved_copy {
             let state = machine.state();
             let absent = machine.is_absent();
             slot.publish(state);

@@ -5,13 +5,10 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
-use super::{Limits, Topic, Views};
+use super::{Topic, Views};
 use crate::acl::{Acls, TokenState};
 use crate::views::table::Slot;
 use crate::views::view::Machine;
-
-/// Maximum number of views of each kind for the token of a client.
-const MAX_CLIENT_VIEWS: usize = 512;
 
 impl Views {
     /// Follows the permissions of the token at this datacenter's servers, and serves only such
@@ -43,14 +40,10 @@ impl Views {
     #[must_use]
     pub(crate) fn for_token(&self, token: Option<String>, stop: CancellationToken) -> Self {
         let inner = &*self.0;
-        let limits = Limits {
-            views: inner.limits.views.min(MAX_CLIENT_VIEWS),
-            ..inner.limits.clone()
-        };
         let views = Self::new(
             inner.channel.clone(),
             inner.datacenter.clone(),
-            limits,
+            inner.limits.clone(),
             stop,
             inner.home.clone(),
         );

@@ -7,7 +7,7 @@ use causeway_agent::acl::{AclError, Permissions};
 use causeway_proto::rejection::Reason;
 use parking_lot::Mutex;
 
-use super::Answers;
+use super::{Answers, saved};
 use crate::call::{Call, view};
 use crate::message::failure::Failure;
 use crate::message::reply::{FILTERED, Reply};
@@ -48,6 +48,7 @@ impl LastAnswers {
                     Duration::ZERO
                 };
                 if let Ok(permissions) = current_permissions(call, &read, max_age).await {
+                    saved::keep(call, &read, &reply, saved::version(permissions.as_ref()));
                     answers().keep(Instant::now(), read, whole, permissions);
                 }
                 Ok(reply)
@@ -55,7 +56,9 @@ impl LastAnswers {
             Err(failure)
                 if !oldest.is_zero() && failure.reason == Some(Reason::Unreachable.as_str()) =>
             {
-                if answers().peek(&read).is_none() {
+                let is_in_memory = answers().peek(&read).is_some();
+                let saved = (!is_in_memory).then(|| saved::get(call, &read)).flatten();
+                if !is_in_memory && saved.is_none() {
                     return Err(failure);
                 }
                 let Ok(permissions) = current_permissions(call, &read, Duration::ZERO).await else {
@@ -72,7 +75,11 @@ impl LastAnswers {
                     permissions.as_ref(),
                     oldest.min(limit),
                 );
-                let (whole, age) = last.ok_or(failure)?;
+                let saved = saved.and_then(|(whole, age, version)| {
+                    let may_read = version == saved::version(permissions.as_ref());
+                    (may_read && age <= oldest.min(limit)).then_some((whole, age))
+                });
+                let (whole, age) = last.or(saved).ok_or(failure)?;
                 let stored = view::aged(whole.into(), age);
                 let read_at = (stored.index().unwrap_or_default(), age);
                 let permissions = permissions.as_ref();
@@ -89,7 +96,15 @@ impl LastAnswers {
                 let is_filtered = stored.headers.contains_key(FILTERED);
                 Ok(newer.map_or(stored, |reply| reply.filtered(is_filtered)))
             }
-            refused => refused,
+            Err(failure) => {
+                // A later outage must not bring back what the other datacenter has refused.
+                let lasting = [Reason::Denied, Reason::NoPath].map(|reason| Some(reason.as_str()));
+                if lasting.contains(&failure.reason) {
+                    answers().remove(&read);
+                    saved::forget(call, &read);
+                }
+                Err(failure)
+            }
         }
     }
 }

@@ -12,7 +12,8 @@ use causeway_proto::catalog::{Check, ServiceHealth};
 use causeway_proto::meta::Consistency;
 use serde_json::Value;
 
-use super::{Role, query_target};
+use super::streamed::MIN_WAIT;
+use super::{Listing, Role, query_target};
 use crate::call::Call;
 use crate::message::failure::Failure;
 use crate::message::params::Options;
@@ -54,18 +55,22 @@ pub(super) fn bypassed(instance: &ServiceHealth, target: &TargetId) -> ServiceHe
 }
 
 /// Lists the instances of the target, and then the local ones. Returns the list with the target's
-/// index, whether the target can serve, and the local index. The client gets the sum of both
+/// index, and the local index. The client gets the sum of both
 /// indexes, so a blocking query returns when either part changes.
 pub(super) async fn query(
     call: &Call<'_>,
     selection: &Selection,
     options: Options,
-) -> Result<(Reply, bool, u64), Failure> {
+) -> Result<(Listing, u64), Failure> {
     let known = options.meta.min_index;
     let after = |index| {
         let mut options = options.clone();
         options.meta.min_index = index;
         options.cached &= known == 0;
+        // A blocking query that is due at once takes its instances from a view.
+        if known > 0 && index == 0 {
+            (options.meta.min_index, options.meta.wait) = (1, Some(MIN_WAIT));
+        }
         options
     };
     let first = selection.with_target(&selection.plan.first);
@@ -101,7 +106,7 @@ pub(super) async fn query(
             Role::Bypassed(&selection.target.id),
         ))
     };
-    let index = |part: &(Reply, bool)| part.0.index().unwrap_or(1);
+    let index = |part: &Listing| part.reply.index().unwrap_or(1);
 
     let (mut target, mut local) = tokio::try_join!(read_target(0), read_local(0))?;
     if known > 0 && index(&target).saturating_add(index(&local)) <= known {
@@ -124,18 +129,18 @@ pub(super) async fn query(
         ]
         .map(Value::to_string)
     };
-    let mut rows = rows_of(&target.0)?;
+    let mut rows = rows_of(&target.reply)?;
     let listed: HashSet<_> = rows.iter().map(key).collect();
     rows.extend(
-        rows_of(&local.0)?
+        rows_of(&local.reply)?
             .into_iter()
             .filter(|row| !listed.contains(&key(row))),
     );
 
-    let (mut reply, can_serve) = target;
-    reply.body = call.json(&rows)?.body;
-    if let Some(filtered) = local.0.headers.get(FILTERED) {
-        reply.headers.insert(FILTERED, filtered.clone());
+    target.corrections = local.corrections;
+    target.reply.body = call.json(&rows)?.body;
+    if let Some(filtered) = local.reply.headers.get(FILTERED) {
+        target.reply.headers.insert(FILTERED, filtered.clone());
     }
-    Ok((reply, can_serve, index(&local)))
+    Ok((target, index(&local)))
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_agent::acl::Permissions;
-use causeway_agent::resolver::runtime::{ClientResolver, Resolver, Selection};
+use causeway_agent::resolver::runtime::{ClientResolver, Resolver, Selection, Variant};
 use causeway_agent::resolver::{Place, Request};
 use causeway_proto::access::Access;
 use causeway_proto::meta::{Consistency, MAX_WAIT};
@@ -13,7 +13,7 @@ use causeway_proto::rejection::Reason;
 use http::HeaderName;
 
 use super::steering::for_client;
-use super::{Role, instances, inventory, query_target};
+use super::{Role, instances, inventory, query_target, variant};
 use crate::call::{Call, view};
 use crate::message::failure::Failure;
 use crate::message::params::Options;
@@ -29,6 +29,8 @@ const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(30);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of failovers during one request.
 const MAX_FAILOVERS: usize = 8;
+/// About as many steps as a query takes. They cost microseconds on an idle agent.
+const YIELDS_PER_TURN: usize = 8;
 /// The datacenter that answered, for services that can fail over.
 const DATACENTER: HeaderName = HeaderName::from_static("x-causeway-datacenter");
 
@@ -39,6 +41,8 @@ pub(crate) enum Concerns<'a> {
     Service(&'a str),
     /// Those of any service. The caller removes the services that the client must not see.
     AllServices,
+    /// Those to which a drain may move the client.
+    Destinations,
     /// Some that the client may not be allowed to see.
     Hidden,
 }
@@ -63,6 +67,11 @@ pub(crate) async fn client_resolver(
             identity.authorizer.service(name, Access::Read) && resolver.sees_all_of(Some(name))
         }
         Concerns::AllServices => resolver.sees_all_of(None),
+        Concerns::Destinations => {
+            let permissions = acls.permissions(token.as_deref(), Duration::MAX).await;
+            resolver.sees_all_of(None)
+                && permissions.is_ok_and(|all| all.read_every_instance(resolver.datacenter()))
+        }
         Concerns::Hidden => false,
     };
     (!can_share).then(|| resolver.for_token(token))
@@ -145,6 +154,16 @@ async fn await_rules(
     }
 }
 
+/// Lets woken queries continue one at a time, behind all other work. A drain wakes thousands, which
+/// would together delay the heartbeats of views until those count as broken.
+async fn take_turn() {
+    static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let _turn = TURN.lock().await;
+    for _ in 0..YIELDS_PER_TURN {
+        tokio::task::yield_now().await;
+    }
+}
+
 /// Asks the target that currently answers a request. A blocking query returns when that changes.
 pub(super) async fn query(
     call: &Call<'_>,
@@ -180,17 +199,27 @@ pub(super) async fn query(
         // A healthy datacenter must not be left for one in which this client sees nothing. A drain
         // may begin while the client waits.
         if own.is_none() && selection.plan.is_steered() {
-            own = Box::pin(client_resolver(call, shared, Concerns::Hidden)).await;
+            own = Box::pin(client_resolver(call, shared, Concerns::Destinations)).await;
             if let Some(own) = &own {
                 selection = own.decide(request, deadline()).await?;
             }
         }
         let resolver: &Resolver = own.as_deref().map_or(shared, |own| own);
         let decide = || resolver.decide(request, deadline());
-        selection = for_client(call, resolver, selection).await;
+        let decided = selection;
+        selection = for_client(call, resolver, decided.clone()).await;
+        let key = || variant::key(call, &options);
+        let own_target = (selection.target.id != decided.target.id).then_some(&selection.target.id);
+        let last = shared
+            .variants()
+            .update(key, |variant| variant.target = own_target.cloned());
+        let turn_of = |(variant, changes): &(Variant, u64)| {
+            let is_needed = selection.is_diverted() || has_turn || variant.corrections != 0;
+            is_needed.then(|| selection.turn() + changes)
+        };
 
         let blocking = options.meta.min_index > 0;
-        let turn = (selection.is_diverted() || has_turn).then(|| selection.turn());
+        let turn = turn_of(&last);
         // There is no count while no datacenter has the service.
         let may_move =
             selection.plan.can_fail_over() && (selection.change_count.is_some() || min_index > 0);
@@ -206,46 +235,74 @@ pub(super) async fn query(
             } else {
                 Role::Only
             };
-            let (reply, can_serve) = query_target(call, &selection, there, role).await?;
-            Ok((reply, can_serve, 0))
+            Ok((query_target(call, &selection, there, role).await?, 0))
         };
         let reply = tokio::select! {
             reply = read => Some(reply),
             () = resolver.wait_for_change(&selection), if blocking => None,
+            () = variant::until_steered_elsewhere(call, resolver, &decided, &selection), if blocking => None,
+            () = variant::until_corrected(call, shared.views(), &selection, &options, &last.0), if blocking => None,
         };
         let Some(reply) = reply else {
+            take_turn().await;
             selection = decide().await?;
             options.meta.min_index = 0;
             continue;
         };
 
+        let corrections = reply
+            .as_ref()
+            .map_or(last.0.corrections, |(listing, _)| listing.corrections);
+        let turn = turn_of(
+            &shared
+                .variants()
+                .update(key, |variant| variant.corrections = corrections),
+        );
         let gone_at = match &reply {
-            Ok((reply, false, _)) => Some(reply.index().unwrap_or_default()),
+            Ok((listing, _)) if !listing.can_serve => {
+                Some(listing.reply.index().unwrap_or_default())
+            }
             _ => None,
         };
+        let settle_by = end.max(resolver.deadline(SETTLE_TIMEOUT));
         let next = match gone_at {
             Some(index) => {
-                let deadline = end.max(resolver.deadline(SETTLE_TIMEOUT));
                 // Boxed to keep the future small: few requests wait for it.
-                Box::pin(resolver.settle(&selection, index, deadline)).await?
+                Box::pin(resolver.settle(&selection, index, settle_by)).await?
             }
             None if selection.change_count.is_some() => decide().await?,
             None if turn.is_some() => selection.clone(),
-            None => return reply.map(|(reply, ..)| reply),
+            None => return reply.map(|(listing, _)| listing.reply),
         };
-        let next = for_client(call, resolver, next).await;
+        let target = for_client(call, resolver, next.clone()).await.target;
 
-        if next.change_count.is_some() && next.target.id != selection.target.id {
+        if next.change_count.is_some() && target.id != selection.target.id {
             selection = next;
             options.meta.min_index = 0;
             continue;
         }
         if blocking && gone_at.is_some_and(|index| resolver.is_back(&selection, index)) {
+            selection = decided;
             options.meta.min_index = 0;
             continue;
         }
 
-        let (mut reply, _, local_index) = reply?;
+        let (listing, local_index) = reply?;
+        if !listing.can_serve
+            && next.change_count.is_some()
+            && let Some(datacenter) = resolver.unread_fallback(
+                &next,
+                blocking && resolver.deadline(Duration::ZERO) >= settle_by,
+            )
+        {
+            return Err(Failure::of(
+                Reason::Overloaded,
+                format!(
+                    "the service has no suitable instance here, and those of {datacenter} are not known yet; retry"
+                ),
+            ));
+        }
+        let mut reply = listing.reply;
         if let Some(turn) = turn {
             if has_turn && min_index >> INDEX_BITS > turn_bits(turn) {
                 // The index is from another agent, or from before a restart. A client that keeps its
@@ -303,7 +360,9 @@ pub(crate) async fn from_newer_view(
     .await;
     let mut reply = view::headed(list.ok()?, &found, &there);
     if selection.is_diverted() || index >> INDEX_BITS > 0 {
-        reply = outer_index(reply, 0, selection.turn());
+        let key = || variant::key(call, &options);
+        let (_, changes) = call.ctx.resolver.as_ref()?.variants().update(key, |_| {});
+        reply = outer_index(reply, 0, selection.turn() + changes);
     }
     if selection.change_count.is_some() {
         reply = reply.header(DATACENTER, datacenter);

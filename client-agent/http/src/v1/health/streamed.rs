@@ -22,7 +22,7 @@ use crate::message::params::Options;
 /// Timeout for a view to reach the server's index.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The shortest wait of a blocking query; zero would mean the default.
-const MIN_WAIT: Duration = Duration::from_millis(1);
+pub(super) const MIN_WAIT: Duration = Duration::from_millis(1);
 
 /// The instances of a response, by where they come from.
 pub(super) enum Instances {
@@ -137,10 +137,9 @@ async fn with_view(
     }
 }
 
-/// The requested instances in the order of the servers, which ignores the case of node names.
+/// The requested instances.
 fn select(service: &ServiceView, request: &ServiceHealthRequest) -> Vec<Arc<ServiceHealth>> {
     let mut instances = service.instances.clone();
     instances.retain(|entry| view::matches(entry, &request.tags, &request.node_meta));
-    instances.sort_by_cached_key(|entry| entry.node.as_ref().map(|node| node.name.to_lowercase()));
     instances
 }

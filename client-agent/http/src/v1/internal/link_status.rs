@@ -153,9 +153,9 @@ pub(crate) async fn query_gateway(
         .filter(|_| datacenter.is_none())
         .map(|port| port.directory());
     let channel = gateway.unwrap_or_else(|| call.channel());
-    let pending = current(&mut options, |meta| {
+    let pending = current(&channel, &mut options, |channel, meta| {
         let mut client =
-            DirectoryClient::new(channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+            DirectoryClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
         let request = meta.request(DirectoryRequest {
             links: true,
             changes,

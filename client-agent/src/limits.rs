@@ -1,0 +1,27 @@
+//! Tells the operator that a limit has kept this agent from following a service.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "reads the clock to limit its log"
+)]
+
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Counts a limit that was reached, and logs it once a minute.
+pub fn reached(limit: &'static str, detail: &str) {
+    static LOGGED: Mutex<Vec<(&str, Instant)>> = Mutex::new(Vec::new());
+    metrics::counter!("causeway_agent_limit_reached_total", "limit" => limit).increment(1);
+    let mut logged = LOGGED.lock();
+    logged.retain(|(_, at)| at.elapsed() < LOG_INTERVAL);
+    if logged.iter().all(|(other, _)| *other != limit) {
+        logged.push((limit, Instant::now()));
+        tracing::warn!(
+            limit,
+            detail,
+            "a limit on lookups was reached; logged once a minute"
+        );
+    }
+}
