@@ -90,10 +90,10 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// as long if the datacenter answers lookups. A periodic refresh may take five times as long.
 const EXPORTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of remote names to listen for.
-const MAX_HOSTS: usize = 4096;
+const MAX_HOSTS: usize = 8192;
 /// Maximum number of selections by tag, filter or subset besides them. Clients can make these up,
 /// so one that is not in use makes room for a new one.
-const MAX_SELECTIONS: usize = 1024;
+const MAX_SELECTIONS: usize = 8192;
 /// Maximum number of concurrent connections in all.
 const MAX_FLOWS: usize = 20_000;
 /// Maximum number of concurrent connections to one service or node.
@@ -279,6 +279,32 @@ impl Inner {
         if published.len() != before.len() || !published.iter().all(same) {
             self.published.store(Arc::new(published));
             self.view_version.invalidate();
+        }
+    }
+
+    /// As [`Inner::publish`] after a change of one name, without the cost of all others. There are
+    /// `expected` names unless one has made room for it.
+    fn publish_name(&self, state: &State, host: &Host, expected: usize) {
+        let mut published = NameTable::clone(&self.published.load());
+        let names = published
+            .get_mut(&host.datacenter)
+            .filter(|_| state.hosts.len() == expected);
+        let (Some(names), Some(remote)) = (names, state.hosts.get(host)) else {
+            return self.publish(state);
+        };
+        match remote.life.published() {
+            decided if decided == names.hosts.get(host) => {}
+            Some(decided) if remote.life.is_advertised() || !names.was_tunnelled => {
+                *names = Arc::new(DatacenterNames {
+                    exports: names.exports.clone(),
+                    was_tunnelled: remote.life.is_advertised(),
+                    hosts: names.hosts.update(host.clone(), decided.clone()),
+                    was_queried: AtomicBool::new(true),
+                });
+                self.published.store(Arc::new(published));
+                self.view_version.invalidate();
+            }
+            _ => self.publish(state),
         }
     }
 

@@ -1,11 +1,13 @@
-//! Limits the selections that the calling agent listens for. Clients can make them up, so one that
-//! is not in use expires, and makes room for a new one before that.
+//! Limits the names that the calling agent listens for. Clients can make selections up, so one that
+//! is not in use expires, and makes room for a new one before that. So does any other name once it
+//! no longer exists.
 
+use causeway_agent::limits;
 use tokio::time::Instant;
 
-use super::life::Aged;
+use super::life::{Aged, IDLE_TIMEOUT};
 use super::name::Name;
-use super::{MAX_HOSTS, MAX_SELECTIONS, State};
+use super::{MAX_HOSTS, MAX_SELECTIONS, REFRESH_INTERVAL, State};
 use crate::carrier::limits::{FileBudget, FileUse, OutOfFiles};
 use crate::host::Host;
 
@@ -25,31 +27,62 @@ impl State {
         idle
     }
 
+    /// The nodes and plain names that no longer exist, and have no open connections.
+    fn gone(&self) -> impl Iterator<Item = (&Host, &Name)> {
+        self.hosts.iter().filter(|(host, remote)| {
+            host.scope.is_none() && remote.gone_since.is_some() && remote.metrics.read().open == 0
+        })
+    }
+
+    /// Drops those of them whose addresses no program can still expect. `is_listed`: whether the
+    /// catalog has a node without services. Returns whether there were any.
+    pub(super) fn expire_gone(&mut self, now: Instant, is_listed: impl Fn(&Host) -> bool) -> bool {
+        let has_expired = |(host, remote): &(&Host, &Name)| {
+            let timeout = match remote.life.is_advertised() {
+                true => IDLE_TIMEOUT,
+                false => REFRESH_INTERVAL,
+            };
+            remote
+                .gone_since
+                .is_some_and(|since| now >= since + timeout)
+                && !is_listed(host)
+        };
+        let expired: Vec<Host> = self
+            .gone()
+            .filter(has_expired)
+            .map(|(host, _)| host.clone())
+            .collect();
+        expired.iter().for_each(|host| self.forget(host));
+        !expired.is_empty()
+    }
+
     /// Closes the listeners of a name, and frees its address and its files.
     fn forget(&mut self, host: &Host) {
         let Some(remote) = self.hosts.remove(host) else {
             return;
         };
-        tracing::debug!(%host, "stopped listening for a selection that is not in use");
+        tracing::debug!(%host, "stopped listening for a name that is not in use");
         for stop in remote.tcp.open.values().chain(remote.udp.open.values()) {
             stop.cancel();
         }
         self.claims.release(remote.address, host);
     }
 
-    /// Whether there is room for a new name. A selection that is not in use may be dropped for it.
+    /// Whether there is room for a new name. One that is not in use may be dropped for it.
     pub(super) fn make_room(&mut self, host: &Host) -> bool {
         let is_alike = |other: &&Host| other.scope.is_some() == host.scope.is_some();
         let alike = self.hosts.keys().filter(is_alike).count();
-        if host.scope.is_none() {
-            return alike < MAX_HOSTS;
-        }
-        if alike < MAX_SELECTIONS {
-            return true;
-        }
-
-        let idle = self.idle_selections(|_| true);
-        let Some(oldest) = idle.first().map(|(other, _)| Host::clone(other)) else {
+        let oldest = match host.scope {
+            None if alike < MAX_HOSTS => return true,
+            Some(_) if alike < MAX_SELECTIONS => return true,
+            None => self.gone().min_by_key(|(_, remote)| remote.gone_since),
+            Some(_) => self.idle_selections(|_| true).first().copied(),
+        };
+        limits::reached(
+            "names",
+            "this agent listens for too many names; unused ones make room",
+        );
+        let Some(oldest) = oldest.map(|(other, _)| other.clone()) else {
             return false;
         };
         self.forget(&oldest);
@@ -86,6 +119,10 @@ impl State {
     /// Drops idle selections that hold this number of files. Returns `false`, and drops none, if
     /// they hold fewer.
     fn free_files(&mut self, mut missing: usize) -> bool {
+        limits::reached(
+            "files",
+            "listeners have used up their files; raise LimitNOFILE, or run `causeway reach enable`",
+        );
         let mut dropped = Vec::new();
         for (host, remote) in self.idle_selections(|remote| !remote.files.is_empty()) {
             if missing == 0 {

@@ -12,7 +12,7 @@
 //!
 //! Only selections (names with a tag, filter or subset) age, since clients can make them up.
 //! [`super::eviction`] may also forget one in any phase to make room, unless it has a connection.
-//! Nodes and the plain names of services are never forgotten.
+//! Nodes and the plain names of services are forgotten only once they no longer exist.
 //!
 //! # Invariants
 //!

@@ -264,6 +264,7 @@ impl Inner {
         {
             let mut state = self.state.lock();
             let is_new = !state.hosts.contains_key(host);
+            let expected = state.hosts.len() + usize::from(is_new);
             if is_new && !state.make_room(host) {
                 return false;
             }
@@ -271,19 +272,22 @@ impl Inner {
                 .hosts
                 .entry(host.clone())
                 .or_insert_with(|| Name::new(host, Instant::now()));
-            if registered.is_some() {
+            if let Some(services) = &registered {
+                remote.read_at = Instant::now();
+                remote.set_exists(!services.is_empty(), remote.read_at);
                 remote.registered = registered;
             }
             // A selection may have been dropped for a new one, and must not be given out any more.
             if remote.life.renew(Instant::now()) || is_new {
-                self.publish(&state);
+                self.publish_name(&state, host, expected);
             }
         }
 
         self.evaluate(host);
         let mut state = self.state.lock();
+        let expected = state.hosts.len();
         if self.reconcile(&mut state, host, &(self.parts.local_ports)()) {
-            self.publish(&state);
+            self.publish_name(&state, host, expected);
         }
         true
     }

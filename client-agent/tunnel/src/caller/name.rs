@@ -58,6 +58,10 @@ pub(super) struct Name {
     pub(super) address: Ipv4Addr,
     pub(super) life: Life,
     pub(super) metrics: Arc<Metrics>,
+    /// Since when its datacenter has had no instance for it, healthy or not.
+    pub(super) gone_since: Option<Instant>,
+    /// When the services of a node were last read.
+    pub(super) read_at: Instant,
 
     /// The instances behind a service's name; `None` for a node.
     pub(super) selected: Option<Arc<Selected>>,
@@ -87,6 +91,8 @@ impl Name {
             life: Life::new(now),
             metrics: Arc::new(Metrics::new(Side::Caller, host)),
             selected: (host.kind == Kind::Service).then(|| Arc::new(Selected::new(host))),
+            gone_since: None,
+            read_at: now,
             registered: None,
             tcp: Listening::default(),
             udp: Listening::default(),
@@ -97,6 +103,11 @@ impl Name {
             exception: None,
             obstacle: None,
         }
+    }
+
+    /// Records whether its datacenter has an instance for it.
+    pub(super) fn set_exists(&mut self, exists: bool, now: Instant) {
+        self.gone_since = (!exists).then(|| self.gone_since.unwrap_or(now));
     }
 
     /// The answer that its ports allow now. `is_redirected`: the firewall rule serves them.

@@ -75,7 +75,7 @@ pub(super) struct DatacenterNames {
     pub(super) exports: Option<Arc<Exports>>,
     /// Whether programs have had virtual addresses for it, in this run or an earlier one.
     pub(super) was_tunnelled: bool,
-    pub(super) hosts: HashMap<Host, Decided>,
+    pub(super) hosts: imbl::HashMap<Host, Decided>,
     /// Whether a name of the datacenter was looked up since the last check.
     pub(super) was_queried: AtomicBool,
 }

@@ -111,8 +111,10 @@ impl Inner {
         let Some(known) = state.datacenters.get_mut(datacenter) else {
             return;
         };
-        known.was_asked = true;
+        // Thousands of lookups may time out together, and publishing copies all names.
+        let mut has_changed = !std::mem::replace(&mut known.was_asked, true);
         if let Some(exports) = exports {
+            has_changed |= known.exports.as_deref() != Some(&exports);
             known.exports = Some(Arc::new(exports));
         }
         let is_empty = known
@@ -133,6 +135,8 @@ impl Inner {
             ),
         };
         known.refresh_at = Instant::now() + interval;
-        self.publish(&state);
+        if has_changed {
+            self.publish(&state);
+        }
     }
 }

@@ -733,3 +733,33 @@ async fn a_refused_stream_repeats_its_error() {
         assert!(format!("{error:?}").contains("it was removed"));
     }
 }
+
+#[tokio::test]
+async fn nodes_that_no_longer_exist_cost_few_requests_and_make_room() {
+    let parts = TunnelParts {
+        views: no_rules().views().clone(),
+        channel: Fake::new().channel(),
+        gateways: Arc::new(Vec::new),
+        node: "app-1".to_owned(),
+        routed: Vec::new(),
+        listeners: Vec::new(),
+        names_file: None,
+        resolver: no_rules(),
+        files: FileBudget::new(1000),
+        local_ports: Arc::new(LocalPorts::new),
+    };
+    let Tunnel(caller) = Tunnel::start(parts, CancellationToken::new());
+    let node = |number: usize| Host::new("dc2", Kind::Node, &format!("n{number}"));
+    let db = || Some(vec![("db".into(), vec![5432])]);
+    for host in (0..MAX_HOSTS).map(node) {
+        let mut name = super::name::Name::new(&host, Instant::now());
+        name.registered = db();
+        caller.state.lock().hosts.insert(host, name);
+    }
+    assert!(!caller.listen(&node(MAX_HOSTS), db()), "all of them exist");
+
+    (0..400).for_each(|number| assert!(caller.listen(&node(number), Some(Vec::new()))));
+    assert_eq!(caller.names_to_refresh("dc2").len(), 34);
+    assert!(caller.listen(&node(MAX_HOSTS), db()));
+    assert!(!caller.state.lock().hosts.contains_key(&node(0)));
+}

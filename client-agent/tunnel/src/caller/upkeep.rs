@@ -23,6 +23,10 @@ use crate::host::{Host, Kind};
 
 /// Maximum number of concurrent requests about names of one datacenter.
 const MAX_CONCURRENT_REFRESHES: usize = 16;
+/// The number of known nodes whose services one refresh reads, so that the cost on the link is the
+/// same for any number of them. Those that no longer exist may return, and have their own share.
+const NODES_PER_REFRESH: usize = 32;
+const GONE_NODES_PER_REFRESH: usize = 2;
 
 impl Tunnel {
     /// Starts with the names from the last run. Call it inside the runtime for the flows.
@@ -79,6 +83,7 @@ impl Inner {
                     (self.parts.local_ports)()
                 };
                 let mut has_changed = state.expire_selections(now);
+                has_changed |= state.expire_gone(now, |host| self.is_listed(host));
                 for host in &hosts {
                     has_changed |= self.reconcile(&mut state, host, &local);
                 }
@@ -119,17 +124,41 @@ impl Inner {
         }
     }
 
+    /// Whether a name is that of a node which programs look up, and which the catalog has.
+    fn is_listed(&self, host: &Host) -> bool {
+        host.kind == Kind::Node && self.parts.views.shows_node(&host.datacenter, &host.name)
+    }
+
+    /// All services of a datacenter, and those of its nodes whose turn it is.
+    pub(super) fn names_to_refresh(&self, datacenter: &str) -> Vec<Host> {
+        let state = self.state.lock();
+        let (mut due, mut nodes, mut gone) = (Vec::new(), Vec::new(), Vec::new());
+        for (host, remote) in state
+            .hosts
+            .iter()
+            .filter(|(host, _)| host.datacenter == datacenter)
+        {
+            match (&remote.registered, remote.gone_since) {
+                (None, _) => due.push(host),
+                // The longer a node is gone, the longer it waits for its next turn.
+                (Some(_), Some(since)) if !self.is_listed(host) => {
+                    gone.push((remote.read_at + (remote.read_at - since) / 4, host));
+                }
+                (Some(_), _) => nodes.push((remote.read_at, host)),
+            }
+        }
+        let mut hosts = Vec::new();
+        for (mut waiting, share) in [(gone, GONE_NODES_PER_REFRESH), (nodes, NODES_PER_REFRESH)] {
+            waiting.sort_by_key(|(turn, _)| *turn);
+            hosts.extend(waiting.into_iter().take(share).map(|(_, host)| host));
+        }
+        hosts.into_iter().chain(due).cloned().collect()
+    }
+
     /// Reads a datacenter's exports again, and the services of its nodes, which no view follows.
     async fn refresh(self: &Arc<Self>, datacenter: &str) {
         self.read_exports(datacenter, true).await;
-        let hosts: Vec<Host> = self
-            .state
-            .lock()
-            .hosts
-            .keys()
-            .filter(|host| host.datacenter == datacenter)
-            .cloned()
-            .collect();
+        let hosts = self.names_to_refresh(datacenter);
         let deadline = std::time::Instant::now() + EXPORTS_TIMEOUT * 2;
         let refreshes = futures::stream::iter(hosts).for_each_concurrent(
             MAX_CONCURRENT_REFRESHES,
@@ -138,11 +167,14 @@ impl Inner {
                     Some(selected) => {
                         // Reopens a lost view. The next reconciliation uses its content.
                         let service = selected.planned(&self.parts.resolver).service.clone();
-                        let _ = self
-                            .parts
-                            .views
+                        let views = &self.parts.views;
+                        if let Ok(live) = views
                             .live_service(&host.datacenter, &service, deadline)
-                            .await;
+                            .await
+                            && let Some(remote) = self.state.lock().hosts.get_mut(&host)
+                        {
+                            remote.set_exists(!live.value.instances.is_empty(), Instant::now());
+                        }
                     }
                     None if host.kind == Kind::Node => {
                         if let Some(registered) = self.registered_services(&host, deadline).await {
