@@ -3,7 +3,7 @@
 //! measures the time, and the simulation of gossip has larger pools.
 //!
 //! ```text
-//! MINUTES=60 cargo test -p causeway --test cluster -- failure_detection --nocapture      an hour without a false failure; short in `cargo test`
+//! MINUTES=60 cargo test --test cluster -- failure_detection --nocapture      an hour without a false failure; short in `.ci/system`
 //! ```
 
 use std::time::{Duration, Instant};

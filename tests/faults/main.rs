@@ -2,7 +2,7 @@
 //! the responses to their clients are judged. Prints its seed.
 //!
 //! ```text
-//! cargo test --test faults                                           short, as part of `cargo test`
+//! cargo test --test faults                                           short, as part of `.ci/system`
 //! LENGTH=10m cargo test --test faults -- linear --ignored --nocapture          long; SEED=n, SERVERS=5, FAULTS=Pause,Cut
 //! LENGTH=1000 cargo test --test faults -- crash --nocapture          so many rounds of crashes
 //! LENGTH=10m cargo test --test faults -- half_cut --ignored --nocapture        a follower that is cut off one way, for so long

@@ -1,7 +1,7 @@
 //! Gateways link the datacenters of a federation.
 //!
 //! Gateways of different datacenters hold QUIC connections with mutual TLS, or TLS over TCP where
-//! UDP is blocked. A call crosses as one stream and is not decoded. Either datacenter can call the
+//! UDP is blocked. A call crosses as one stream and is not decoded (except the outline of views). Either datacenter can call the
 //! other, whichever end dialled. [`Gateway::channel`] takes calls for other datacenters; their
 //! calls go to the channel of [`Dependencies::servers`].
 //!

@@ -49,7 +49,8 @@
 //! gateway the last datacenters do. An agent that has never had rules lets lookups wait and then
 //! fail, since any answer could include instances that a subset excludes. A view that cannot be
 //! read counts as a target without instances, and is opened again. But the serving target stays
-//! while its view is only missing, or refused for a limit. A view may lag behind a server's
+//! while its view is only missing, or refused for a limit; see [`MAX_VIEW_WAIT`].
+//! A view may lag behind a server's
 //! response; [`Resolver::settle`] waits for it, so that a client does not get an empty answer while
 //! another target is about to take over.
 #![allow(
@@ -103,7 +104,7 @@ use crate::resolver::{
 };
 use crate::views::{LiveValue, Lookup, ServiceView, ViewError, ViewPin, ViewVersion, Views};
 
-/// Interval at which idle choices are re-evaluated, and so the maximum delay of a reported change.
+/// Interval at which idle choices are re-evaluated, and so the usual delay of a reported change.
 const REEVALUATE_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout of a call, on top of the time for which it blocks.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -981,7 +982,9 @@ impl Inner {
                 }
                 Lookup::Failed(_) => return None,
             };
-            can_wait |= target.id == choice.plan.first.id && has_instance(target, &live);
+            can_wait |= last.split.is_none()
+                && target.id == choice.plan.first.id
+                && has_instance(target, &live);
             if self.views.is_frozen(&target.id.datacenter, &live) {
                 recheck = Some(now + REEVALUATE_INTERVAL);
             }
@@ -1078,7 +1081,7 @@ impl Inner {
             Lookup::Warm(_) => false,
             Lookup::Cold => may_arrive(),
             Lookup::Failed(ViewError::Deadline) => is_here && may_arrive(),
-            Lookup::Failed(error) => error.reason() == Reason::Overloaded,
+            Lookup::Failed(error) => error.reason() == Reason::Overloaded && may_arrive(),
         }
     }
 

@@ -95,18 +95,19 @@ impl Resolver {
         view.is_some_and(|live| live.index > index && has_instance(target, &live))
     }
 
-    /// The datacenter of a fallback that may have instances, but whose view was refused for a limit.
-    /// With `has_waited`, a view that is still arriving counts too.
-    pub fn unread_fallback(&self, selection: &Selection, has_waited: bool) -> Option<Arc<str>> {
-        let (fallbacks, _) = selection.plan.fallbacks(&self.0.datacenters.load().list);
-        let unread = fallbacks
-            .iter()
-            .find(|one| match self.0.lookup(&one.target) {
-                Lookup::Warm(_) => false,
-                Lookup::Cold => has_waited,
-                Lookup::Failed(error) => error.reason() == Reason::Overloaded,
-            })?;
-        Some(unread.target.id.datacenter.clone())
+    /// The datacenter of a fallback that may have instances, but cannot take over yet: a view is
+    /// still arriving, or was refused for a limit.
+    pub fn unread_fallback(&self, selection: &Selection) -> Option<Arc<str>> {
+        let inner = &*self.0;
+        let (fallbacks, _) = selection.plan.fallbacks(&inner.datacenters.load().list);
+        let is_held = inner.cached_view(&selection.target).is_none();
+        let mut targets = fallbacks.iter().map(|one| &one.target);
+        let unread = targets.find(|target| match inner.lookup(target) {
+            Lookup::Warm(live) => is_held && has_instance(target, &live),
+            Lookup::Cold => inner.views.hears(&target.id.datacenter),
+            Lookup::Failed(error) => error.reason() == Reason::Overloaded,
+        })?;
+        Some(unread.id.datacenter.clone())
     }
 
     async fn follow_up(&self, selection: &Selection, index: u64, deadline: Instant) {

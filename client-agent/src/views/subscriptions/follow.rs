@@ -258,6 +258,8 @@ async fn follow_stream<C: Topic>(
     // The list of names shows whether a datacenter answers, so it does not wait behind services.
     let place = match C::KIND {
         causeway_proto::view::TopicKind::ServiceNames => None,
+        // A saved copy is served only after its first attempt.
+        _ if machine.has_content() && slot.live().is_none() => None,
         _ => inner.windows.enter(dc).await,
     };
     let takes_copies = is_remote && inner.token_state.borrow().may_read_copies();

@@ -1,7 +1,7 @@
 //! Decides when and how to synchronise the directory with a peer: on a new link, and when the
 //! digests in its probes differ from ours (anti-entropy).
 //!
-//! A gateway sends an inventory, which the peer answers with the records that it lacks, and with its
+//! A gateway sends an inventory, which the peer answers with the missing records, and with its
 //! own inventory if it lacks some itself. Digests also differ while updates wait in the queue of a
 //! thin line, which whole directories would keep full. Only a new gateway of a small federation gets
 //! the whole directory at once. Gateways of release 0.2.0 ignore inventories, and are sent the whole

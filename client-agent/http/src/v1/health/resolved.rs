@@ -221,8 +221,10 @@ pub(super) async fn query(
         let blocking = options.meta.min_index > 0;
         let turn = turn_of(&last);
         // There is no count while no datacenter has the service.
-        let may_move =
-            selection.plan.can_fail_over() && (selection.change_count.is_some() || min_index > 0);
+        let may_move = selection.plan.can_fail_over()
+            && (selection.change_count.is_some()
+                || min_index > 0
+                || resolver.unread_fallback(&selection).is_some());
         let there = options_for(call, &options, &selection, turn);
 
         let read = async {
@@ -264,11 +266,11 @@ pub(super) async fn query(
             }
             _ => None,
         };
-        let settle_by = end.max(resolver.deadline(SETTLE_TIMEOUT));
         let next = match gone_at {
             Some(index) => {
+                let deadline = end.max(resolver.deadline(SETTLE_TIMEOUT));
                 // Boxed to keep the future small: few requests wait for it.
-                Box::pin(resolver.settle(&selection, index, settle_by)).await?
+                Box::pin(resolver.settle(&selection, index, deadline)).await?
             }
             None if selection.change_count.is_some() => decide().await?,
             None if turn.is_some() => selection.clone(),
@@ -289,11 +291,7 @@ pub(super) async fn query(
 
         let (listing, local_index) = reply?;
         if !listing.can_serve
-            && next.change_count.is_some()
-            && let Some(datacenter) = resolver.unread_fallback(
-                &next,
-                blocking && resolver.deadline(Duration::ZERO) >= settle_by,
-            )
+            && let Some(datacenter) = resolver.unread_fallback(&next)
         {
             return Err(Failure::of(
                 Reason::Overloaded,
