@@ -102,7 +102,7 @@ fn jobs_are_listed() {
     let views = job(agent, "views").unwrap();
     assert_eq!(
         (&views["State"], &views["Bound"]),
-        (&json!("running"), &json!(4096)),
+        (&json!("running"), &json!(32_768)),
         "{views}"
     );
 
