@@ -156,7 +156,6 @@ fn traefik_follows_a_drain_of_500_services_with_its_own_token() {
     ]);
     let _traefik = Daemon::start(host, traefik, "traefik.log");
 
-    // The services of dc2 have virtual addresses.
     let expect = |company: &Company, prefix: &str| {
         wait(&format!("all services at {prefix}"), TEST_TIMEOUT, || {
             let read = || http::request(8080, "GET", "/api/rawdata", b"");
@@ -173,7 +172,7 @@ fn traefik_follows_a_drain_of_500_services_with_its_own_token() {
     };
     expect(&company, "//192.0.2.");
     drain(&mut company, true);
-    expect(&company, "//127.");
+    expect(&company, "//198.18.0.");
     drain(&mut company, false);
     expect(&company, "//192.0.2.");
 }

@@ -32,7 +32,12 @@ impl Catalog {
             version: Arc::default(),
         };
         catalog.apply((0..size.nodes).map(|number| {
-            let address = format!("192.0.2.{}", number % 250 + 1);
+            let network = if datacenter == "dc1" {
+                "192.0.2"
+            } else {
+                "198.18.0"
+            };
+            let address = format!("{network}.{}", number % 250 + 1);
             let meta = json!({"rack": format!("rack-{}", number / 20)});
             let node = json!({"Node": catalog.node(number), "Address": address, "Meta": meta});
             json!({"Node": {"Verb": "set", "Node": node}})
@@ -61,7 +66,7 @@ impl Catalog {
         let port = port + service.saturating_sub(1);
         // Real IDs have a random part, which does not compress.
         let suffix = ((service << 20 | number) as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let id = format!("s{service}-{suffix:016x}");
+        let id = format!("s{service}-{}-{suffix:016x}", self.datacenter);
         let meta = json!({"version": self.version.load(Relaxed).to_string()});
         let tags = ["production", "http"];
         let service = json!({"ID": id, "Service": format!("s{service}"), "Port": port, "Tags": tags, "Meta": meta});
