@@ -70,8 +70,7 @@ fn tests_wait_for_conditions() {
             "park_timeout(",
             &["tests/kit/src/harness.rs", "tests/kit/src/lab.rs"],
         ),
-        // A stand-in for a gateway pauses between two dials.
-        ("sleep(", &["tests/kit/src/peer.rs"]),
+        ("sleep(", &[]),
     ];
     // The gateways' kit runs inside tokio, and is shared with the gateway's own tests.
     let is_checked =

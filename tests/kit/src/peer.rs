@@ -161,7 +161,7 @@ impl Peer {
                 let ended = conn.borrow().clone();
                 ended.closed().await;
                 let Ok(next) = dialer.dial().await else {
-                    tokio::time::sleep(Duration::from_millis(100)).await;
+                    let _ = tokio::task::spawn_blocking(crate::harness::poll_delay).await;
                     continue;
                 };
                 tasks.lock().unwrap().extend(ears.listen(&next));

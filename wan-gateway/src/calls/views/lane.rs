@@ -71,15 +71,20 @@ impl Lane {
     /// Waits for the turn of a subscription.
     pub(super) async fn enter(&self) -> Turn<'_> {
         let admitted = Arc::new(Notify::new());
-        let turn = {
+        let mut turn = {
             let mut state = self.0.lock();
             state.last_number += 1;
             let number = state.last_number;
             state.waiting.insert(number, Arc::clone(&admitted));
             state.admit();
-            Turn { lane: self, number }
+            Turn {
+                lane: self,
+                number,
+                beside: 0,
+            }
         };
         admitted.notified().await;
+        turn.beside = self.0.lock().in_flight;
         turn
     }
 
@@ -101,6 +106,8 @@ impl Lane {
 pub(super) struct Turn<'a> {
     lane: &'a Lane,
     number: u64,
+    /// The subscriptions that were in flight when it began.
+    beside: usize,
 }
 
 impl Turn<'_> {
@@ -114,7 +121,11 @@ impl Turn<'_> {
         let mut state = self.lane.0.lock();
         state.quickest = state.quickest.min(time);
         if time > state.quickest + MAX_QUEUE_DELAY {
-            state.limit = MIN_LIMIT.max(state.limit - 1);
+            // This many fill the line without a queue, and fewer would leave it idle.
+            let enough = self.beside as f64 * state.quickest.div_duration_f64(time);
+            if state.limit > MIN_LIMIT && state.limit as f64 > enough {
+                state.limit -= 1;
+            }
         } else if !state.waiting.is_empty() {
             state.limit = MAX_LIMIT.min(state.limit + 1);
         }
@@ -163,7 +174,7 @@ mod tests {
             };
             let (_, waited) = tokio::join!(join_all((0..1000).map(|_| subscribe())), later);
             assert!(waited < 3 * MAX_QUEUE_DELAY, "{waited:?}");
-            assert!(began.elapsed() < cost * 1300, "{:?}", began.elapsed());
+            assert!(began.elapsed() < cost * 1200, "{:?}", began.elapsed());
             assert_eq!(lane.0.lock().in_flight, 0);
         }
     }
