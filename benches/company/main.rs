@@ -1,8 +1,10 @@
 //! Measures many services and thin lines with the reference company. It needs root.
 //!
-//! Arguments select the rows: `views`, `replicas`, `idle` and `watch`. `SERVICES` (500) sets the size
-//! of the last, and `PATIENCE` (300) the seconds after which a figure counts as never reached.
+//! Arguments select the rows: `views`, `replicas`, `idle`, `websocket` and `watch`. `SERVICES` (500)
+//! sets the size of the last, and `PATIENCE` (300) the seconds after which a figure counts as never reached.
 #![allow(clippy::disallowed_methods, reason = "a benchmark touches the world")]
+
+mod websocket;
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -228,7 +230,8 @@ fn watch() {
 }
 
 fn main() {
-    let rows: [(&str, fn()); 4] = [
+    let rows: [(&str, fn()); 5] = [
+        ("websocket", websocket::compare),
         ("views", views),
         ("replicas", replicas),
         ("idle", idle),

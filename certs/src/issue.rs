@@ -2,6 +2,7 @@
 
 pub mod authority;
 pub mod certificates;
+pub(crate) mod encoding;
 pub(crate) mod renewal;
 pub mod requests;
 pub(crate) mod signature;

@@ -7,6 +7,7 @@
 
 mod auditing;
 mod company;
+mod company_ca;
 mod diagnosis;
 mod disasters;
 mod external_services;
@@ -24,6 +25,7 @@ mod permissions;
 mod postgres;
 mod programs;
 mod promotion;
+mod proxies;
 mod quorum;
 mod recovery;
 mod resolver;

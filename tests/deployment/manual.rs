@@ -52,6 +52,9 @@ const BALANCED: &str = "a load balancer before three gateways";
 const ADDED_LATER: &str = "a datacenter is added later";
 const PROXY_ONLY: &str = "a datacenter gets out through an HTTP proxy only";
 const BY_HAND: &str = "keys are made on a machine of their own";
+/// These two have their tests in `proxies.rs` and `company_ca.rs`.
+const INSPECTED: &str = "TLS is inspected, or only a reverse proxy may publish the hub";
+const COMPANY_CA: &str = "certificates must come from the company's PKI";
 
 #[test]
 fn every_row_has_a_test() {
@@ -67,6 +70,8 @@ fn every_row_has_a_test() {
             BALANCED,
             ADDED_LATER,
             PROXY_ONLY,
+            INSPECTED,
+            COMPANY_CA,
             BY_HAND
         ]
     );

@@ -188,7 +188,6 @@ fn formats_are_known_in_one_place_each() {
                 "wan-gateway/src/transport",
                 "wan-gateway/src/gateway",
                 "wan-gateway/src/federation/join",
-                "wan-gateway/src/calls/tunnel",
                 "client-agent/dns/src/encrypted",
             ],
         ),

@@ -101,7 +101,7 @@ async fn blocked() {
         .outbound_only()
         .with(|c| c.peers = vec!["127.0.0.1:9".into()]);
     let started = Instant::now();
-    let one = plan.with(|c| c.proxy = Some(through)).start().await;
+    let one = plan.with(|c| c.egress.proxy = Some(through)).start().await;
     one.linked("dc2").await;
     row("through an HTTP proxy: linked", started.elapsed(), ms(2000));
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use crate::transport::{Congestion, Proxy, Settings};
+use crate::transport::{Congestion, Egress, Settings, Transports};
 
 /// Limits on the resources that other datacenters and our own servers can use in a gateway.
 #[derive(Debug, Clone)]
@@ -80,10 +80,10 @@ pub struct Config {
     pub domain: String,
     /// Address to accept links at, UDP and TCP; `None`: only dial out.
     pub listen: Option<SocketAddr>,
-    /// `host:port` at which other datacenters can dial this gateway. Empty: `listen`, unless that
+    /// Addresses at which other datacenters can dial this gateway. Empty: `listen`, unless that
     /// is a wildcard address.
     pub advertise: Vec<String>,
-    /// `host:port` of gateways of other datacenters to dial (`retry_join_wan`).
+    /// Addresses of gateways of other datacenters to dial (`retry_join_wan`).
     pub peers: Vec<String>,
     /// Directory for state that survives a restart; `None`: nothing is saved.
     pub data_dir: Option<PathBuf>,
@@ -99,8 +99,10 @@ pub struct Config {
     /// Datacenters of an older release that receive ACL tokens themselves; `None`: those that were
     /// known before this gateway was upgraded.
     pub send_tokens_to: Option<BTreeSet<String>>,
-    /// HTTP CONNECT proxy for TCP links, where a firewall allows no direct connection.
-    pub proxy: Option<Proxy>,
+    /// The transports that it dials and accepts.
+    pub transports: Transports,
+    /// The way out of this network. [`crate::Gateway::set_egress`] changes it later.
+    pub egress: Egress,
     /// Settings of access control that joining datacenters receive; `None`: it is off.
     pub access: Option<Access>,
 }
@@ -119,7 +121,7 @@ impl Config {
     pub(crate) fn transport(&self) -> Settings {
         Settings {
             domain: self.domain.clone(),
-            proxy: self.proxy.clone(),
+            transports: self.transports,
             congestion: self.congestion,
             stream_window: self.limits.stream_window,
             receive_window: self.limits.receive_window,

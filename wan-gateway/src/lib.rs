@@ -15,7 +15,7 @@
 //! diagnostics   link status, connectivity checks
 //! link          the state of connections and of dialling
 //! config        settings
-//! transport     QUIC, TCP, HTTP proxies, TLS, dialling
+//! transport     QUIC, TCP, HTTP proxies, WebSockets, TLS, dialling
 //! directory     records of all gateways, and the path to each datacenter
 //! ```
 
@@ -36,4 +36,4 @@ pub mod transport;
 pub use config::{Access, Config, Limits};
 pub use federation::shared_state::SharedState;
 pub use gateway::{Dependencies, Extras, Gateway, StartError};
-pub use transport::{Congestion, Proxy, ProxyError};
+pub use transport::{Congestion, Egress, Proxy, ProxyError, Transports};

@@ -1,29 +1,36 @@
-//! Transports of links: a QUIC connection, or HTTP/2 in TLS over TCP, direct, through a proxy, or
-//! relayed by other datacenters.
+//! Transports of links: a QUIC connection, or HTTP/2 in TLS over TCP, direct, through a proxy, in
+//! a WebSocket, or relayed by other datacenters.
 //!
 //! Either end opens a stream for each call; gossip and probes are sent beside them.
 
+pub mod address;
 pub(crate) mod congestion;
 pub(crate) mod connection;
+pub(crate) mod dialler;
 pub(crate) mod fault;
 pub(crate) mod happy_eyeballs;
+pub(crate) mod network_request;
 pub(crate) mod pki;
+pub(crate) mod preface;
 pub(crate) mod proxy;
 pub(crate) mod qlog;
 pub(crate) mod quic;
+pub(crate) mod server_id;
 pub(crate) mod settings;
 #[cfg_attr(not(feature = "simulation"), allow(dead_code))]
 pub(crate) mod simulated;
+pub(crate) mod sockets;
 pub(crate) mod tcp;
 pub(crate) mod tls;
 pub(crate) mod traffic;
+pub(crate) mod websocket;
 
 use std::time::Duration;
 
 use fault::{DialError, Fault};
 pub use proxy::{Proxy, ProxyError};
-pub use settings::Congestion;
 pub(crate) use settings::Settings;
+pub use settings::{Congestion, Egress, Transports};
 
 /// Stream priority of gossip, above all calls.
 pub(crate) const GOSSIP_PRIORITY: i32 = 30;
@@ -132,6 +139,8 @@ pub enum TransportKind {
     Tcp,
     /// TLS over TCP through an HTTP CONNECT proxy.
     Proxy,
+    /// TLS in a WebSocket, with or without an HTTP CONNECT proxy.
+    WebSocket,
     /// TLS over a stream that other datacenters forward.
     Relay,
 }
@@ -143,6 +152,7 @@ impl TransportKind {
             Self::Quic => "quic",
             Self::Tcp => "tcp",
             Self::Proxy => "proxy",
+            Self::WebSocket => "websocket",
             Self::Relay => "relay",
         }
     }
@@ -152,7 +162,7 @@ impl TransportKind {
     pub fn class(self) -> u8 {
         match self {
             Self::Quic => 0,
-            Self::Tcp | Self::Proxy => 1,
+            Self::Tcp | Self::Proxy | Self::WebSocket => 1,
             Self::Relay => 2,
         }
     }

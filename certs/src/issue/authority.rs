@@ -1,4 +1,4 @@
-//! The certificate authority of a federation: a P-256 key and its self-signed certificate.
+//! The certificate authority of a federation: a self-signed one with a P-256 key, or a company's.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -12,6 +12,7 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use x509_parser::prelude::GeneralName;
 
+use super::encoding::{CERTIFICATE, to_pem, to_pkcs8, with_issuer};
 pub use crate::error::IssueError;
 
 /// Certificates are valid from this long before their issue, so that machines with slow clocks
@@ -90,7 +91,7 @@ impl Authority {
         })
     }
 
-    /// Loads an authority that was created by this or by Consul's CLI. The key may be PKCS #8 or
+    /// Loads an authority of ours, of Consul or of a company. The key may be PKCS #8, PKCS #1 or
     /// SEC 1. If the file has several certificates, the one that matches the key is used.
     pub fn from_pem(cert_pem: &[u8], key_pem: &[u8]) -> Result<Self, IssueError> {
         let unreadable =
@@ -119,7 +120,7 @@ impl Authority {
     ) -> Result<Self, IssueError> {
         let key = PrivateKeyDer::from_pem_slice(key_pem).map_err(|e| {
             IssueError(format!(
-                "the CA's key file holds no private key in PEM form: {e}"
+                "the CA's key file holds no private key in PEM form: {e}. If it is encrypted, decrypt it with `openssl pkey`"
             ))
         })?;
         let (_, parsed) = x509_parser::parse_x509_certificate(&der)
@@ -131,17 +132,15 @@ impl Authority {
         }
 
         let key = match &key {
-            PrivateKeyDer::Sec1(key) => {
-                let curve = parsed.public_key().algorithm.parameters.as_ref().and_then(|p| p.as_oid().ok());
-                if curve.map(|c| c.to_id_string()).as_deref() != Some("1.2.840.10045.3.1.7") {
-                    let text = "the CA's key is an EC key of another curve than P-256: convert it with `openssl pkcs8 -topk8 -nocrypt`";
-                    return Err(IssueError(text.to_owned()));
-                }
-                KeyPair::try_from(&PrivatePkcs8KeyDer::from(p256_sec1_to_pkcs8(key.secret_sec1_der())?))
-            }
-            key => KeyPair::try_from(key),
-        }
-        .map_err(|e| IssueError(format!("the CA's key cannot be used: {e}")))?;
+            PrivateKeyDer::Pkcs8(key) => key.clone_key(),
+            key => PrivatePkcs8KeyDer::from(to_pkcs8(key.secret_der(), parsed.public_key().raw)?),
+        };
+        let key = KeyPair::try_from(&key).map_err(|e| {
+            IssueError(format!(
+                "the CA's key cannot be used ({e}): it must belong to the certificate, \
+                 and be P-256, P-384, Ed25519, or RSA of 2048 to 4096 bits"
+            ))
+        })?;
 
         if parsed.public_key().subject_public_key.data.as_ref() != key.public_key_raw() {
             return Err(IssueError(
@@ -158,6 +157,34 @@ impl Authority {
             cert_pem,
             key_pem,
         })
+    }
+
+    /// Leaves out the other certificates of its file. A company's root must not be trusted, because
+    /// anybody with a certificate below it could then become a member.
+    pub(super) fn alone(self) -> Self {
+        Self {
+            cert_pem: to_pem(CERTIFICATE, &self.der),
+            ..self
+        }
+    }
+
+    /// The subject of the certificate, DER.
+    pub fn subject(&self) -> Vec<u8> {
+        let parsed = x509_parser::parse_x509_certificate(&self.der);
+        parsed
+            .map(|(_, it)| it.subject().as_raw().to_vec())
+            .unwrap_or_default()
+    }
+
+    /// Whether no other CA has issued it.
+    pub fn is_root(&self) -> bool {
+        let parsed = x509_parser::parse_x509_certificate(&self.der);
+        parsed.is_ok_and(|(_, it)| it.issuer().as_raw() == it.subject().as_raw())
+    }
+
+    /// Corrects the issuer of a certificate or a revocation list that rcgen has signed for it.
+    pub(crate) fn as_issuer_of(&self, signed: &[u8]) -> Result<Vec<u8>, IssueError> {
+        with_issuer(signed, &self.subject(), self.issuer.key())
     }
 
     /// The certificate, PEM.
@@ -241,36 +268,6 @@ pub(crate) fn seconds(time: SystemTime) -> Duration {
             .as_secs()
             .min(4_102_444_800),
     )
-}
-
-/// Wraps an EC key (RFC 5915, as Consul writes it) into PKCS #8 (RFC 5208), the only format that
-/// ring accepts.
-fn p256_sec1_to_pkcs8(sec1: &[u8]) -> Result<Vec<u8>, IssueError> {
-    // INTEGER 0; SEQUENCE { OID id-ecPublicKey, OID prime256v1 }
-    const HEAD: &[u8] = &[
-        0x02, 0x01, 0x00, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06,
-        0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07,
-    ];
-
-    fn length(byte_count: usize) -> Result<Vec<u8>, IssueError> {
-        match u8::try_from(byte_count) {
-            Ok(short) if short < 0x80 => Ok(vec![short]),
-            Ok(long) => Ok(vec![0x81, long]),
-            Err(_) => Err(IssueError(
-                "the CA's key is too long for a P-256 key".to_owned(),
-            )),
-        }
-    }
-
-    let mut inner = HEAD.to_vec();
-    inner.push(0x04);
-    inner.extend(length(sec1.len())?);
-    inner.extend_from_slice(sec1);
-
-    let mut out = vec![0x30];
-    out.extend(length(inner.len())?);
-    out.extend(inner);
-    Ok(out)
 }
 
 #[cfg(test)]

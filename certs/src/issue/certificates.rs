@@ -10,6 +10,7 @@ use rcgen::{
 use rustls_pki_types::{CertificateDer, UnixTime};
 
 use super::authority::{self, Authority, IssueError, set_validity};
+use super::encoding::{CERTIFICATE, to_pem};
 use crate::{issue_time, verify};
 
 /// Purpose of a certificate.
@@ -116,24 +117,70 @@ impl Authority {
         now: SystemTime,
     ) -> Result<Issued, IssueError> {
         let key = KeyPair::generate()?;
-        let cert = params(subject, authority::days(days)?, now)?.signed_by(&key, &self.issuer)?;
-        self.accepts(cert.der(), now)?;
         Ok(Issued {
-            cert_pem: cert.pem(),
+            cert_pem: self.certify(&key, subject, authority::days(days)?, now)?,
             key_pem: key.serialize_pem(),
         })
     }
 
+    /// Issues a certificate for this key, in PEM format.
+    pub(super) fn certify(
+        &self,
+        key: &impl rcgen::PublicKeyData,
+        subject: &Subject,
+        lifetime: Duration,
+        now: SystemTime,
+    ) -> Result<String, IssueError> {
+        let cert = params(subject, lifetime, now)?.signed_by(key, &self.issuer)?;
+        let der = CertificateDer::from(self.as_issuer_of(cert.der())?);
+        self.accepts(&der, now).map_err(|error| {
+            let mut names = subject.dns_names();
+            names.extend(subject.ips().iter().map(IpAddr::to_string));
+            let names = names.join(", ");
+            IssueError(format!("{error}: its name constraints must permit {names}"))
+        })?;
+        Ok(to_pem(CERTIFICATE, &der))
+    }
+
+    /// Checks that a company's CA can serve a federation with this domain and these servers, and
+    /// returns it without its chain.
+    pub fn adopt(
+        self,
+        domain: &str,
+        servers: Vec<IpAddr>,
+        now: SystemTime,
+    ) -> Result<Self, IssueError> {
+        if self.is_root() {
+            let text = "it is a root CA, so all certificates below it would be members: name an intermediate CA";
+            return Err(IssueError(text.to_owned()));
+        }
+        if self.not_after()? <= now {
+            return Err(IssueError(
+                "the CA has expired: ask for a new one".to_owned(),
+            ));
+        }
+        let example = Subject {
+            kind: Kind::Server,
+            datacenter: "any".to_owned(),
+            domain: domain.to_owned(),
+            node: None,
+            additional_dns: Vec::new(),
+            additional_ips: servers,
+        };
+        self.issue(&example, 1, now)?;
+        Ok(self.alone())
+    }
+
     /// Verifies a certificate as peers do. Finds errors that issuing does not: names outside the
     /// authority's constraints, a key that is not the authority's.
-    pub(crate) fn accepts(
+    pub(super) fn accepts(
         &self,
         der: &CertificateDer<'_>,
         now: SystemTime,
     ) -> Result<(), IssueError> {
         let unusable = |e: &dyn std::fmt::Display| {
             IssueError(format!(
-                "the CA's own certificate does not allow this one ({e}): look at the domain, the additional names and the CA's name constraints"
+                "the CA's own certificate does not allow this one ({e})"
             ))
         };
 

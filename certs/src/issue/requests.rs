@@ -9,7 +9,7 @@ use rcgen::{
 use rustls_pki_types::CertificateSigningRequestDer;
 
 use super::authority::{self, Authority, IssueError};
-use super::certificates::{Subject, params};
+use super::certificates::Subject;
 
 /// A private key and its signing request.
 pub struct KeyRequest {
@@ -74,10 +74,7 @@ impl Authority {
         lifetime: Duration,
         now: SystemTime,
     ) -> Result<String, IssueError> {
-        let key = parsed(csr)?.public_key;
-        let cert = params(subject, lifetime, now)?.signed_by(&key, &self.issuer)?;
-        self.accepts(cert.der(), now)?;
-        Ok(cert.pem())
+        self.certify(&parsed(csr)?.public_key, subject, lifetime, now)
     }
 
     /// The certificate, DER.

@@ -2,6 +2,7 @@
 
 use rustls_pki_types::{SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer, TrustAnchor};
 
+use super::encoding::sequence;
 use crate::verify::provider;
 
 /// Whether an authority signed these bytes, with any algorithm.
@@ -27,20 +28,4 @@ pub(crate) fn signed_with(
             .iter()
             .any(|a| key.verify_signature(*a, message, signature).is_ok())
     })
-}
-
-/// Adds the outer DER tag of a SEQUENCE, which trust anchors store names and keys without.
-pub(crate) fn sequence(content: &[u8]) -> Vec<u8> {
-    let length = content.len().to_be_bytes();
-    let short: Vec<u8> = length.iter().copied().skip_while(|b| *b == 0).collect();
-    let mut out = vec![0x30];
-    match short.as_slice() {
-        [one] if *one < 0x80 => out.push(*one),
-        many => {
-            out.push(0x80 | u8::try_from(many.len()).unwrap_or(0));
-            out.extend(many);
-        }
-    }
-    out.extend(content);
-    out
 }

@@ -17,7 +17,8 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer};
 
 use crate::error::LoadError;
 use crate::issue::authority::{Authority, IssueError, seconds};
-use crate::issue::signature::{sequence, signed_by};
+use crate::issue::encoding::{sequence, to_pem};
+use crate::issue::signature::signed_by;
 
 /// Identifies a certificate as revocation lists do, by issuer and serial number: a digest of both.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -223,6 +224,7 @@ impl Authority {
         if !out.is_empty() && !out.ends_with('\n') {
             out.push('\n');
         }
-        Ok(out + &params.signed_by(&self.issuer)?.pem()?)
+        let list = self.as_issuer_of(params.signed_by(&self.issuer)?.der())?;
+        Ok(out + &to_pem("X509 CRL", &list))
     }
 }

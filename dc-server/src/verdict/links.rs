@@ -41,6 +41,7 @@ pub(super) async fn findings(parts: &Parts) -> (Vec<Finding>, Vec<String>) {
     let mut linked = BTreeSet::new();
     // The earliest time at which a gateway lost each of the others.
     let mut lost: BTreeMap<String, u64> = BTreeMap::new();
+    let mut errors = BTreeMap::new();
     for mut reply in replies.into_iter().flatten() {
         if !reply.certificate_notice.is_empty() {
             findings.push(Finding::certificate(
@@ -73,6 +74,9 @@ pub(super) async fn findings(parts: &Parts) -> (Vec<Finding>, Vec<String>) {
             if is_linked || status.local {
                 linked.insert(name);
             } else {
+                if !status.last_error.is_empty() {
+                    errors.entry(name.clone()).or_insert(status.last_error);
+                }
                 reply
                     .lost_at_ms
                     .entry(name)
@@ -88,7 +92,8 @@ pub(super) async fn findings(parts: &Parts) -> (Vec<Finding>, Vec<String>) {
 
     lost.retain(|name, _| !linked.contains(name));
     findings.extend(lost.iter().map(|(name, at)| {
-        Finding::new(LINK, Severity::Failure, name, format!("{name} is unreachable from {own}")).since(*at).costs(
+        let error = errors.get(name).map_or("", String::as_str);
+        Finding::new(LINK, Severity::Failure, name, format!("{name} is unreachable from {own}")).since(*at).because(error).costs(
             "Requests and connections to it fail, and its names are answered from old data or not at all",
             format!("Start its gateways, or find the obstacle with `causeway federation doctor`. If it is gone for good, run `causeway federation remove {name}`"),
         )

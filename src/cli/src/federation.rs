@@ -1,6 +1,7 @@
 //! `federation`: creates, joins, inspects and maintains a federation of datacenters.
 
 mod access;
+mod company_ca;
 pub(crate) mod create;
 mod directory;
 pub(crate) mod drain;
@@ -746,8 +747,11 @@ fn report(input: &Input, found: &Value) -> Result<ExitCode, ApiError> {
 
 /// Formats findings, grouped by the datacenter that made them.
 fn checkup(all: &[Finding]) -> String {
+    let is_request =
+        |finding: &&Finding| finding.check == causeway_gateway::diagnostics::doctor::REQUEST;
+    let (mut requests, all): (Vec<_>, Vec<_>) = all.iter().partition(is_request);
     let mut ends: Vec<&str> = Vec::new();
-    for finding in all {
+    for finding in &all {
         let at = finding.at.as_str();
         if !ends.contains(&at) {
             ends.push(at);
@@ -784,6 +788,18 @@ fn checkup(all: &[Finding]) -> String {
         }
         out.push_str(&columns(&rows));
         out.push('\n');
+    }
+
+    // Gateways behind one address need one rule.
+    let mut asked = BTreeSet::new();
+    requests.retain(|request| asked.insert(&request.subject));
+    if !requests.is_empty() {
+        out.push_str("If the other gateway runs, send this to your network team:\n");
+        out.extend(
+            requests
+                .iter()
+                .map(|request| format!("  {}\n\n", cell(&request.found))),
+        );
     }
 
     // The summary is last, since a terminal shows the end of a long text.

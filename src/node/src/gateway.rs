@@ -13,7 +13,9 @@ use causeway_gateway::diagnostics::doctor;
 use causeway_gateway::federation::join;
 use causeway_gateway::federation::join::{CreateError, Purpose};
 use causeway_gateway::federation::membership::{GatewayError, Readmission};
-use causeway_gateway::{Config, Congestion, Dependencies, Extras, Gateway, Limits, SharedState};
+use causeway_gateway::{
+    Config, Congestion, Dependencies, Egress, Extras, Gateway, Limits, SharedState,
+};
 use causeway_gossip::Gossip;
 use causeway_http::call::backend::{
     BackendError, CreatedToken, FederationBackend, Finding, ReadmissionResult, TokenPurpose,
@@ -148,7 +150,8 @@ fn config(plan: &Plan, gateway_plan: &GatewayPlan) -> Config {
         relay: gateway_plan.relay,
         qlog_dir: gateway_plan.qlog_dir.clone(),
         send_tokens_to: gateway_plan.send_tokens_to.clone(),
-        proxy: proxy(&gateway_plan.proxy, |name| std::env::var(name).ok()),
+        transports: gateway_plan.transports,
+        egress: egress(gateway_plan),
         access: None,
     }
 }
@@ -229,6 +232,15 @@ fn with_secret_replacement(gateway: Channel, keyring: Channel, own: &str) -> Cha
         };
         async move { channel.call(request).await }
     })
+}
+
+/// The settings with which links leave this network.
+pub(super) fn egress(plan: &GatewayPlan) -> Egress {
+    let proxy = proxy(&plan.proxy, |name| std::env::var(name).ok());
+    Egress {
+        proxy: proxy.map(|proxy| proxy.except(&plan.no_proxy.join(","))),
+        websocket_authorities: plan.websocket_authorities.clone(),
+    }
 }
 
 /// HTTP proxy for links; `env` reads an environment variable.

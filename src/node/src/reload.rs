@@ -181,6 +181,7 @@ impl Reloader {
         if let Some(gateway) = &self.gateway {
             gateway.set_qlog(plan.gateway.as_ref().and_then(|g| g.qlog_dir.clone()));
             if let Some(desired) = &plan.gateway {
+                gateway.set_egress(gateway::egress(desired));
                 gateway.move_to(desired.advertise.clone()).await;
             }
             if let Some(authority) = authority {

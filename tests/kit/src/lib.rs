@@ -33,6 +33,8 @@ pub mod harness;
 pub mod lab;
 pub mod load;
 pub mod manual;
+#[cfg(target_os = "linux")]
+pub mod middleboxes;
 pub mod peer;
 pub mod raft_model;
 pub mod recursor;

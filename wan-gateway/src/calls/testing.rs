@@ -18,7 +18,7 @@ use crate::transport::{Congestion, Settings, TransportKind};
 pub(super) async fn pipe(kind: TransportKind) -> (Transport, Tcp) {
     let settings = Settings {
         domain: String::new(),
-        proxy: None,
+        transports: crate::transport::Transports::default(),
         congestion: Congestion::default(),
         stream_window: 2 << 20,
         receive_window: 16 << 20,

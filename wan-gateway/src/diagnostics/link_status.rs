@@ -164,6 +164,8 @@ struct GatewayHistory {
 #[derive(Debug, Default)]
 pub struct TransportHistory {
     gateways: BTreeMap<(String, String), GatewayHistory>,
+    /// Whether QUIC is turned off, so that TCP is no fallback.
+    pub without_quic: bool,
 }
 
 impl TransportHistory {
@@ -196,6 +198,7 @@ impl TransportHistory {
         gateway: &str,
         up: &[(TransportKind, &str)],
     ) -> Option<Change> {
+        let tries_quic = !self.without_quic;
         let history = self.of(datacenter, gateway);
         history.linked = !up.is_empty();
         // The reason is kept until a link with this transport works again.
@@ -213,7 +216,7 @@ impl TransportHistory {
             Some(kind) => kind,
             // A relayed link from the start is no fallback: the datacenter may be unreachable by
             // design.
-            None if matches!(best, TransportKind::Tcp | TransportKind::Proxy) => {
+            None if tries_quic && matches!(best, TransportKind::Tcp | TransportKind::Proxy) => {
                 TransportKind::Quic
             }
             None => *best,

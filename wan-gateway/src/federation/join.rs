@@ -70,7 +70,7 @@ pub enum CreateError {
     )]
     NoAddress,
     /// An address is invalid.
-    #[error("{0:?} is not a gateway address: write host:port")]
+    #[error("{0:?} is not a gateway address: write host:port or wss://host/path")]
     Address(String),
     /// The name is invalid.
     #[error(transparent)]
@@ -115,9 +115,14 @@ pub enum JoinError {
     },
     /// No gateway answered.
     #[error(
-        "no gateway answered: {0}. Allow outgoing UDP or TCP to one of these addresses, or set a proxy (HTTPS_PROXY or -proxy). The token stays valid: repeat the command before it expires"
+        "no gateway answered: {reasons}. The token stays valid: repeat the command before it expires.{advice}"
     )]
-    Unreachable(String),
+    Unreachable {
+        /// The error of each dial.
+        reasons: String,
+        /// Further sentences, which say what to do.
+        advice: String,
+    },
     /// The response is invalid.
     #[error("invalid response of the gateway: {0}")]
     Answer(String),
@@ -139,8 +144,10 @@ pub struct JoinGrant {
     pub authorities: String,
     /// Addresses of gateways in other datacenters to dial.
     pub peers: Vec<String>,
-    /// Transport that worked: `quic`, `tcp` or `proxy`.
+    /// Transport that worked: `quic`, `tcp`, `proxy` or `websocket`.
     pub path: &'static str,
+    /// Whether the request went through the HTTP proxy.
+    pub used_proxy: bool,
     /// The gateway's clock minus ours, in milliseconds, as exact as the duration of the request;
     /// `None`: unknown.
     pub clock_skew_ms: Option<i64>,
@@ -184,6 +191,7 @@ mod tests {
     #[test]
     fn clocks_that_differ_are_both_named() {
         let grant_with = |skew| JoinGrant {
+            used_proxy: false,
             certificates: Vec::new(),
             cli_certificate: None,
             authorities: String::new(),

@@ -158,7 +158,7 @@ impl PendingHandshakes {
 
 impl HandshakeSlot {
     /// Runs a handshake while it has the slot; `None`: it was displaced, or the gateway stops.
-    pub(super) async fn run<T>(self, handshake: impl Future<Output = T>) -> Option<T> {
+    pub(super) async fn run<T>(&self, handshake: impl Future<Output = T>) -> Option<T> {
         self.displaced.run_until_cancelled(handshake).await
     }
 }

@@ -60,7 +60,7 @@ use crate::federation::membership::{GatewayError, Readmission, RemoveError};
 use crate::federation::renewal::Renewal;
 use crate::federation::signed_record::RECORD_LIFETIME;
 use crate::transport::CloseCode;
-use crate::transport::happy_eyeballs::race::Dialler;
+use crate::transport::dialler::Dialler;
 use crate::transport::traffic::Urgency;
 
 /// Time for calls in flight to finish when the gateway stops.
@@ -429,7 +429,12 @@ impl Gateway {
     /// Existing links are replaced, so that they are traced too; calls in flight finish on the old
     /// ones.
     pub fn set_qlog(&self, dir: Option<PathBuf>) {
-        self.dialler.qlog.set(dir);
+        self.dialler.connector.qlog.set(dir);
+    }
+
+    /// Changes the way out for later dials, which try again what a proxy has refused.
+    pub fn set_egress(&self, egress: crate::transport::Egress) {
+        self.dialler.connector.set_egress(egress);
     }
 
     /// Announces new addresses (`host:port`) for other datacenters to dial. Existing links stay.

@@ -25,7 +25,7 @@ use self::message::{
 };
 use super::peer_limits::{Bound, PeerBudget, cost_of_frame};
 use super::{ConnId, State};
-use crate::transport::happy_eyeballs::race::nobody_listens;
+use crate::transport::sockets::nobody_listens;
 use crate::transport::{CloseCode, DisconnectReason, ReceivedFrame};
 
 /// Timeout for reading or writing a gossip frame.
@@ -126,6 +126,9 @@ async fn receive_frames(
 /// Returns the event for a message of the peer, and its cost for [`PeerBudget::gossip`].
 pub(crate) fn read_message(link: &Link, bytes: &[u8]) -> (Option<LinkEvent>, usize) {
     link.traffic.gossip.received(bytes.len());
+    if bytes == [message::NO_FLOWS] {
+        link.flows_declined.notify_waiters();
+    }
     let event = parse_message(link.id, bytes);
     let records = match &event {
         Some(LinkEvent::Frame(_, frame)) => frame.records.len() + frame.signed.len(),
@@ -246,4 +249,9 @@ pub(crate) fn send_as_datagram(link: &Link, update: &LinkMessage) -> bool {
 /// Asks the peer, which dialled this link, to dial a connection for flows too.
 pub(crate) async fn request_tunnel_connection(link: Arc<Link>) {
     send_message(link, vec![FLOWS], false).await;
+}
+
+/// Tells the peer not to wait for the connection that it has asked for.
+pub(crate) async fn decline_tunnel_connection(link: Arc<Link>) {
+    send_message(link, vec![message::NO_FLOWS], false).await;
 }

@@ -8,6 +8,7 @@ use rand::rngs::StdRng;
 
 use super::event::{Effect, Target};
 use super::timeouts::GREETING_TIMEOUT;
+use crate::transport::address::dial_timeout;
 use crate::transport::{DelayedTransport, End, TransportKind};
 
 /// Backoff after the first failure; doubles up to [`MAX_BACKOFF`].
@@ -330,11 +331,12 @@ impl Dialing {
         self.queued = false;
         self.is_visit_due = false;
         self.spread = None;
-        self.deadline = if self.failures % 4 == 3 {
+        let usual = if self.failures % 4 == 3 {
             LONG_DIAL_TIMEOUT
         } else {
             DIAL_TIMEOUT
         };
+        self.deadline = dial_timeout(&self.target.addresses, usual);
         self.state = DialState::Attempt {
             number: *attempts,
             until: now + self.deadline + DIAL_RESULT_GRACE,
@@ -398,6 +400,7 @@ impl Dialing {
         let delayed = |kind, after| DelayedTransport { kind, after };
         let (tcp, proxy) = match self.last_transport {
             _ if self.failures > 0 => (Duration::ZERO, Duration::ZERO),
+            Some(TransportKind::WebSocket) => (Duration::ZERO, Duration::ZERO),
             Some(TransportKind::Tcp) => (Duration::ZERO, PROXY_DIAL_DELAY),
             Some(TransportKind::Proxy) => (TCP_DIAL_DELAY, Duration::ZERO),
             Some(TransportKind::Quic | TransportKind::Relay) | None => {

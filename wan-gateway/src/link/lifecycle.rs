@@ -351,8 +351,8 @@ impl Links {
         };
         self.effects.push(Effect::State(id, State::Closed));
 
-        let was_greeted_over_tcp = matches!(conn.kind, TransportKind::Tcp | TransportKind::Proxy)
-            && conn.gateway.is_some();
+        let was_greeted_over_tcp =
+            conn.kind.class() == TransportKind::Tcp.class() && conn.gateway.is_some();
         let may_be_forwarded = self.is_behind_shared_address(&conn);
         if may_be_forwarded && conn.state == State::Up {
             self.broken.insert(conn.datacenter.clone(), now);

@@ -7,6 +7,7 @@ use super::dial::{Dialing, MAX_UNPROVEN_ADDRESSES};
 use super::standby::Standby;
 use super::timeouts::{MAX_REDIAL_SPREAD, REDIAL_SPREAD_PER_DATACENTER};
 use super::{Conn, Effect, Links, State, Target};
+use crate::transport::address::is_websocket;
 
 /// Concurrent dials to gateways known from gossip. Configured targets are not limited.
 pub const MAX_DIALS: usize = 32;
@@ -225,6 +226,9 @@ impl Links {
                 (false, true) if self.demand.wants(dc) => true,
                 _ => continue,
             };
+            if quic && dialing.target.addresses.iter().all(|it| is_websocket(it)) {
+                continue;
+            }
             let link = missing
                 .entry((dc.to_owned(), gateway.to_owned()))
                 .or_default();

@@ -7,6 +7,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::Effect;
+use crate::transport::address::dial_timeout;
 use crate::transport::{DelayedTransport, TransportKind};
 
 /// Time from QUIC being up to the dial of TCP.
@@ -89,7 +90,8 @@ impl Standby {
         }
         *attempts += 1;
         self.attempt = Some(*attempts);
-        self.next = now + DIAL_TIMEOUT + DIAL_RESULT_GRACE;
+        let deadline = dial_timeout(&addresses, DIAL_TIMEOUT);
+        self.next = now + deadline + DIAL_RESULT_GRACE;
 
         let delayed = |kind, after| DelayedTransport { kind, after };
         let transports = if self.quic {
@@ -109,7 +111,7 @@ impl Standby {
             expect: Some(datacenter.clone()),
             gateway: Some(gateway.clone()),
             transports,
-            deadline: DIAL_TIMEOUT,
+            deadline,
         })
     }
 

@@ -10,8 +10,9 @@ use super::World;
 use super::network::PACKET_BYTES;
 use crate::link::connection::handle::LinkEvent;
 use crate::transport::TransportKind;
+use crate::transport::dialler::DialledTransport;
 use crate::transport::fault::{DialError, Fault};
-use crate::transport::happy_eyeballs::race::{DialTarget, DialledTransport};
+use crate::transport::happy_eyeballs::race::DialTarget;
 
 /// Bytes that each end sends in a handshake.
 pub(super) const HANDSHAKE_BYTES: usize = 3000;
@@ -53,7 +54,7 @@ impl World {
             let (sent_at_ms, crossings) = match kind {
                 TransportKind::Quic => (&[0, 300, 900, 2100][..], 3),
                 TransportKind::Tcp => (&[0, 1000, 3000][..], 5),
-                TransportKind::Proxy | TransportKind::Relay => continue,
+                _ => continue,
             };
             for address in &target.addresses {
                 let to = self.gateway_at(address, target.gateway.as_ref());
@@ -111,6 +112,7 @@ impl World {
             [end, end ^ 1].map(|end| self.transport(end, None, self.delays[from][to] * 2));
         let result = Ok(DialledTransport {
             transport,
+            route: None,
             reason: String::new(),
         });
         self.event(

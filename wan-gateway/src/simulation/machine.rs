@@ -132,7 +132,8 @@ impl Machine {
             qlog_dir: None,
             relay: true,
             send_tokens_to: None,
-            proxy: None,
+            egress: Default::default(),
+            transports: Default::default(),
             access: None,
         };
         let keys = Arc::new(Keys {

@@ -8,6 +8,7 @@ use causeway_certs::tls_config::join::UnexpectedIssuer;
 use causeway_certs::verify::InvalidTime;
 use quinn::ConnectionError;
 use rustls::{AlertDescription, CertificateError};
+use rustls_pki_types::ServerName;
 
 use crate::transport::BROKEN_OFF;
 
@@ -22,8 +23,20 @@ pub(crate) enum Fault {
     Name,
     /// Connection refused: the port is closed.
     Refused,
+    /// The proxy cannot be reached.
+    ProxyDown,
+    /// A proxy answers, but does not reach the gateway.
+    BeyondProxy,
     /// The TCP connection is accepted, but nothing answers on it.
     Mute,
+    /// The connection is closed, or answered without TLS, before its handshakes are complete.
+    Interrupted,
+    /// The gateway cannot read our first bytes, because a load balancer adds a PROXY header.
+    ProxyProtocol,
+    /// We reject the certificate of the TLS around a WebSocket.
+    OuterCertificate,
+    /// A proxy does not pass the request for a WebSocket.
+    Upgrade,
     /// The peer's certificate is issued by another authority: TLS is inspected on the way, or there
     /// are two authorities.
     Authority,
@@ -66,8 +79,15 @@ impl Fault {
             Self::ProxyLogin,
             Self::ProxyScheme,
             Self::ProxyDenied,
+            Self::OuterCertificate,
+            Self::Upgrade,
         ];
         !stays.contains(&self)
+    }
+
+    /// Whether the gateway has answered, so that another server name would change nothing.
+    pub(crate) fn is_of_gateway(self) -> bool {
+        self.is_refusal() || matches!(self, Self::Time | Self::Readmitted)
     }
 
     /// Whether the peer answers but refuses our datacenter.
@@ -160,10 +180,7 @@ impl Fault {
     }
 
     fn of_io(error: &io::Error) -> Self {
-        if let Some(error) = error
-            .get_ref()
-            .and_then(|inner| inner.downcast_ref::<rustls::Error>())
-        {
+        if let Some(error) = tls_error(error) {
             return Self::of_tls(error);
         }
         match error.kind() {
@@ -175,6 +192,10 @@ impl Fault {
             _ => Self::Other,
         }
     }
+}
+
+fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
+    error.get_ref()?.downcast_ref()
 }
 
 /// Strips rustls' type names from the reason that a certificate verifier gave.
@@ -209,6 +230,59 @@ impl DialError {
     /// An error without consequences for retries or diagnoses.
     pub(crate) fn other(error: impl Error) -> Self {
         Self::new(Fault::Other, error.to_string())
+    }
+
+    /// Explains a failed TLS handshake over TCP, in which this server name was sent.
+    pub(crate) fn of_handshake(error: io::Error, name: &ServerName<'_>) -> Self {
+        if let Some(rustls::Error::AlertReceived(AlertDescription::DecodeError)) = tls_error(&error)
+        {
+            let text = "the gateway cannot read the handshake: a load balancer seems to send it the PROXY protocol";
+            return Self::new(Fault::ProxyProtocol, text);
+        }
+        let error = Self::from(error);
+        let name = name.to_str();
+        match error.fault {
+            Fault::Other => Self::new(
+                Fault::Interrupted,
+                format!("the TLS handshake for {name} was cut off ({error})"),
+            ),
+            Fault::Protocol => Self::new(
+                Fault::Protocol,
+                format!("the server that answers for {name} does not offer this protocol"),
+            ),
+            _ => error,
+        }
+    }
+
+    /// As [`Self::of_handshake`], for the TLS around a WebSocket, in which no gateway takes part.
+    pub(crate) fn of_outer_handshake(error: io::Error, name: &ServerName<'_>) -> Self {
+        let name = name.to_str();
+        let (fault, text) = match tls_error(&error) {
+            Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => (
+                Fault::OuterCertificate,
+                format!(
+                    "the HTTPS certificate of {name} is issued by a CA that this machine does not trust"
+                ),
+            ),
+            Some(rustls::Error::InvalidCertificate(reason)) => (
+                Fault::OuterCertificate,
+                format!("the HTTPS certificate of {name} is refused: {reason}"),
+            ),
+            Some(rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol)) => (
+                Fault::Protocol,
+                format!(
+                    "{name} does not speak HTTPS: a wss:// address needs a reverse proxy that ends TLS"
+                ),
+            ),
+            _ => (
+                Fault::Interrupted,
+                format!(
+                    "the TLS handshake for {name} was cut off ({})",
+                    Self::from(error)
+                ),
+            ),
+        };
+        Self::new(fault, text)
     }
 
     /// Prefixes the text with its subject.

@@ -1,4 +1,5 @@
-//! The Happy Eyeballs dialler, which connects to other gateways.
+//! The Happy Eyeballs dialler, which connects to other gateways for joins, links, flows and the
+//! doctor.
 //!
 //! As in Happy Eyeballs (RFC 8305), connection attempts start one after another without waiting for
 //! the earlier ones to fail, and the first to complete its handshake wins. Here the race is between
@@ -8,7 +9,10 @@
 //! This module decides which addresses may be dialled ([`Guard`]), and describes the outcome of a
 //! race for operators.
 
+mod attempt;
+mod lookups;
 pub(crate) mod race;
+mod refusals;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -16,10 +20,13 @@ use std::time::Duration;
 
 use causeway_util::network::is_instance_service;
 
-pub(crate) use super::fault;
+use super::address::Address;
 use super::fault::{DialError, Fault};
 use super::quic::lan::Via;
 use super::{DelayedTransport, TransportKind};
+
+/// The most names, addresses or refusals that dials remember.
+const MAX_REMEMBERED: usize = 4096;
 
 /// Filters addresses learnt from gossip, since a peer can name any address (SSRF). Refuses
 /// addresses of this machine, link-local ones and those at which a cloud serves its instances.
@@ -38,7 +45,7 @@ impl Guard {
     pub(crate) fn new(advertised: &[String], listen: Option<SocketAddr>, peers: &[String]) -> Self {
         let parsed = |list: &[String]| {
             list.iter()
-                .filter_map(|a| a.parse().ok())
+                .filter_map(|a| a.parse::<Address>().ok()?.authority().parse().ok())
                 .collect::<Vec<SocketAddr>>()
         };
         let own: Vec<SocketAddr> = parsed(advertised)

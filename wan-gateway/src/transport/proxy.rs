@@ -6,11 +6,13 @@ use std::net::IpAddr;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use causeway_util::{network, percent};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 use super::fault::{DialError, Fault};
 
 /// Longest response to a CONNECT request, in bytes.
-pub(crate) const MAX_RESPONSE_BYTES: usize = 8 << 10;
+const MAX_RESPONSE_BYTES: usize = 8 << 10;
 
 /// An HTTP CONNECT proxy. `Debug` hides the password.
 #[derive(Clone, PartialEq, Eq)]
@@ -21,6 +23,10 @@ pub struct Proxy {
     credentials: Option<String>,
     /// Hosts, domains and networks to dial without the proxy (`NO_PROXY`).
     except: Vec<String>,
+    /// The setting as it was written, with the password.
+    url: String,
+    /// The option or variable that it came from.
+    source: &'static str,
 }
 
 impl fmt::Debug for Proxy {
@@ -40,7 +46,9 @@ pub enum ProxyError {
     #[error("only http:// proxies are supported (CONNECT; the link inside is encrypted)")]
     Scheme,
     /// Not a host and port.
-    #[error("write the proxy as \"http://host:port\" or \"http://user:password@host:port\"")]
+    #[error(
+        "write the proxy as \"http://host:port\" or \"http://user:password@host:port\", with / as %2F and % as %25 in the login"
+    )]
     Form,
 }
 
@@ -58,7 +66,11 @@ impl Proxy {
             Some(_) => return Err(ProxyError::Scheme),
             None => text,
         };
-        let rest = rest.split('/').next().unwrap_or_default();
+        let (rest, path) = rest.split_once('/').unwrap_or((rest, ""));
+        // The start of a password with a slash must not be taken for a port.
+        if path.contains('@') {
+            return Err(ProxyError::Form);
+        }
         let decoded = |escaped: &str| String::from_utf8(percent::decode(escaped, false)?).ok();
         let (credentials, address) = match rest.rsplit_once('@') {
             Some((credentials, address)) => {
@@ -78,16 +90,34 @@ impl Proxy {
         if address.chars().any(|c| c.is_whitespace() || c.is_control()) {
             return Err(ProxyError::Form);
         }
-        let except = no_proxy
-            .split(',')
-            .map(|s| s.trim().to_ascii_lowercase())
-            .filter(|s| !s.is_empty())
-            .collect();
-        Ok(Self {
+        let proxy = Self {
             address,
             credentials,
-            except,
-        })
+            except: Vec::new(),
+            url: text.to_owned(),
+            source: "gateway.proxy",
+        };
+        Ok(proxy.except(no_proxy))
+    }
+
+    /// Adds hosts, domains and networks to dial without the proxy, separated by commas.
+    pub fn except(mut self, no_proxy: &str) -> Self {
+        let entries = no_proxy
+            .split(',')
+            .map(|entry| entry.trim().to_ascii_lowercase());
+        self.except
+            .extend(entries.filter(|entry| !entry.is_empty()));
+        self
+    }
+
+    /// The values of `gateway.proxy` and `gateway.no_proxy` for it. The first has the password.
+    pub fn settings(&self) -> (&str, &[String]) {
+        (&self.url, &self.except)
+    }
+
+    /// The option or variable that names it.
+    pub(crate) fn source(&self) -> &'static str {
+        self.source
     }
 
     /// Reads `HTTPS_PROXY` and `NO_PROXY`; `env` looks up an environment variable.
@@ -100,7 +130,11 @@ impl Proxy {
                 .filter(|value| !value.is_empty())
         };
         let except = either("NO_PROXY", "no_proxy").unwrap_or_default();
-        Some(Self::parse(&either("HTTPS_PROXY", "https_proxy")?, &except))
+        let proxy = Self::parse(&either("HTTPS_PROXY", "https_proxy")?, &except);
+        Some(proxy.map(|proxy| Self {
+            source: "HTTPS_PROXY",
+            ..proxy
+        }))
     }
 
     /// Address of the proxy, `host:port`.
@@ -112,7 +146,18 @@ impl Proxy {
     pub fn serves(&self, target: &str) -> bool {
         let host = host(target).to_ascii_lowercase();
         let address: Option<IpAddr> = host.parse().ok();
+        let port = target
+            .rfind(':')
+            .and_then(|at| target.get(at..))
+            .unwrap_or_default();
         !self.except.iter().any(|except| {
+            // An entry with another port then matches no host.
+            let is_with_port = |host: &&str| !host.contains(':') || host.ends_with(']');
+            let except = except
+                .strip_suffix(port)
+                .filter(is_with_port)
+                .unwrap_or(except);
+            let except = except.trim_start_matches('[').trim_end_matches(']');
             if let (Some(address), Some(network)) = (address, network::parse(except)) {
                 return network.contains(&address);
             }
@@ -125,8 +170,40 @@ impl Proxy {
         })
     }
 
+    /// The error for a proxy that cannot be reached.
+    pub(crate) fn unreachable(&self, reason: impl fmt::Display) -> DialError {
+        DialError::new(
+            Fault::ProxyDown,
+            format!("the proxy {}: {reason}", self.address),
+        )
+    }
+
+    /// Turns a connection to the proxy into one to `host:port`.
+    pub(crate) async fn open_tunnel(
+        &self,
+        stream: &mut TcpStream,
+        target: &str,
+    ) -> Result<(), DialError> {
+        let invalid = || DialError::new(Fault::Name, format!("{target:?} is no address"));
+        let request = self.request(target).ok_or_else(invalid)?;
+        stream
+            .write_all(request.as_bytes())
+            .await
+            .map_err(|error| self.unreachable(error))?;
+        let mut answer = Vec::new();
+        // TLS begins directly after the head, so no byte more may be read.
+        while !answer.ends_with(b"\r\n\r\n") && answer.len() < MAX_RESPONSE_BYTES {
+            match stream.read_u8().await {
+                Ok(byte) => answer.push(byte),
+                Err(_) if !answer.is_empty() => break,
+                Err(error) => return Err(self.unreachable(DialError::from(error))),
+            }
+        }
+        self.judge(&String::from_utf8_lossy(&answer))
+    }
+
     /// The CONNECT request for `host:port`; `None`: invalid address.
-    pub(crate) fn request(&self, target: &str) -> Option<String> {
+    fn request(&self, target: &str) -> Option<String> {
         if target.chars().any(|c| c.is_whitespace() || c.is_control()) {
             return None;
         }
@@ -141,7 +218,7 @@ impl Proxy {
     }
 
     /// Checks the head of the proxy's response.
-    pub(crate) fn judge(&self, answer: &str) -> Result<(), DialError> {
+    fn judge(&self, answer: &str) -> Result<(), DialError> {
         let line = answer.lines().next().unwrap_or_default();
         let mut words = line.split_whitespace();
         let version = words.next().unwrap_or_default();
@@ -152,15 +229,18 @@ impl Proxy {
             Some(status) if version.starts_with("HTTP/1.") => match status {
                 200..=299 => Ok(()),
                 407 => Err(self.login(answer)),
-                403 => Err(fault(
+                300..=406 => Err(fault(
                     Fault::ProxyDenied,
-                    "does not allow this address or port (403)",
+                    &format!("does not allow this address or port ({status})"),
                 )),
-                502..=504 => Err(fault(Fault::Silent, &format!("cannot reach it ({status})"))),
+                502..=504 => Err(fault(
+                    Fault::BeyondProxy,
+                    &format!("cannot reach it ({status})"),
+                )),
                 _ => Err(fault(Fault::Other, &format!("answered {status}"))),
             },
             _ => Err(DialError::new(
-                Fault::Protocol,
+                Fault::ProxyDown,
                 format!("{} answers, but is no HTTP proxy", self.address),
             )),
         }
@@ -187,12 +267,12 @@ impl Proxy {
             } else if self.credentials.is_some() {
                 (
                     Fault::ProxyLogin,
-                    "refuses the user or password of gateway.proxy".to_owned(),
+                    format!("refuses the user or password of {}", self.source),
                 )
             } else {
                 (
                     Fault::ProxyLogin,
-                    "wants a user and password: set them in gateway.proxy".to_owned(),
+                    format!("wants a user and password: set them in {}", self.source),
                 )
             };
         DialError::new(fault, format!("the proxy {} {what} (407)", self.address))
@@ -225,6 +305,7 @@ mod tests {
             "http://h:x",
             "http://a%zz@h:1",
             "http://h h:1",
+            "http://joe:12/34@h:1",
         ] {
             assert_eq!(Proxy::parse(bad, ""), Err(ProxyError::Form), "{bad}");
         }
@@ -235,11 +316,14 @@ mod tests {
     fn exceptions_are_dialled_directly() {
         let proxy = Proxy::parse(
             "http://p:1",
-            "local, .corp.example,10.0.0.1,10.1.0.0/16,fd00::/8",
+            "local, .corp.example,10.0.0.1,10.1.0.0/16,fd00::/8,hub:443,[2001:db8::1]:443",
         )
         .unwrap();
         for (target, through) in [
             ("local:443", false),
+            ("hub:443", false),
+            ("hub:8443", true),
+            ("[2001:db8::1]:443", false),
             ("gw.corp.example:443", false),
             ("corp.example:443", false),
             ("notcorp.example:443", true),

@@ -2,5 +2,4 @@
 
 pub(crate) mod endpoint;
 pub(crate) mod lan;
-pub(crate) mod server_id;
 pub(crate) mod socket;

@@ -1,6 +1,6 @@
 //! Settings of connections for any purpose.
 
-use super::Proxy;
+use super::{Proxy, TransportKind};
 
 /// Congestion control of QUIC links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -13,13 +13,45 @@ pub enum Congestion {
     Cubic,
 }
 
+/// The transports that a gateway dials and accepts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Transports {
+    /// QUIC over UDP.
+    pub quic: bool,
+    /// TCP, also through a proxy or in a WebSocket.
+    pub tcp: bool,
+}
+
+impl Default for Transports {
+    fn default() -> Self {
+        Self {
+            quic: true,
+            tcp: true,
+        }
+    }
+}
+
+impl Transports {
+    pub(crate) fn allow(self, kind: TransportKind) -> bool {
+        if kind.is_quic() { self.quic } else { self.tcp }
+    }
+}
+
+/// The settings that dials need to leave a strict network.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Egress {
+    /// The HTTP CONNECT proxy.
+    pub proxy: Option<Proxy>,
+    /// CAs in PEM format that are trusted for the TLS around a WebSocket, beside those of the system.
+    pub websocket_authorities: String,
+}
+
 /// Settings of connections.
 #[derive(Debug, Clone)]
 pub(crate) struct Settings {
     /// Domain of the federation, in which the certificates of gateways are.
     pub(crate) domain: String,
-    /// HTTP CONNECT proxy.
-    pub(crate) proxy: Option<Proxy>,
+    pub(crate) transports: Transports,
     /// Congestion control of QUIC.
     pub(crate) congestion: Congestion,
     /// Flow control window of a stream, in bytes.

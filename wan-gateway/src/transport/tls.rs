@@ -8,8 +8,17 @@ use causeway_certs::tls_config;
 use causeway_proto::peer::{Identity, Role};
 use rustls_pki_types::CertificateDer;
 
+use super::server_id::ServerId;
+
 /// ALPN protocol of links over TCP.
 pub(crate) const TCP_ALPN: &[u8] = b"causeway-wan-tcp/1";
+
+/// The same protocol. A gateway that selects it has followed the entry with [`GATEWAY_PREFIX`].
+const ROUTED_TCP_ALPN: &[u8] = b"causeway-wan-tcp/2";
+
+/// The start of an ALPN entry that names one of several gateways behind an address. It is never
+/// selected.
+pub(crate) const GATEWAY_PREFIX: &str = "causeway-gateway=";
 
 /// ALPN protocol of connections for flows, over QUIC or TCP. Gateways of older releases refuse the
 /// handshake.
@@ -75,8 +84,8 @@ impl Tls {
     }
 
     /// Client configuration for a connection that carries flows to this datacenter.
-    pub(crate) fn flows_client(&self, datacenter: &str) -> Arc<rustls::ClientConfig> {
-        let mut config = self.client(Some(datacenter)).as_ref().clone();
+    pub(crate) fn flows_client(&self, expect: Option<&str>) -> Arc<rustls::ClientConfig> {
+        let mut config = self.client(expect).as_ref().clone();
         config.alpn_protocols = vec![FLOWS_ALPN.to_vec()];
         Arc::new(config)
     }
@@ -84,7 +93,9 @@ impl Tls {
     /// Server configuration for TCP.
     pub(crate) fn tcp_server(&self) -> Arc<rustls::ServerConfig> {
         let mut config = self.server().as_ref().clone();
-        config.alpn_protocols = vec![TCP_ALPN.to_vec(), FLOWS_ALPN.to_vec()];
+        config.alpn_protocols = [ROUTED_TCP_ALPN, TCP_ALPN, FLOWS_ALPN]
+            .map(<[u8]>::to_vec)
+            .into();
         if self.authority.is_some() {
             config
                 .alpn_protocols
@@ -99,9 +110,19 @@ impl Tls {
     }
 
     /// Client configuration for a link over TCP.
-    pub(crate) fn tcp_client(&self, expect: Option<&str>) -> Arc<rustls::ClientConfig> {
+    pub(crate) fn tcp_client(
+        &self,
+        expect: Option<&str>,
+        gateway: Option<&str>,
+    ) -> Arc<rustls::ClientConfig> {
         let mut config = self.client(expect).as_ref().clone();
         config.alpn_protocols = vec![TCP_ALPN.to_vec()];
+        if let Some(id) = gateway.map(ServerId::of) {
+            let entry = format!("{GATEWAY_PREFIX}{id}").into_bytes();
+            config
+                .alpn_protocols
+                .extend([ROUTED_TCP_ALPN.to_vec(), entry]);
+        }
         Arc::new(config)
     }
 

@@ -209,7 +209,7 @@ async fn through_a_proxy_with_and_without_a_password() {
             .outbound_only()
             // Nothing listens there; the proxy ignores the address.
             .with(|c| c.peers = vec!["127.0.0.1:9".into()])
-            .with(|c| c.proxy = Some(Proxy::parse(&url, "").unwrap()))
+            .with(|c| c.egress.proxy = Some(Proxy::parse(&url, "").unwrap()))
             .start()
             .await;
         one.linked("dc2").await;
@@ -238,7 +238,9 @@ async fn a_slow_proxy_and_one_that_ends_idle_tunnels() {
         .datacenter("dc1")
         .outbound_only()
         .with(|c| c.peers = vec!["127.0.0.1:9".into()])
-        .with(|c| c.proxy = Some(Proxy::parse(&format!("http://{}", proxy.addr), "").unwrap()))
+        .with(|c| {
+            c.egress.proxy = Some(Proxy::parse(&format!("http://{}", proxy.addr), "").unwrap())
+        })
         .start()
         .await;
     one.linked("dc2").await;
@@ -269,7 +271,7 @@ async fn a_wrong_password_is_named_and_not_shown() {
         .outbound_only()
         // Nothing listens there.
         .with(|c| c.peers = vec!["127.0.0.1:9".into()])
-        .with(|c| c.proxy = Some(Proxy::parse(&url, "").unwrap()))
+        .with(|c| c.egress.proxy = Some(Proxy::parse(&url, "").unwrap()))
         .start()
         .await;
     let mut datacenters = datacenter.gateway().statuses();
@@ -285,4 +287,53 @@ async fn a_wrong_password_is_named_and_not_shown() {
     let listed = format!("{:?}", reported.expect("no word of the password").unwrap());
     assert!(!listed.contains("wrongone"), "{listed}");
     assert_eq!(proxy.opened.load(Ordering::SeqCst), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn either_end_can_turn_quic_off() {
+    for at_hub in [false, true] {
+        let federation = Federation::new(&["dc1", "dc2"]);
+        let two = federation
+            .datacenter("dc2")
+            .with(|c| c.transports.quic = !at_hub)
+            .start()
+            .await;
+        let one = federation
+            .datacenter("dc1")
+            .outbound_only()
+            .dials(&[two.addr()]);
+        let one = one.with(|c| c.transports.quic = at_hub).start().await;
+        on(&one, "dc2", "tcp").await;
+        answered(&two, "dc1").await;
+        let found = one.gateway().doctor(None).await.unwrap();
+        let udp = found.iter().find(|it| it.check == "udp").unwrap();
+        let reason = if at_hub {
+            "no answer"
+        } else {
+            "gateway.transports"
+        };
+        assert!(udp.found.contains(reason), "{udp:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_websocket_opens_only_while_its_address_is_advertised() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    let federation = Federation::new(&["dc1", "dc2"]);
+    let hub = federation.hub().await;
+    let request = "GET / HTTP/1.1\r\nHost: hub\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\
+                   Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n";
+    for (address, status) in [("hub.test:443", "501"), ("wss://hub.test", "101")] {
+        hub.gateway().move_to(vec![address.to_owned()]).await;
+        let mut stream = tokio::net::TcpStream::connect(hub.addr()).await.unwrap();
+        stream.write_all(request.as_bytes()).await.unwrap();
+        // The gateway also ends a WebSocket in which no handshake follows.
+        let mut response = String::new();
+        tokio::time::timeout(TEST_TIMEOUT, stream.read_to_string(&mut response))
+            .await
+            .unwrap()
+            .unwrap();
+        assert_eq!(response.split(' ').nth(1), Some(status));
+    }
 }

@@ -257,7 +257,7 @@ async fn a_proxy_that_wants_ntlm_is_named() {
         .datacenter("b")
         .outbound_only()
         .dials(&[wan.addr])
-        .with(|c| c.proxy = Some(proxy))
+        .with(|c| c.egress.proxy = Some(proxy))
         .start()
         .await;
     let found = b.gateway().doctor(None).await.unwrap();

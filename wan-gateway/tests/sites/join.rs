@@ -458,6 +458,10 @@ async fn joining_through_a_proxy_and_what_a_proxy_says() {
     let issuer = issuer(&federation).await;
     // Nothing listens there; the proxy ignores the address.
     let nowhere = "127.0.0.1:9";
+    let by = |proxy| causeway_gateway::Egress {
+        proxy: Some(proxy),
+        ..Default::default()
+    };
     let keys = Keys::new(None).unwrap();
 
     for (expected, user) in [(None, ""), (Some("am9lOnNAY3JldA=="), "joe:s%40cret@")] {
@@ -468,7 +472,7 @@ async fn joining_through_a_proxy_and_what_a_proxy_says() {
         .await;
         let token = issuer.token_at("b", nowhere).await;
         let through = Proxy::parse(&format!("http://{user}{}", proxy.addr), "").unwrap();
-        let granted = redeem_through(&token, "b", &keys, Some(&through))
+        let granted = redeem_through(&token, "b", &keys, &by(through))
             .await
             .unwrap();
         assert!(
@@ -478,7 +482,7 @@ async fn joining_through_a_proxy_and_what_a_proxy_says() {
         if expected.is_some() {
             let token = issuer.token_at("b", nowhere).await;
             let wrong = Proxy::parse(&format!("http://joe:wrongone@{}", proxy.addr), "").unwrap();
-            let error = redeem_through(&token, "b", &keys, Some(&wrong))
+            let error = redeem_through(&token, "b", &keys, &by(wrong))
                 .await
                 .unwrap_err()
                 .to_string();

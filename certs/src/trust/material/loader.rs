@@ -11,9 +11,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwap;
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject;
 
 use super::parse::{self, Current, FileContents};
 use super::{Files, LoadError, Material, StagedMaterial};
+use crate::issue::encoding::{CERTIFICATE, to_pem};
 use crate::trust::expiry::ExpiryLog;
 use crate::trust::tls_builders::TlsBuilders;
 
@@ -42,6 +45,21 @@ pub fn system_bundles() -> impl Iterator<Item = PathBuf> {
             .map(PathBuf::from)
             .find(|path| path.is_file()),
     )
+}
+
+/// Reads the certificates of a PEM file, and leaves out whatever else it holds, such as a key.
+pub fn read_authorities(path: &Path) -> Result<String, LoadError> {
+    let bytes = read_file(path)?;
+    let found = CertificateDer::pem_slice_iter(&bytes).flatten();
+    let text: String = found.map(|der| to_pem(CERTIFICATE, &der)).collect();
+    if text.is_empty() {
+        let advice = "convert it with `openssl x509 -inform der`";
+        return Err(LoadError(format!(
+            "{} holds no certificate in PEM form: {advice}",
+            path.display()
+        )));
+    }
+    Ok(text)
 }
 
 pub(super) fn system_bundle() -> Result<PathBuf, LoadError> {

@@ -8,8 +8,8 @@ use causeway_certs::tls_command::{CaOptions, CertOptions, Kind, TlsError, create
 use causeway_gateway::Access;
 use serde_json::{Value, json};
 
-use super::directory::{Datacenter, Secrets, TokenSpec, Tokens, addresses, is_plain};
-use super::{FederationError, write};
+use super::directory::{Datacenter, Secrets, TokenSpec, Tokens, is_plain, public_addresses};
+use super::{FederationError, company_ca, write};
 use crate::args::{Command, Input, Rest, flag, print_out};
 
 /// File of the authority.
@@ -38,7 +38,7 @@ pub static CREATE: Command = Command {
         flag(
             "public",
             "name=address",
-            "Address at which the other datacenters reach all gateways of a datacenter: a load balancer, port forwarding; repeatable.",
+            "Address at which the other datacenters reach all gateways of a datacenter: a load balancer, port forwarding, or wss://host/path at a reverse proxy. Commas separate several; repeatable.",
         ),
         flag(
             "dial-out",
@@ -50,6 +50,12 @@ pub static CREATE: Command = Command {
             "name",
             "Give this datacenter the CA key and the secrets of tokens, too, so that it can replace the first one; repeatable. It can then make certificates for all datacenters.",
         ),
+        flag(
+            "ca",
+            "path",
+            "PEM file with your company's intermediate CA, in place of a new CA. It must issue for this federation alone. The CAs above it are not trusted.",
+        ),
+        flag("ca-key", "path", "PEM file with the private key of -ca."),
         flag(
             "offline-ca",
             "",
@@ -261,7 +267,7 @@ pub(crate) fn created(input: &Input) -> Result<String, FederationError> {
     for text in input.values("public") {
         let read = text
             .split_once('=')
-            .and_then(|(name, address)| Some((name, addresses(address).ok()?)));
+            .and_then(|(name, address)| Some((name, public_addresses(address).ok()?)));
         let (name, all) = read.unwrap_or_default();
         match (
             datacenters
@@ -269,15 +275,18 @@ pub(crate) fn created(input: &Input) -> Result<String, FederationError> {
                 .find(|datacenter| datacenter.name.eq_ignore_ascii_case(name)),
             all.as_slice(),
         ) {
-            (Some(datacenter), [one]) => datacenter.public = Some(one.clone()),
+            (Some(datacenter), [_, ..]) => datacenter.public = all,
             _ => {
                 return Err(usage(format!(
-                    "-public {text:?}: write dc1=198.51.100.1, with the name of a datacenter"
+                    "-public {text:?}: write dc1=198.51.100.1 or dc1=wss://host/path, with the name of a datacenter"
                 )));
             }
         }
     }
 
+    datacenters
+        .iter_mut()
+        .for_each(Datacenter::listen_for_names);
     if input.bool("dial-out") {
         stop_private_listeners(&mut datacenters).map_err(usage)?;
     }
@@ -299,6 +308,25 @@ pub(crate) fn created(input: &Input) -> Result<String, FederationError> {
         }
     }
 
+    let addresses = datacenters
+        .iter()
+        .flat_map(|it| &it.machines)
+        .flat_map(|(host, _)| host.parse())
+        .collect();
+    if let Some(company) = company_ca::named(input, ["ca", "ca-key"], "consul", addresses)
+        .map_err(FederationError::Usage)?
+    {
+        if let Some(file) = [CA, CA_KEY]
+            .into_iter()
+            .find(|file| Path::new(file).exists())
+        {
+            return Err(FederationError::Usage(format!(
+                "-ca would replace {file}: work in another directory"
+            )));
+        }
+        write(Path::new(CA_KEY), company.key_pem())?;
+        write(Path::new(CA), company.cert_pem())?;
+    }
     let made = |e: TlsError| FederationError::Usage(e.to_string());
     match create_ca(Path::new("."), &CaOptions::default()) {
         // Reuses an existing authority.
@@ -616,7 +644,7 @@ mod tests {
         // With a shared address, other datacenters dial only that.
         let mut behind =
             ["dc1=10.1.0.1,10.1.0.2", "dc2=10.2.0.1"].map(|text| Datacenter::parse(text).unwrap());
-        behind[0].public = Some(("198.51.100.1".to_owned(), 443));
+        behind[0].public = vec!["198.51.100.1:443".to_owned()];
         federate(&mut behind, false);
         let [one, two] = behind.map(|datacenter| datacenter.config(&secrets[0]));
         assert_eq!(

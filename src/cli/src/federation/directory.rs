@@ -6,7 +6,8 @@ use std::path::Path;
 
 use causeway_config::options::load::CONFIG_DIR;
 use causeway_config::plan::sockaddr::is_private;
-use causeway_gateway::Access;
+use causeway_gateway::transport::address::{Address, AddressError, is_websocket};
+use causeway_gateway::{Access, Egress};
 use causeway_proto::access::{GLOBAL_MANAGEMENT, REPLICATION_RULES};
 use causeway_proto::name;
 use causeway_util::{files, uuid};
@@ -37,8 +38,8 @@ pub(super) struct Datacenter {
     pub(super) domain: String,
     /// Hosts and ports of its gateways, each of which is also a server. Empty: only this machine.
     pub(super) machines: Vec<(String, u16)>,
-    /// Host and port shared by all its gateways: a load balancer or port forwarding.
-    pub(super) public: Option<(String, u16)>,
+    /// Addresses shared by all its gateways: a load balancer, port forwarding or a reverse proxy.
+    pub(super) public: Vec<String>,
     /// Location of its directory on these machines, with a trailing slash, for the command line and
     /// systemd, which cannot derive it. Empty: wherever `env` lies, and the settings directory of
     /// the systemd unit.
@@ -47,8 +48,10 @@ pub(super) struct Datacenter {
     pub(super) listen: Option<SocketAddr>,
     /// Gateways of other datacenters to dial.
     pub(super) peers: Vec<String>,
-    /// HTTP proxy of its gateways; `None`: the one in their environment.
-    pub(super) proxy: Option<String>,
+    /// The way out of its gateways. Without a proxy here, they use that of their environment.
+    pub(super) egress: Egress,
+    /// Whether they use no proxy at all.
+    pub(super) is_proxy_off: bool,
     /// Settings of access control; `None`: off.
     pub(super) access: Option<Access>,
     /// Whether its gateways have the authority's key.
@@ -131,19 +134,51 @@ impl Datacenter {
 
     /// Whether it has `-public`, a host name, or an address outside the private networks.
     pub(super) fn has_public_address(&self) -> bool {
-        self.public.is_some() || self.private_machines() < self.machines.len()
+        !self.public.is_empty() || self.private_machines() < self.machines.len()
     }
 
     /// Addresses at which other datacenters dial its gateways.
     pub(super) fn gateways(&self) -> Vec<String> {
-        let shown = |(host, port): &(String, u16)| match host.parse::<IpAddr>() {
-            Ok(ip) => SocketAddr::new(ip, *port).to_string(),
-            Err(_) => format!("{host}:{port}"),
-        };
-        match &self.public {
-            Some(public) => vec![shown(public)],
-            None => self.machines.iter().map(shown).collect(),
+        if self.public.is_empty() {
+            return self.machines.iter().map(with_port).collect();
         }
+        self.public.clone()
+    }
+
+    /// Makes its gateways listen for IPv6 as well, if others dial a name that may get such a record.
+    pub(super) fn listen_for_names(&mut self) {
+        let is_name = |it: &String| !is_websocket(it) && it.parse::<SocketAddr>().is_err();
+        if self.gateways().iter().any(is_name)
+            && let Some(listen) = self.listen.as_mut().filter(|it| it.ip().is_unspecified())
+        {
+            listen.set_ip(Ipv6Addr::UNSPECIFIED.into());
+        }
+    }
+
+    /// Adds the way out to the settings of a gateway in `dir`. The service will not have the
+    /// environment of this command.
+    pub(super) fn store_egress(
+        &self,
+        dir: &Path,
+        config: &mut Value,
+    ) -> Result<(), FederationError> {
+        const FILE: &str = "websocket-ca.pem";
+
+        let gateway = &mut config["gateway"];
+        if self.is_proxy_off {
+            gateway["proxy"] = json!("none");
+        }
+        if let Some((url, except)) = self.egress.proxy.as_ref().map(|proxy| proxy.settings()) {
+            gateway["proxy"] = json!(url);
+            if !except.is_empty() {
+                gateway["no_proxy"] = json!(except);
+            }
+        }
+        if !self.egress.websocket_authorities.is_empty() {
+            write(&dir.join(FILE), &self.egress.websocket_authorities)?;
+            gateway["websocket_ca_file"] = json!(beside(FILE));
+        }
+        Ok(())
     }
 
     /// Settings of its servers.
@@ -185,15 +220,12 @@ impl Datacenter {
         if self.authority {
             config["gateway"]["ca_key_file"] = json!(beside(&self.ca_key()));
         }
-        if let Some(proxy) = &self.proxy {
-            config["gateway"]["proxy"] = json!(proxy);
-        }
 
         if let Some(ip) = self.loopback() {
             (config["bind_addr"], config["client_addr"]) = (json!(ip), json!(ip));
         }
         if self.listen.is_some()
-            && (self.public.is_some() || self.machines.len() == 1 || self.has_mixed_addresses())
+            && (!self.public.is_empty() || self.machines.len() == 1 || self.has_mixed_addresses())
         {
             config["gateway"]["advertise"] = json!(self.gateways());
         }
@@ -349,6 +381,22 @@ pub(super) fn addresses(text: &str) -> Result<Vec<(String, u16)>, String> {
     text.split(',')
         .map(|text| machine(text).ok_or_else(|| format!("{text:?} is no address")))
         .collect()
+}
+
+/// Parses the comma-separated addresses of `-public`.
+pub(super) fn public_addresses(text: &str) -> Result<Vec<String>, AddressError> {
+    let one = |text: &str| match is_websocket(text) {
+        true => text.parse::<Address>().map(|address| address.to_string()),
+        false => machine(text).as_ref().map(with_port).ok_or(AddressError),
+    };
+    text.split(',').map(one).collect()
+}
+
+fn with_port((host, port): &(String, u16)) -> String {
+    match host.parse::<IpAddr>() {
+        Ok(ip) => SocketAddr::new(ip, *port).to_string(),
+        Err(_) => format!("{host}:{port}"),
+    }
 }
 
 /// Parses the host and port of a gateway.

@@ -9,10 +9,12 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
-use causeway_gateway::Proxy;
+use causeway_certs::material::read_authorities;
 use causeway_gateway::federation::join::{
     JoinError, JoinGrant, Keys, Kind, Purpose, Token, redeem_through,
 };
+use causeway_gateway::transport::address::is_websocket;
+use causeway_gateway::{Egress, Proxy};
 
 use super::directory::{self, Datacenter};
 use super::{FederationError, disk, write};
@@ -64,12 +66,17 @@ pub static JOIN: Command = Command {
         flag(
             "public",
             "address",
-            "With -listen: address at which the other datacenters reach all gateways of this one: a load balancer, port forwarding.",
+            "With -listen: address at which the other datacenters reach all gateways of this one: a load balancer, port forwarding, or wss://host/path.",
         ),
         flag(
             "proxy",
             "url",
-            "HTTP proxy to go through where nothing else gets out: http://user:password@host:port, or none. Default: HTTPS_PROXY, but for NO_PROXY.",
+            "HTTP proxy to go through where nothing else gets out: http://user:password@host:port, or none. Default: HTTPS_PROXY, but for NO_PROXY. The configuration keeps the proxy that was named or used.",
+        ),
+        flag(
+            "websocket-ca-file",
+            "path",
+            "PEM file with CAs for the HTTPS of a wss:// address, beside those of the system. The configuration keeps a copy. Default: SSL_CERT_FILE.",
         ),
     ],
     http: false,
@@ -96,14 +103,14 @@ struct Machine<'a> {
     /// Listener for links of other datacenters, or `none`.
     listen: &'a str,
     /// Address shared by all gateways of its datacenter.
-    public: Option<(String, u16)>,
+    public: Vec<String>,
     data_dir: Option<PathBuf>,
     /// The output directory, absolute.
     out: PathBuf,
     /// Value of the flag; `None`: use the environment.
     proxy: Option<&'a str>,
-    /// Proxy for the join itself.
-    through: Option<Proxy>,
+    /// The way out for the join itself.
+    egress: Egress,
     /// Value of the flag.
     servers: Option<&'a str>,
 }
@@ -127,12 +134,12 @@ impl<'a> Machine<'a> {
                 "-listen {listen:?}: write it as 0.0.0.0:443, or none"
             )));
         }
-        let public = match input.value("public").map(directory::addresses) {
-            None => None,
-            Some(Ok(all)) if all.len() == 1 && listen != "none" => all.into_iter().next(),
+        let public = match input.value("public").map(directory::public_addresses) {
+            None => Vec::new(),
+            Some(Ok(all)) if listen != "none" => all,
             Some(_) => {
                 return Err(FederationError::Usage(
-                    "-public: write one address, such as 198.51.100.1, and -listen".to_owned(),
+                    "-public: write an address, such as 198.51.100.1 or wss://host/path, and -listen".to_owned(),
                 ));
             }
         };
@@ -150,6 +157,10 @@ impl<'a> Machine<'a> {
         let out = std::path::absolute(&out).map_err(disk(&out))?;
 
         let proxy = input.value("proxy");
+        let egress = Egress {
+            proxy: through(proxy)?,
+            websocket_authorities: websocket_authorities(input, &token)?,
+        };
         let servers = input.value("servers");
         Ok(Self {
             token,
@@ -159,7 +170,7 @@ impl<'a> Machine<'a> {
             data_dir,
             out,
             proxy,
-            through: through(proxy)?,
+            egress,
             servers,
         })
     }
@@ -180,12 +191,8 @@ impl<'a> Machine<'a> {
             .enable_all()
             .build()
             .map_err(|e| FederationError::Usage(format!("cannot start: {e}")))?;
-        let outcome = runtime.block_on(redeem_through(
-            &self.token,
-            &self.name,
-            &keys,
-            self.through.as_ref(),
-        ));
+        let outcome =
+            runtime.block_on(redeem_through(&self.token, &self.name, &keys, &self.egress));
         runtime.shutdown_timeout(Duration::from_millis(100));
         if matches!(outcome, Err(JoinError::Refused { .. })) {
             // These keys will not be certified.
@@ -196,6 +203,14 @@ impl<'a> Machine<'a> {
             }
         }
         Ok((keys, outcome?))
+    }
+
+    /// The proxy for the configuration: the one of the flag, or one that the join needed.
+    fn kept_proxy(&self, granted: &JoinGrant) -> Option<&Proxy> {
+        self.egress
+            .proxy
+            .as_ref()
+            .filter(|_| self.proxy.is_some() || granted.used_proxy)
     }
 
     /// The datacenter's directory, as written by `federation create`. `machines`: those that run a
@@ -209,7 +224,11 @@ impl<'a> Machine<'a> {
             dir: format!("{}/", self.out.display()),
             listen: self.listen.parse().ok(),
             peers: granted.peers.clone(),
-            proxy: self.proxy.map(str::to_owned),
+            egress: Egress {
+                proxy: self.kept_proxy(granted).cloned(),
+                ..self.egress.clone()
+            },
+            is_proxy_off: self.proxy == Some("none"),
             access: granted.access.clone(),
             authority: false,
             has_custom_data_dir: self.data_dir.is_some(),
@@ -250,6 +269,20 @@ fn forget_keys(pending: &Path) {
     let _ = std::fs::remove_dir(pending);
 }
 
+/// The CAs of the flag, or those of the environment if the token needs any.
+fn websocket_authorities(input: &Input, token: &Token) -> Result<String, FederationError> {
+    let is_needed = token.addresses.iter().any(|address| is_websocket(address));
+    let (source, path) = match (
+        input.value("websocket-ca-file"),
+        std::env::var("SSL_CERT_FILE"),
+    ) {
+        (Some(path), _) => ("-websocket-ca-file", path.to_owned()),
+        (None, Ok(path)) if is_needed && !path.is_empty() => ("SSL_CERT_FILE", path),
+        _ => return Ok(String::new()),
+    };
+    read_authorities(path.as_ref()).map_err(|e| FederationError::Usage(format!("{source}: {e}")))
+}
+
 /// The proxy for joining, from the flag or the environment.
 fn through(proxy: Option<&str>) -> Result<Option<Proxy>, FederationError> {
     match proxy {
@@ -282,7 +315,20 @@ pub(crate) fn joined(input: &Input) -> Result<String, FederationError> {
     let clocks = clocks
         .map(|text| format!("WARNING: {text}.\n\n"))
         .unwrap_or_default();
-    Ok(format!("{done}Joined by {}.\n{clocks}", granted.path))
+    let kept = machine
+        .kept_proxy(&granted)
+        .filter(|_| machine.token.purpose() != Purpose::Renewal);
+    let proxy = kept.map(|proxy| {
+        format!(
+            "The proxy {} is stored as gateway.proxy, with any login.\n",
+            proxy.address()
+        )
+    });
+    let proxy = proxy.unwrap_or_default();
+    Ok(format!(
+        "{done}{proxy}Joined by {}.\n{clocks}",
+        granted.path
+    ))
 }
 
 #[cfg(test)]

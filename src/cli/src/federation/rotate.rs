@@ -38,6 +38,21 @@ pub static ROTATE: Command = Command {
             "For authority: PEM file with its private key. Default: beside CONSUL_CACERT, as `federation create` names it.",
         ),
         flag(
+            "new-ca",
+            "path",
+            "For authority: PEM file with your company's next intermediate CA. Default: a new self-signed CA.",
+        ),
+        flag(
+            "new-key",
+            "path",
+            "PEM file with the private key of -new-ca.",
+        ),
+        flag(
+            "self-signed",
+            "",
+            "For authority: replace a company's intermediate CA by a self-signed one.",
+        ),
+        flag(
             "timeout",
             "duration",
             "Time for which a step that fails is tried again. Default: 5m.",
@@ -62,6 +77,13 @@ fn run(input: &Input) -> ExitCode {
                 ));
             }
         };
+    let names_ca = input.value("new-ca").or(input.value("new-key")).is_some();
+    if what != "authority" && (names_ca || input.bool("self-signed")) {
+        return fail("-new-ca, -new-key and -self-signed are for `federation rotate authority`");
+    }
+    if names_ca && input.bool("self-signed") {
+        return fail("Choose either -new-ca or -self-signed");
+    }
     let time = match input.duration("timeout", TIMEOUT).map(u64::try_from) {
         Ok(Ok(time)) => Duration::from_nanos(time),
         Ok(Err(_)) => return fail("-timeout must not be negative"),

@@ -397,8 +397,8 @@ options! {
     KV_REPLICATION = "kv_replication", Raw, "", None, Reloadable, "Keys to replicate from other datacenters, set on servers. Blocks of `from` (a datacenter), `prefix` (there), `to_prefix` (here; default: `prefix`) and `token` (valid there, with `key_prefix` read and `operator` read; default: `acl.tokens.replication` for the primary datacenter, none for others). One way: writes below `to_prefix` are rejected here, and so are cycles.";
     GATEWAY_ENABLED = "gateway.enabled", Flag, "true", None, Used, "Run a gateway in this process, where there is a `gateway` block.";
     GATEWAY_LISTEN = "gateway.listen", Text, "0.0.0.0:443", None, Used, "Address for links from other datacenters, UDP and TCP; `none`: only outbound links.";
-    GATEWAY_ADVERTISE = "gateway.advertise", List, "", None, Reloadable, "Addresses (`host:port`) advertised to other datacenters. Default: the advertised address with the port of `gateway.listen`.";
-    GATEWAY_PEERS = "gateway.peers", List, "", None, Used, "Gateways of other datacenters to connect to, `host:port`. One is enough to discover the others. Above 20 datacenters, name a gateway of every hub.";
+    GATEWAY_ADVERTISE = "gateway.advertise", List, "", None, Reloadable, "Addresses (`host:port` or `wss://host/path`) advertised to other datacenters. Default: the advertised address with the port of `gateway.listen`.";
+    GATEWAY_PEERS = "gateway.peers", List, "", None, Used, "Gateways of other datacenters to connect to, `host:port` or `wss://host/path`. One is enough to discover the others. Above 20 datacenters, name a gateway of every hub.";
     GATEWAY_LAN_PORT = "gateway.lan_port", Number, "8303", None, Used, "Port for calls from the servers of this datacenter.";
     GATEWAY_CONNECT_FROM = "gateway.connect_from", List, "", None, Used, "Networks (`10.1.2.0/24`) of the machines whose programs may connect to services of other datacenters through this gateway. Default: all.";
     GATEWAY_CONNECT_WITHOUT_TOKEN = "gateway.connect_without_token", Flag, "true", None, Used, "Let members that run release 0.2.0, which send no token with connections, connect to services of other datacenters. Set it to false once all agents are upgraded.";
@@ -408,7 +408,10 @@ options! {
     GATEWAY_CERT_FILE = "gateway.cert_file", Text, "", None, Reloadable, "PEM file with the certificate of the gateway. Default: `cert_file`.";
     GATEWAY_KEY_FILE = "gateway.key_file", Text, "", None, Reloadable, "PEM file with the private key of `gateway.cert_file`. Default: `key_file`.";
     GATEWAY_CA_KEY_FILE = "gateway.ca_key_file", Text, "", None, Used, "PEM file with the private key of the CA in `ca_file`; lets this gateway create join tokens, certify new datacenters and renew certificates.";
-    GATEWAY_PROXY = "gateway.proxy", Text, "", None, Used, "HTTP CONNECT proxy for links, `http://user:password@host:port`; `none`: no proxy. Default: `HTTPS_PROXY` and `NO_PROXY` of the environment.";
+    GATEWAY_PROXY = "gateway.proxy", Text, "", None, Reloadable, "HTTP CONNECT proxy for links, `http://user:password@host:port`; `none`: no proxy. Default: `HTTPS_PROXY` and `NO_PROXY` of the environment.";
+    GATEWAY_NO_PROXY = "gateway.no_proxy", List, "", None, Reloadable, "Hosts, domains and networks that links reach without the proxy, as in `NO_PROXY`.";
+    GATEWAY_WEBSOCKET_CA_FILE = "gateway.websocket_ca_file", Text, "", None, Reloadable, "PEM file with CAs for the HTTPS of `wss://` addresses, beside those of the system and `SSL_CERT_FILE`. They are trusted for nothing else.";
+    GATEWAY_TRANSPORTS = "gateway.transports", List, "", None, Used, "Transports that this gateway dials and accepts: `quic`, and `tcp`, which includes the proxy and WebSockets. Default: both.";
     GATEWAY_RELAY = "gateway.relay", Flag, "true", None, Used, "Relay links between datacenters that cannot connect directly. Relayed traffic stays encrypted end to end.";
     GATEWAY_DRAIN_TIME = "gateway.drain_time", Duration, "5s", None, Used, "Time between SIGTERM or SIGINT and the stop of a gateway that shares its address with others. Meanwhile its TCP port is closed and it goes on forwarding their packets, until the load balancer has noticed. A second signal ends the wait.";
     GATEWAY_QLOG_DIR = "gateway.qlog_dir", Text, "", None, Reloadable, "Directory for qlog traces of QUIC links, one file per connection; at most 32 files of 16 MiB, the oldest are removed. Setting it reconnects all links, and slows them down. Unset: no traces.";

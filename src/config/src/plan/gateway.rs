@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use causeway_certs::material::Files;
+use causeway_certs::material::{Files, read_authorities};
 use causeway_consul::external::Remote;
 use causeway_consul::{AddressError, Consul};
+use causeway_gateway::Transports;
+use causeway_gateway::transport::address::Address;
 use causeway_proto::access::Secret;
 use causeway_proto::name;
 use causeway_util::network::Network;
@@ -43,6 +45,12 @@ pub struct GatewayPlan {
     pub ca_key: Option<PathBuf>,
     /// HTTP proxy for TCP links.
     pub proxy: GatewayProxy,
+    /// Further exceptions from the proxy.
+    pub no_proxy: Vec<String>,
+    /// The content of `gateway.websocket_ca_file`.
+    pub websocket_authorities: String,
+    /// Transports that it dials and accepts.
+    pub transports: Transports,
     /// The Consul agent that replaces the servers if the datacenter runs Consul.
     pub consul: Option<ConsulPlan>,
 }
@@ -81,6 +89,22 @@ fn tokens_to(s: &Settings) -> Result<Option<BTreeSet<String>>, ConfigError> {
     names.collect::<Result<_, _>>().map(Some)
 }
 
+const NEEDS_TCP: &str = "needs \"tcp\" in gateway.transports";
+
+fn transports(s: &Settings) -> Result<Transports, ConfigError> {
+    let def = &t::GATEWAY_TRANSPORTS;
+    if !s.is_set(def) {
+        return Ok(Transports::default());
+    }
+    let names = s.list(def);
+    if names.is_empty() || names.iter().any(|name| name != "quic" && name != "tcp") {
+        let advice = "list \"quic\", \"tcp\" or both; \"tcp\" includes the proxy and WebSockets";
+        return Err(s.error(def, format!("is {names:?}; {advice}")));
+    }
+    let [quic, tcp] = ["quic", "tcp"].map(|kind| names.iter().any(|name| name == kind));
+    Ok(Transports { quic, tcp })
+}
+
 /// Reads the settings; `None`: absent or disabled.
 pub(super) fn plan(
     s: &Settings,
@@ -99,6 +123,9 @@ pub(super) fn plan(
         &t::GATEWAY_RELAY,
         &t::GATEWAY_DRAIN_TIME,
         &t::GATEWAY_PROXY,
+        &t::GATEWAY_NO_PROXY,
+        &t::GATEWAY_WEBSOCKET_CA_FILE,
+        &t::GATEWAY_TRANSPORTS,
         &t::GATEWAY_CERT_FILE,
         &t::GATEWAY_KEY_FILE,
         &t::GATEWAY_CA_KEY_FILE,
@@ -151,17 +178,18 @@ pub(super) fn plan(
         advertised.push(SocketAddr::new(ip, listen.port()).to_string());
     }
 
+    let transports = transports(s)?;
     let peers = s.list(&t::GATEWAY_PEERS);
     for (def, list) in [
         (&t::GATEWAY_PEERS, &peers),
         (&t::GATEWAY_ADVERTISE, &advertised),
     ] {
         for peer in list {
-            if peer
-                .rsplit_once(':')
-                .is_none_or(|(host, port)| host.is_empty() || port.parse::<u16>().is_err())
-            {
-                return Err(s.error(def, format!("holds {peer:?}; write host:port")));
+            let address = peer
+                .parse::<Address>()
+                .map_err(|e| s.error(def, format!("holds {peer:?}; {e}")))?;
+            if address.is_websocket() && !transports.tcp {
+                return Err(s.error(def, format!("holds {peer:?}, which {NEEDS_TCP}")));
             }
         }
     }
@@ -177,6 +205,7 @@ pub(super) fn plan(
     let proxy = match s.optional_string(&t::GATEWAY_PROXY).as_deref() {
         None => GatewayProxy::Environment,
         Some("none") => GatewayProxy::Off,
+        Some(_) if !transports.tcp => return Err(s.error(&t::GATEWAY_PROXY, NEEDS_TCP)),
         // The error must not show the value, which may hold a password.
         Some(text) => GatewayProxy::Through(
             causeway_gateway::Proxy::parse(text, "")
@@ -256,6 +285,17 @@ pub(super) fn plan(
             .optional_string(&t::GATEWAY_CA_KEY_FILE)
             .map(PathBuf::from),
         proxy,
+        no_proxy: s.list(&t::GATEWAY_NO_PROXY),
+        websocket_authorities: match s.optional_string(&t::GATEWAY_WEBSOCKET_CA_FILE) {
+            Some(path) => read_authorities(path.as_ref()).map_err(|e| {
+                s.error(
+                    &t::GATEWAY_WEBSOCKET_CA_FILE,
+                    format!("cannot be used: {e}"),
+                )
+            })?,
+            None => String::new(),
+        },
+        transports,
         consul,
     }))
 }

@@ -421,6 +421,26 @@ fn gateways() {
     .ok()
     .unwrap();
     assert!(p.gateway.unwrap().advertise.is_empty());
+    for (settings, reason) in [
+        (r#""transports":["udp"]"#, "\"tcp\" or both"),
+        (r#""transports":[]"#, "\"tcp\" or both"),
+        (
+            r#""transports":["quic"],"peers":["wss://hub"]"#,
+            "needs \"tcp\"",
+        ),
+        (
+            r#""transports":["quic"],"proxy":"http://p:1""#,
+            "needs \"tcp\"",
+        ),
+        (r#""advertise":["ws://hub/a"]"#, "wss://host/path"),
+        (r#""websocket_ca_file":"/no/ca.pem""#, "/no/ca.pem"),
+    ] {
+        let plan = plan_of(&format!(
+            r#"{{"data_dir":"/d",{tls},"gateway":{{{settings}}}}}"#
+        ));
+        let error = plan.err().unwrap().to_string();
+        assert!(error.contains(reason), "{error}");
+    }
     let proxied = |proxy: &str| {
         plan_of(&format!(
             r#"{{"data_dir":"/d",{tls},"gateway":{{"proxy":"{proxy}"}}}}"#

@@ -80,7 +80,7 @@ pub fn usage(links: &[LinkSummary]) -> Vec<(bool, String)> {
             (State::Up, Some(c)) if is_chosen => match (c.kind, usable) {
                 (TransportKind::Quic, 1) => "the direct link".to_owned(),
                 (TransportKind::Quic, _) => "a direct link by QUIC, and the nearest".to_owned(),
-                (TransportKind::Tcp | TransportKind::Proxy, _) => {
+                (TransportKind::Tcp | TransportKind::Proxy | TransportKind::WebSocket, _) => {
                     "a direct link; none by QUIC works".to_owned()
                 }
                 (TransportKind::Relay, _) => {

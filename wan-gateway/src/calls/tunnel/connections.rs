@@ -5,8 +5,6 @@
 )]
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -23,12 +21,9 @@ use causeway_util::tasks::Tasks;
 use futures::future::BoxFuture;
 use http::{HeaderMap, StatusCode};
 use parking_lot::{Mutex, MutexGuard};
-use quinn::crypto::rustls::QuicClientConfig;
-use rustls_pki_types::{ServerName, UnixTime};
-use socket2::SockRef;
+use rustls_pki_types::UnixTime;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, Sleep, interval, sleep, timeout};
-use tokio_rustls::TlsConnector;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
@@ -43,14 +38,15 @@ use crate::directory::NameStatus;
 use crate::link::connection::handle::Link;
 use crate::link::peer_limits::{self, Bound, SlowedAddresses};
 use crate::link::{State, connection as links};
-use crate::transport::connection::{RecvHalf, SendHalf, Tcp, TcpPeer, Transport};
-use crate::transport::happy_eyeballs::race::{connect, tune_for_flows, without_mapping};
+use crate::transport::connection::{RecvHalf, SendHalf, Transport};
+use crate::transport::dialler::Dialler;
+use crate::transport::fault::DialError;
+use crate::transport::happy_eyeballs::race::DialTarget;
 use crate::transport::quic::endpoint::KEEP_ALIVE_INTERVAL;
 use crate::transport::quic::socket::io::Socket;
 use crate::transport::quic::socket::{are_far, is_bulk};
-use crate::transport::tls::Tls;
 use crate::transport::traffic::{Traffic, Urgency};
-use crate::transport::{CloseCode, SendError, Settings, TransportKind, quic};
+use crate::transport::{CloseCode, DelayedTransport, SendError, TransportKind};
 
 /// Timeout for a dial. Agents wait for an answer a little longer, in which flows may begin over a
 /// link.
@@ -97,11 +93,9 @@ const PARTIAL_FRAME_TIMEOUT: Duration = Duration::from_millis(50);
 /// Dependencies of the tunnel.
 pub(crate) struct Parts {
     pub(crate) config: Arc<Config>,
-    pub(crate) settings: Arc<Settings>,
-    pub(crate) endpoint: quinn::Endpoint,
-    /// The endpoint's socket.
+    pub(crate) dialler: Dialler,
+    /// The socket of QUIC.
     pub(crate) udp: Arc<Socket>,
-    pub(crate) tls: Tls,
     pub(crate) routes: Arc<ArcSwap<Routes>>,
     pub(crate) removed: Arc<ArcSwap<BTreeSet<String>>>,
     /// Client addresses slowed down for having too many connections.
@@ -117,22 +111,13 @@ pub(crate) struct Parts {
 enum ConnectError {
     #[error("the last dial failed")]
     RecentFailure,
-    /// The link leads through a proxy or a relay, so there is no address to dial.
+    /// Beyond a proxy or a relay, only the probes of a link notice that the path is dead.
     #[error("the link is over {}", .0.as_str())]
     IndirectLink(TransportKind),
-    #[error("{0}: no answer")]
-    Timeout(SocketAddr),
     #[error("the other gateway, which must dial, does not")]
     PeerDidNotDial,
-    /// TLS, QUIC or HTTP/2 could not be set up at this end.
-    #[error("{0}")]
-    Setup(Box<dyn std::error::Error + Send + Sync>),
-    /// Connecting to this address, or the handshake, failed.
-    #[error("{0}: {1}")]
-    Dial(SocketAddr, Box<dyn std::error::Error + Send + Sync>),
-    /// The dials over QUIC and over TCP both failed.
-    #[error("{0}; {1}")]
-    Both(Box<Self>, Box<Self>),
+    #[error(transparent)]
+    Dial(#[from] DialError),
     #[error("{0} was removed from the federation")]
     Removed(String),
     #[error("{0} has {max} connections for flows", max = MAX_CONNECTIONS)]
@@ -334,8 +319,8 @@ impl Tunnel {
 
     /// Adds an accepted connection.
     pub(crate) fn accepted(&self, transport: Transport) {
-        let identities = self.0.parts.tls.identities(&transport.chain());
-        let datacenter = self.0.parts.tls.datacenter_of(&identities);
+        let identities = self.0.parts.dialler.tls.identities(&transport.chain());
+        let datacenter = self.0.parts.dialler.tls.datacenter_of(&identities);
         match datacenter.filter(|dc| *dc != self.0.parts.config.datacenter) {
             Some(datacenter) => drop(self.0.add_connection(transport, datacenter)),
             None => transport.close(CloseCode::Identity),
@@ -382,6 +367,8 @@ impl Tunnel {
                     why = reason.to_string(),
                     "cannot connect for flows"
                 );
+                stop.run_until_cancelled(links::decline_tunnel_connection(Arc::clone(&link)))
+                    .await;
             }
             drop(quota);
         });
@@ -642,91 +629,37 @@ impl Inner {
         if !matches!(kind, TransportKind::Quic | TransportKind::Tcp) {
             return Err(ConnectError::IndirectLink(kind));
         }
-        if let Some(addr) = link.conn.dialled() {
-            let dialled = async {
-                // Gateways listen at the same port for both.
-                let over_tcp = self.dial_tcp(without_mapping(addr), datacenter);
-                if kind.is_quic() {
-                    let head_start = link.conn.rtt() * 2 + TCP_DIAL_DELAY;
-                    first_to_connect(self.dial(addr, datacenter), over_tcp, head_start).await
-                } else {
-                    over_tcp.await
-                }
+        if let Some(route) = &link.route {
+            let delayed = |kind, after| DelayedTransport { kind, after };
+            // Gateways listen at the same port for both.
+            let mut transports = vec![delayed(
+                TransportKind::Tcp,
+                link.conn.rtt() * 2 + TCP_DIAL_DELAY,
+            )];
+            transports.extend(kind.is_quic().then(|| delayed(kind, Duration::ZERO)));
+            let target = DialTarget {
+                addresses: vec![route.address.to_string()],
+                at: Some(route.via),
+                expect: Some(datacenter.clone()),
+                transports,
+                deadline: DIAL_TIMEOUT,
+                ..DialTarget::default()
             };
-            let transport = timeout(DIAL_TIMEOUT, Box::pin(dialled))
-                .await
-                .map_err(|_| ConnectError::Timeout(addr))??;
+            let transport = Box::pin(self.parts.dialler.dial_flows(&target)).await?;
             return self.add_connection(transport, datacenter.clone());
         }
 
-        let arrival = arrived.notified();
+        let (arrival, declined) = (arrived.notified(), link.flows_declined.notified());
         let request = async {
             links::request_tunnel_connection(Arc::clone(link)).await;
-            arrival.await;
+            tokio::select! {
+                () = arrival => {}
+                () = declined => {}
+            }
         };
         let _ = timeout(PEER_DIAL_TIMEOUT, request).await;
         self.best_connection(datacenter, 1)
             .ok_or(ConnectError::PeerDidNotDial)
-    }
-
-    async fn dial(&self, addr: SocketAddr, datacenter: &str) -> Result<Transport, ConnectError> {
-        let crypto = QuicClientConfig::try_from(self.parts.tls.flows_client(datacenter))
-            .map_err(|e| ConnectError::Setup(e.into()))?;
-        let mut client = quinn::ClientConfig::new(Arc::new(crypto));
-        client.transport_config(quic::endpoint::connection(&self.parts.settings, None));
-        let name = format!("gateway.{datacenter}.{}", self.parts.settings.domain);
-        let connecting = self
-            .parts
-            .endpoint
-            .connect_with(client, addr, &name)
-            .map_err(|e| ConnectError::Setup(e.into()))?;
-        connecting
-            .await
-            .map(Transport::Quic)
-            .map_err(|e| ConnectError::Dial(addr, e.into()))
-    }
-
-    async fn dial_tcp(
-        &self,
-        addr: SocketAddr,
-        datacenter: &str,
-    ) -> Result<Transport, ConnectError> {
-        let Parts {
-            settings,
-            tls,
-            tasks,
-            stop,
-            ..
-        } = &self.parts;
-        let name = format!("gateway.{datacenter}.{}", settings.domain);
-        let name = ServerName::try_from(name).map_err(|e| ConnectError::Setup(e.into()))?;
-        let stream = connect(addr)
-            .await
-            .map_err(|e| ConnectError::Dial(addr, e.into()))?;
-        tune_for_flows(&SockRef::from(&stream));
-        let connecting = TlsConnector::from(tls.flows_client(datacenter)).connect(name, stream);
-        let stream = connecting
-            .await
-            .map_err(|e| ConnectError::Dial(addr, e.into()))?;
-        let chain = stream
-            .get_ref()
-            .1
-            .peer_certificates()
-            .unwrap_or_default()
-            .to_vec();
-        let kind = TransportKind::Tcp;
-        let peer = TcpPeer {
-            remote: addr,
-            kind,
-            via: None,
-            dialler: true,
-            handshake_time: None,
-            chain,
-        };
-        let tcp = Tcp::start(stream, peer, settings, tasks, stop)
-            .await
-            .map_err(|e| ConnectError::Setup(e.into()))?;
-        Ok(Transport::Tcp(Box::new(tcp)))
     }
 
     /// Adds a connection, and serves its streams.
@@ -787,7 +720,7 @@ impl Inner {
             let code = tokio::select! {
                 () = inner.accept(&served) => CloseCode::Silent,
                 code = inner.watch(&served) => code,
-                () = inner.parts.tls.material().wait_until_revoked(&served.transport.chain()) => CloseCode::Distrusted,
+                () = inner.parts.dialler.tls.material().wait_until_revoked(&served.transport.chain()) => CloseCode::Distrusted,
                 () = inner.parts.stop.cancelled() => CloseCode::Stopping,
             };
             served.transport.close(code);
@@ -826,7 +759,7 @@ impl Inner {
             connection.transport.widen(if is_quic(connection) {
                 WIDE_WINDOW_BYTES
             } else {
-                self.parts.settings.receive_window
+                self.parts.config.limits.receive_window
             });
         }
     }
@@ -919,7 +852,7 @@ impl Inner {
             }
             if now >= review_at {
                 review_at = now + CERTIFICATE_CHECK_INTERVAL;
-                let material = self.parts.tls.material();
+                let material = self.parts.dialler.tls.material();
                 let chain = connection.transport.chain();
                 if verify_gateway(material, &chain, &connection.datacenter, UnixTime::now())
                     .is_err()
@@ -1037,33 +970,6 @@ fn is_dead(
     let is_udp_lost = only_tcp.is_some_and(|silence| silence < MAX_WORKING_TCP_SILENCE);
     silence.min(without_ping) > SILENCE_TIMEOUT
         || silence > KEEP_ALIVE_INTERVAL + rtt * 3 && is_udp_lost
-}
-
-/// Returns the first connection that is established. The second dial starts after `head_start`, or
-/// once the first one has failed.
-async fn first_to_connect<T>(
-    first: impl Future<Output = Result<T, ConnectError>>,
-    second: impl Future<Output = Result<T, ConnectError>>,
-    head_start: Duration,
-) -> Result<T, ConnectError> {
-    let mut first = pin!(first);
-    let mut second = pin!(second);
-    let both = |first, second| ConnectError::Both(Box::new(first), Box::new(second));
-    match timeout(head_start, &mut first).await {
-        Ok(Ok(connected)) => return Ok(connected),
-        Ok(Err(failed)) => return second.await.map_err(|error| both(failed, error)),
-        Err(_) => {}
-    }
-    tokio::select! {
-        result = &mut first => match result {
-            Ok(connected) => Ok(connected),
-            Err(failed) => second.await.map_err(|error| both(failed, error)),
-        },
-        result = &mut second => match result {
-            Ok(connected) => Ok(connected),
-            Err(failed) => first.await.map_err(|error| both(error, failed)),
-        },
-    }
 }
 
 /// Delay after a refused stream: with more connections, a datacenter is refused no more streams in

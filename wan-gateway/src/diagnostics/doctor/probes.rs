@@ -4,10 +4,12 @@
     reason = "resolves names, dials, reads the clock and the environment"
 )]
 
+mod dials;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use causeway_certs::material::Material;
 use causeway_proto::federation::v1::{GatewayState, GatewayStatus, PathChange};
@@ -20,11 +22,10 @@ use super::{Address, CheckResult, DialResult, Finding, UnknownDatacenter, idle};
 use crate::config::Config;
 use crate::directory::Anomalies;
 use crate::link::State;
-use crate::transport::connection::Transport;
+use crate::transport::TransportKind;
+use crate::transport::address::{Address as GatewayAddress, is_websocket};
+use crate::transport::dialler::Dialler;
 use crate::transport::fault::{DialError, Fault};
-use crate::transport::happy_eyeballs::is_private;
-use crate::transport::happy_eyeballs::race::{DialTarget, Dialler};
-use crate::transport::{CloseCode, DelayedTransport, End, Proxy, TransportKind};
 
 /// Timeout for a lookup, a handshake or a connection.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -34,10 +35,6 @@ const MAX_ADDRESSES: usize = 64;
 const MAX_ADDRESSES_FOR_PEERS: usize = 8;
 /// Concurrent checks of addresses.
 const MAX_CONCURRENT_CHECKS: usize = 8;
-
-/// Time to wait for the peer's first message, and its largest size in bytes.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(1);
-const MAX_FIRST_MESSAGE_BYTES: usize = 64 << 10;
 
 /// Findings about an address, and the result of each transport.
 type AddressReport = (Vec<Finding>, Vec<DialResult>);
@@ -63,7 +60,7 @@ impl Doctor {
     ) -> Result<Vec<Finding>, UnknownDatacenter> {
         let statuses = self.statuses.borrow().clone();
         let mut found = vec![self.own_certificate()];
-        found.push(proxy(self.config.proxy.as_ref()).await);
+        found.push(self.check_proxy().await);
         let omitted = super::scope::Omitted::of(&statuses, requested.as_deref());
         let is_selected =
             |dc: &str| requested.as_ref().is_none_or(|w| w == dc) && !omitted.contains(dc);
@@ -112,16 +109,26 @@ impl Doctor {
             let before = addresses.len();
             for gateway in &record.gateways {
                 let identity = (dc.clone(), gateway.name.clone());
-                addresses.extend(gateway.addresses.iter().map(|address| Address {
-                    text: address.clone(),
-                    datacenter: Some(dc.clone()),
-                    gateway: Some(gateway.name.clone()),
-                    retired: self.anomalies.retired.contains(&identity),
-                    dials_us: super::dials_us(status, &gateway.name),
-                    is_on_demand,
-                    has_known_path,
-                    is_requested: requested.is_some(),
-                    ..Address::default()
+                addresses.extend(gateway.addresses.iter().map(|address| {
+                    Address {
+                        text: address.clone(),
+                        datacenter: Some(dc.clone()),
+                        gateway: Some(gateway.name.clone()),
+                        retired: self.anomalies.retired.contains(&identity),
+                        dials_us: super::dials_us(status, &gateway.name),
+                        is_on_demand,
+                        has_known_path,
+                        has_alternative: requested.is_none()
+                            && gateway
+                                .addresses
+                                .iter()
+                                .any(|other| is_websocket(other) != is_websocket(address))
+                            && super::has_link(status)
+                            && is_websocket(address)
+                                != (status.path == TransportKind::WebSocket.as_str()),
+                        is_requested: requested.is_some(),
+                        ..Address::default()
+                    }
                 }));
             }
             if addresses.len() == before {
@@ -172,6 +179,7 @@ impl Doctor {
             let Some(gateway) = gateway else { continue };
             found
                 .iter_mut()
+                .filter(|finding| finding.check != super::REQUEST)
                 .for_each(|finding| finding.found.push_str(&format!(" (for {gateway})")));
         }
 
@@ -289,44 +297,31 @@ impl Doctor {
         advertised.retain(|(address, _)| seen.insert(*address));
         advertised.truncate(MAX_ADDRESSES_FOR_PEERS);
 
-        let mut addresses: Vec<(&String, String, bool)> = Vec::new();
+        let mut addresses: Vec<(&String, SocketAddr, bool)> = Vec::new();
         for (address, dials_us) in advertised {
-            let resolved = match address.parse::<SocketAddr>() {
-                Ok(addr) => Some(addr),
-                Err(_) => {
-                    match tokio::time::timeout(CHECK_TIMEOUT, tokio::net::lookup_host(address))
-                        .await
-                    {
-                        Ok(Ok(mut addrs)) => addrs.next(),
-                        Ok(Err(_)) | Err(_) => None,
-                    }
-                }
+            let Ok(parsed) = address.parse::<GatewayAddress>() else {
+                continue;
             };
+            let resolved = self.resolve(&parsed.authority(), CHECK_TIMEOUT).await;
+            let resolved = resolved.unwrap_or_default().first().copied();
             if let Some(addr) = resolved.filter(|addr| self.was_linked_at(datacenter, addr.ip())) {
-                addresses.push((address, addr.to_string(), dials_us));
+                addresses.push((address, addr, dials_us));
             }
         }
 
         let this = &self;
         let is_on_demand = idle::is_on_demand(status, &statuses);
-        let checks = addresses
-            .iter()
-            .map(|(subject_text, address, dials_us)| async move {
-                let text = address.clone();
-                let datacenter = Some(datacenter.to_owned());
-                let address = Address {
-                    text,
-                    datacenter,
-                    dials_us: *dials_us,
-                    is_on_demand,
-                    ..Address::default()
-                };
-                let (mut found, _) = this.check_address(address).await;
-                found
-                    .iter_mut()
-                    .for_each(|f| f.subject.clone_from(subject_text));
-                found
-            });
+        let checks = addresses.iter().map(|(text, at, dials_us)| async move {
+            let address = Address {
+                text: (*text).clone(),
+                at: Some(*at),
+                datacenter: Some(datacenter.to_owned()),
+                dials_us: *dials_us,
+                is_on_demand,
+                ..Address::default()
+            };
+            this.check_address(address).await.0
+        });
         found.extend(
             futures::future::join_all(checks)
                 .await
@@ -344,7 +339,9 @@ impl Doctor {
         });
         theirs.flat_map(|status| &status.links).any(|link| {
             !link.dialled
-                && link.transport == TransportKind::Tcp.as_str()
+                && [TransportKind::Tcp, TransportKind::WebSocket]
+                    .iter()
+                    .any(|kind| link.transport == kind.as_str())
                 && link.state == State::Up.as_str()
                 && address
                     .gateway
@@ -378,250 +375,5 @@ impl Doctor {
             left,
             notice.as_deref(),
         )
-    }
-
-    async fn check_address(&self, mut address: Address) -> AddressReport {
-        let mut found = Vec::new();
-        let to = match address.text.parse::<SocketAddr>() {
-            Ok(addr) => Some(addr),
-            Err(_) => {
-                let resolved =
-                    tokio::time::timeout(CHECK_TIMEOUT, tokio::net::lookup_host(&address.text))
-                        .await;
-                let resolved = resolved
-                    .unwrap_or_else(|_| Err(std::io::Error::other("no answer from the resolver")));
-                match resolved {
-                    Ok(mut addrs) => {
-                        let first = addrs.next();
-                        let text = first.map_or_else(String::new, |addr| addr.ip().to_string());
-                        found.push(Finding::new(
-                            CheckResult::Pass,
-                            "names",
-                            &address.text,
-                            text,
-                            "",
-                        ));
-                        first
-                    }
-                    Err(error) => {
-                        let advice = address.advice("UDP", Fault::Name);
-                        let text = error.to_string();
-                        found.push(Finding::new(
-                            CheckResult::Fail,
-                            "names",
-                            &address.text,
-                            text,
-                            &advice,
-                        ));
-                        return (found, Vec::new());
-                    }
-                }
-            }
-        };
-
-        let ip = to.map(|addr| addr.ip());
-        address.own.clone_from(&self.config.datacenter);
-        address.valid_until = super::valid_until(self.material.not_after(), SystemTime::now());
-        address.private = ip.is_some_and(is_private);
-        address.is_proven = ip
-            .zip(address.datacenter.as_ref())
-            .is_some_and(|(ip, datacenter)| self.was_linked_at(datacenter, ip));
-        address.is_linked = address
-            .datacenter
-            .as_ref()
-            .is_some_and(|datacenter| self.linked().contains(datacenter));
-        address.has_links = !self.linked().is_empty();
-        let is_readmitted = |datacenter: &String| self.material.readmitted(datacenter).is_some();
-        address.is_behind =
-            address.datacenter.as_ref().is_some_and(is_readmitted) || address.has_links;
-        if let Some(to) = to {
-            address.from = source_address(to).await;
-        }
-
-        let one = |kind| self.dial(&address, kind);
-        let through = self
-            .config
-            .proxy
-            .as_ref()
-            .filter(|p| p.serves(&address.text));
-        let (quic, tcp, proxied) =
-            tokio::join!(one(TransportKind::Quic), one(TransportKind::Tcp), async {
-                match through {
-                    Some(_) => Some(one(TransportKind::Proxy).await),
-                    None => None,
-                }
-            });
-
-        let (quic, mtu) = match quic {
-            Ok((took, mtu)) => (Ok(took), mtu),
-            // QUIC reports a certificate error as a number, TLS over TCP as a detailed reason.
-            Err(reason) if reason.fault == Fault::Certificate => match &tcp {
-                Err(more) if matches!(more.fault, Fault::Time | Fault::Readmitted) => {
-                    (Err(more.clone()), None)
-                }
-                _ => (Err(reason), None),
-            },
-            Err(reason) if reason.fault == Fault::Silent => {
-                let fault = super::timeout_cause(tcp.as_ref().err().map(|tcp| tcp.fault));
-                (Err(DialError::new(fault, reason.text)), None)
-            }
-            Err(reason) => (Err(reason), None),
-        };
-        address.has_tcp = tcp.is_ok()
-            || proxied.as_ref().is_some_and(Result::is_ok)
-            || self.dials_us_over_tcp(&address);
-        found.push(super::udp(&address, &quic));
-        if let Some(mtu) = mtu {
-            found.push(super::mtu(&address.text, mtu));
-        }
-
-        let tcp = tcp.map(|(took, _)| took);
-        let proxied = proxied.map(|dialled| dialled.map(|(took, _)| took));
-        let passes =
-            quic.is_ok() || address.dials_us || proxied.as_ref().is_some_and(Result::is_ok);
-        let direct = quic.is_ok() || tcp.is_ok();
-        // Over TCP a refusal may look like a broken connection.
-        let refused =
-            |error: &DialError| error.fault.is_refusal() || error.fault == Fault::BrokenOff;
-        let is_same = |reason: &DialError| {
-            tcp.as_ref()
-                .is_err_and(|tcp| super::is_same(reason.fault, tcp.fault))
-        };
-        found.push(match &quic {
-            Err(reason)
-                if is_same(reason)
-                    || reason.fault.is_refusal() && tcp.as_ref().err().is_none_or(refused) =>
-            {
-                super::tcp_refused(&address)
-            }
-            _ => super::tcp(&address, &tcp, passes),
-        });
-        if let (Some(proxy), Some(dialled)) = (through, &proxied) {
-            found.push(super::proxy(&address, proxy.address(), dialled, !direct));
-        }
-
-        let is_linked = address
-            .datacenter
-            .as_ref()
-            .is_some_and(|datacenter| self.linked().contains(datacenter));
-        let is_unused = address.is_optional()
-            && tcp
-                .as_ref()
-                .is_err_and(|error| address.is_out_of_reach(error.fault));
-        if address.private && is_linked || is_unused && !passes {
-            // An address in another private network says nothing about our own connection.
-            return (found, Vec::new());
-        }
-        let results = [Some(quic), Some(tcp), proxied].into_iter().flatten();
-        let to_result = |result: Result<Duration, DialError>| {
-            (
-                address.datacenter.clone(),
-                result.map(drop).map_err(|error| error.fault),
-            )
-        };
-        (found, results.map(to_result).collect())
-    }
-
-    /// Dials an address over one transport; returns the duration, and the MTU if known.
-    async fn dial(
-        &self,
-        address: &Address,
-        kind: TransportKind,
-    ) -> Result<(Duration, Option<u16>), DialError> {
-        let target = DialTarget {
-            addresses: vec![address.text.clone()],
-            expect: address.datacenter.clone(),
-            gateway: address.gateway.clone(),
-            transports: vec![DelayedTransport {
-                kind,
-                after: Duration::ZERO,
-            }],
-            deadline: CHECK_TIMEOUT,
-        };
-
-        let started = Instant::now();
-        let known = format!("{}: {}: ", kind.as_str(), address.text);
-        let dialled = Box::pin(self.dialler.dial(&target)).await.map_err(|error| {
-            match error.text.strip_prefix(&known) {
-                // The finding names both already.
-                Some(text) => DialError::new(error.fault, text),
-                None => error,
-            }
-        });
-        let conn = dialled?.transport;
-        let took = started.elapsed();
-
-        // The peer sends its greeting, or refuses us.
-        if let Ok(Err(closed)) = tokio::time::timeout(
-            GREETING_TIMEOUT,
-            conn.receive_message(MAX_FIRST_MESSAGE_BYTES, GREETING_TIMEOUT),
-        )
-        .await
-        {
-            let fault = match closed.end {
-                End::Refused => Fault::Removed,
-                End::NameTaken | End::Cloned => Fault::NameTaken,
-                End::Distrusted => Fault::Distrusted,
-                End::Untimely => Fault::Untimely,
-                End::Gone | End::Silent => Fault::BrokenOff,
-                // The path works. All datacenters may share one `gateway.peers`, which includes
-                // their own gateways.
-                End::OwnSite | End::Superseded => return Ok((took, None)),
-            };
-            return Err(DialError::new(fault, closed.reason));
-        }
-
-        let mtu = match &conn {
-            Transport::Quic(conn) => Some(conn.stats().path.current_mtu),
-            _ => None,
-        };
-        conn.close(CloseCode::Stopping);
-        Ok((took, mtu))
-    }
-}
-
-/// The source address of packets to this one; empty: unknown. Sends nothing.
-async fn source_address(to: SocketAddr) -> String {
-    let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-    let Ok(socket) = tokio::net::UdpSocket::bind(any).await else {
-        return String::new();
-    };
-    match socket.connect(to).await.and_then(|()| socket.local_addr()) {
-        Ok(from) => from.ip().to_string(),
-        Err(_) => String::new(),
-    }
-}
-
-async fn proxy(proxy: Option<&Proxy>) -> Finding {
-    let Some(proxy) = proxy else {
-        let text = "none is configured (gateway.proxy or HTTPS_PROXY)".to_owned();
-        return Finding::new(CheckResult::Skip, "proxy", "-", text, "");
-    };
-    let advice = "correct gateway.proxy or HTTPS_PROXY, or start the proxy";
-    let host = proxy.address();
-    match tokio::time::timeout(CHECK_TIMEOUT, tokio::net::TcpStream::connect(host)).await {
-        Ok(Ok(_)) => Finding::new(CheckResult::Pass, "proxy", host, "connected".to_owned(), ""),
-        Ok(Err(e)) => Finding::new(CheckResult::Fail, "proxy", host, e.to_string(), advice),
-        Err(_) => Finding::new(
-            CheckResult::Fail,
-            "proxy",
-            host,
-            "no answer".to_owned(),
-            advice,
-        ),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn the_source_address_is_found_without_another_lookup() {
-        let listens = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        assert_eq!(
-            source_address(listens.local_addr().unwrap()).await,
-            "127.0.0.1"
-        );
     }
 }

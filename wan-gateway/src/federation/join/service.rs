@@ -40,7 +40,8 @@ use super::wire::{JoinReply, JoinRequest, Kind, Refusal};
 use super::{CERTIFICATE_DAYS, CreateError, CreatedToken, MAX_LIFETIME, Secret, token_record};
 use crate::config::Config;
 use crate::federation::shared_state::{SharedState, StoreError};
-use crate::transport::happy_eyeballs::is_private;
+use crate::transport::address::{Address, is_websocket};
+use crate::transport::happy_eyeballs::{Guard, is_private};
 
 /// Largest request, in bytes.
 const MAX_REQUEST_BYTES: usize = 8 << 10;
@@ -184,14 +185,9 @@ impl JoinService {
         if addresses.is_empty() {
             return Err(CreateError::NoAddress);
         }
-        let is_host_port = |a: &String| {
-            a.len() <= 262
-                && a.rsplit_once(':')
-                    .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
-        };
         if let Some(bad) = addresses
             .iter()
-            .find(|a| !is_host_port(a))
+            .find(|a| a.parse::<Address>().is_err())
             .or(addresses.get(token::MAX_ADDRESSES))
         {
             return Err(CreateError::Address(bad.clone()));
@@ -436,11 +432,18 @@ impl JoinService {
         peers
     }
 
-    /// Addresses for a gateway of this datacenter to dial: ours, or those of other datacenters if
-    /// it is one of ours.
+    /// Addresses for a gateway of this datacenter to dial: those of all hubs, or those of other
+    /// datacenters if it is one of ours.
     fn peers_of(&self, datacenter: &str) -> Vec<String> {
         if datacenter != self.config.datacenter {
-            return self.peers();
+            let mut peers = self.peers();
+            peers.extend(other_hubs(
+                &self.statuses.borrow(),
+                &peers,
+                &self.config.peers,
+                datacenter,
+            ));
+            return peers;
         }
         addresses_of_others(&self.statuses.borrow())
     }
@@ -617,11 +620,16 @@ impl JoinService {
                         return Ok(Some(JoinReply::refused(Refusal::Failed, text)));
                     }
                 };
+                let (websocket_peers, peers) = self
+                    .peers_of(&request.datacenter)
+                    .into_iter()
+                    .partition(|it| is_websocket(it));
                 let reply = JoinReply {
                     certificates,
                     cli_certificate,
                     authorities: self.authority.load().cert_pem().to_owned(),
-                    peers: self.peers_of(&request.datacenter),
+                    peers,
+                    websocket_peers,
                     ..JoinReply::default()
                 };
 
@@ -692,12 +700,57 @@ fn addresses_of_others(statuses: &[GatewayStatus]) -> Vec<String> {
     addresses.take(token::MAX_ADDRESSES).cloned().collect()
 }
 
+/// The addresses by which a new datacenter finds the federation if ours is lost. `own` are our
+/// addresses, and `configured` our peers.
+fn other_hubs(
+    statuses: &[GatewayStatus],
+    own: &[String],
+    configured: &[String],
+    newcomer: &str,
+) -> Vec<String> {
+    /// Links to configured peers never close, so a larger federation names only its chosen hubs.
+    const MAX_FULL_MESH: usize = 20;
+
+    let ip = |address: &String| address.parse::<Address>().ok()?.ip();
+    let is_inside = |address: &String| ip(address).is_some_and(is_private);
+    let is_hub = |address: &String, is_dialled: bool| {
+        let is_small = statuses.len() <= MAX_FULL_MESH;
+        match ip(address) {
+            // The newcomer will dial its peers without a guard.
+            _ if !address
+                .parse::<Address>()
+                .is_ok_and(|it| Guard::default().allows_by_proxy(&it.authority())) =>
+            {
+                false
+            }
+            // It reaches private networks only if it had to reach us in one.
+            Some(ip) if is_private(ip) => configured.contains(address) && own.iter().all(is_inside),
+            ip => configured.contains(address) || is_small && (ip.is_some() || is_dialled),
+        }
+    };
+    let mut hubs = Vec::new();
+    for status in statuses.iter().filter(|status| !status.local) {
+        let is_dialled = status
+            .links
+            .iter()
+            .any(|link| link.dialled && link.via.is_empty());
+        let record = status.record.iter().filter(|it| it.datacenter != newcomer);
+        let addresses = record
+            .flat_map(|it| &it.gateways)
+            .flat_map(|it| &it.addresses);
+        hubs.extend(addresses.filter(|address| is_hub(address, is_dialled)));
+    }
+    let mut known = BTreeSet::from_iter(own);
+    let hubs = hubs.into_iter().filter(|address| known.insert(address));
+    hubs.take(token::MAX_ADDRESSES).cloned().collect()
+}
+
 /// Resolves those addresses that are names.
 async fn resolve(addresses: &[String]) -> Vec<String> {
     let mut out = Vec::new();
     for name in addresses
         .iter()
-        .filter(|a| a.parse::<SocketAddr>().is_err())
+        .filter(|a| a.parse::<SocketAddr>().is_err() && !is_websocket(a))
     {
         if let Ok(found) = tokio::net::lookup_host(name.as_str()).await {
             // Loopback addresses are useless to other machines.
@@ -824,6 +877,37 @@ mod tests {
         let first = permit(&permits, true);
         assert!(first.is_ok());
         assert_eq!(permit(&permits, true).err(), Some(Throttled::Gateway));
+    }
+
+    #[test]
+    fn a_new_datacenter_learns_all_hubs() {
+        let status = |(name, address): (&str, &str)| {
+            let mut status = GatewayStatus::default();
+            let record = status.record.insert(Default::default());
+            record.datacenter = name.to_owned();
+            record.gateways.push(Default::default());
+            record.gateways[0].addresses.push(address.to_owned());
+            status
+        };
+        let all = [
+            ("hub", "hub.test:443"),
+            ("joined", "wss://192.0.2.9"),
+            ("branch", "10.3.0.1:443"),
+            ("new", "192.0.2.8:443"),
+            ("unproven", "db.test:5432"),
+            ("link-local", "169.254.0.1:80"),
+        ];
+        let mut statuses = all.map(status).to_vec();
+        let configured = ["hub.test:443", "10.3.0.1:443"].map(str::to_owned);
+        let hubs =
+            |statuses: &[_], own: &str| other_hubs(statuses, &[own.to_owned()], &configured, "new");
+        assert_eq!(
+            hubs(&statuses, "192.0.2.1:443"),
+            ["hub.test:443", "wss://192.0.2.9"]
+        );
+        statuses.resize(21, GatewayStatus::default());
+        assert_eq!(hubs(&statuses, "192.0.2.1:443"), ["hub.test:443"]);
+        assert_eq!(hubs(&statuses, "10.1.0.1:443"), configured);
     }
 
     #[test]

@@ -108,6 +108,9 @@ pub(crate) struct JoinReply {
     /// gateway runs release 0.2.0 or earlier.
     #[prost(string, tag = "11")]
     pub(crate) cli_certificate: String,
+    /// The `wss://` peers. Release 0.4.0 would store them, and then refuse its configuration.
+    #[prost(string, repeated, tag = "15")]
+    pub(crate) websocket_peers: Vec<String>,
 }
 
 impl std::fmt::Debug for JoinReply {

@@ -121,7 +121,7 @@ use crate::federation::membership::GatewayError;
 use crate::link::connection::handle::LinkEvent;
 use crate::link::connection::message::Report;
 use crate::link::{ConnId, Event, State};
-use crate::transport::happy_eyeballs::race::DialledTransport;
+use crate::transport::dialler::DialledTransport;
 use crate::transport::traffic::Urgency;
 use crate::transport::{DisconnectReason, End, TransportKind, happy_eyeballs};
 
@@ -242,6 +242,8 @@ impl ControlLoop {
         let shared = || Arc::clone(&context);
         let linked_before = std::mem::take(&mut initial.records.linked);
 
+        let mut telemetry = Telemetry::default();
+        telemetry.transports.without_quic = !context.config.transports.quic;
         let mut control = Self {
             records: Records::new(shared(), now, initial.records),
             connections: Connections::new(shared(), now, linked_before),
@@ -254,7 +256,7 @@ impl ControlLoop {
             trust: Trust::new(shared(), now),
             examinations: Examinations::new(shared()),
             releases: ReleaseTracker::new(shared(), initial.releases),
-            telemetry: Telemetry::default(),
+            telemetry,
             routes: RoutePublisher::new(shared(), now),
             status: StatusPublisher::new(shared(), now),
             tick_at: now,
@@ -427,6 +429,7 @@ impl ControlLoop {
                 result:
                     Ok(DialledTransport {
                         transport,
+                        route,
                         reason: mut origin,
                     }),
             } => {
@@ -439,6 +442,7 @@ impl ControlLoop {
                     NewConnection {
                         transport,
                         dial: Some((key, attempt)),
+                        route,
                         origin,
                         hops: None,
                     },
@@ -467,6 +471,7 @@ impl ControlLoop {
                     NewConnection {
                         transport,
                         dial: None,
+                        route: None,
                         origin,
                         hops: None,
                     },
@@ -488,6 +493,7 @@ impl ControlLoop {
                     NewConnection {
                         transport,
                         dial,
+                        route: None,
                         origin,
                         hops,
                     },

@@ -5,6 +5,8 @@
     reason = "accepts connections, under deadlines"
 )]
 
+mod tcp;
+
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,11 +14,7 @@ use std::time::{Duration, Instant};
 use causeway_certs::tls_config::join::JOIN_ALPN;
 use causeway_util::quota::Quotas;
 use quinn::Endpoint;
-use socket2::SockRef;
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
-use tokio_rustls::TlsAcceptor;
-use tokio_util::sync::CancellationToken;
 
 use super::packet_forwarding::PacketForwarding;
 use crate::calls::tunnel::connections::Tunnel;
@@ -25,20 +23,14 @@ use crate::federation::join::service::JoinService;
 use crate::gateway::handshakes::Handshakes;
 use crate::link::connection::handle::LinkEvent;
 use crate::link::peer_limits::SlowedAddresses;
-use crate::transport::connection::{Tcp, TcpPeer, Transport};
-use crate::transport::happy_eyeballs::race::{TcpContext, connect, tune, tune_for_flows};
+use crate::transport::connection::Transport;
+use crate::transport::dialler::TcpContext;
 use crate::transport::qlog::writer::Qlog;
-use crate::transport::tls::{FLOWS_ALPN, LAN_ALPN, TCP_ALPN, Tls};
-use crate::transport::{TransportKind, quic};
+use crate::transport::quic;
+use crate::transport::tls::{FLOWS_ALPN, LAN_ALPN, Tls};
 
 /// Timeout for a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest ClientHello that is read, in bytes.
-const MAX_CLIENT_HELLO_BYTES: usize = 4096;
-/// Concurrent TCP connections forwarded to other gateways; one client address may have a quarter.
-const MAX_FORWARDED_CONNECTIONS: usize = 1024;
-/// Delay after a failure to accept, most likely for lack of file descriptors.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Accepts connections.
 #[derive(Clone)]
@@ -111,7 +103,9 @@ impl Acceptor {
                     .await
                 };
 
-                match slot.run(Box::pin(handshake)).await {
+                let result = slot.run(Box::pin(handshake)).await;
+                drop(slot);
+                match result {
                     Some(Ok(Ok(conn))) => acceptor.dispatch_quic(conn).await,
                     Some(Ok(Err(error))) => log_failed_handshake(from, &error.to_string()),
                     Some(Err(_)) => tracing::debug!(%from, "QUIC handshake timed out"),
@@ -166,190 +160,6 @@ impl Acceptor {
             ),
         }
     }
-
-    /// Accepts TCP connections until `listening` is cancelled.
-    pub(super) async fn tcp(self, listener: TcpListener, listening: CancellationToken) {
-        // Limited by address: a client that sends nothing must not keep others out. The limit
-        // allows for fifty datacenters that dial again and again from behind one address.
-        let handshakes = self.handshakes;
-        let in_flight = Handshakes::new(handshakes.saturating_mul(3), handshakes.saturating_mul(4));
-        let tls = TlsAcceptor::from(self.tls.tcp_server());
-        let acceptor = Arc::new(self);
-
-        loop {
-            let accepted = tokio::select! {
-                () = listening.cancelled() => return,
-                accepted = causeway_rpc::serve::accept(&listener) => accepted,
-            };
-            let (stream, from) = match accepted {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    tracing::warn!(%error, "cannot accept a TCP connection");
-                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-                    continue;
-                }
-            };
-            let Some(slot) = in_flight.take(
-                Instant::now(),
-                from.ip(),
-                acceptor.context.stop.child_token(),
-            ) else {
-                continue;
-            };
-
-            tune(&SockRef::from(&stream));
-            let acceptor = Arc::clone(&acceptor);
-            let tls = tls.clone();
-            let tasks = acceptor.context.tasks.clone();
-            let stop = acceptor.context.stop.clone();
-            tasks.spawn(async move {
-                let handshake = async {
-                    if acceptor.packet_forwarding.any()
-                        && let Some(addr) =
-                            tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.lan_target(&stream))
-                                .await?
-                    {
-                        return Ok(Ok(AcceptedConnection::ForSibling(stream, addr)));
-                    }
-                    acceptor.wait_for_turn(from.ip()).await;
-                    tokio::time::timeout(
-                        HANDSHAKE_TIMEOUT,
-                        acceptor.handshake_tcp(&tls, stream, from),
-                    )
-                    .await
-                };
-
-                match slot.run(Box::pin(handshake)).await {
-                    Some(Ok(Ok(AcceptedConnection::Link(tcp)))) => {
-                        // Fails when the gateway stops.
-                        let _ = acceptor
-                            .events
-                            .send(LinkEvent::Accepted(Transport::Tcp(tcp)))
-                            .await;
-                    }
-                    Some(Ok(Ok(AcceptedConnection::Tunnel(tcp)))) => {
-                        acceptor.tunnel.accepted(Transport::Tcp(tcp))
-                    }
-                    Some(Ok(Ok(AcceptedConnection::Join(service, stream)))) => {
-                        stop.run_until_cancelled(Box::pin(join::serve_stream(
-                            service, *stream, from,
-                        )))
-                        .await;
-                    }
-                    Some(Ok(Ok(AcceptedConnection::ForSibling(stream, addr)))) => {
-                        acceptor.forward(stream, from, addr).await
-                    }
-                    Some(Ok(Err(error))) => log_failed_handshake(from, &error.to_string()),
-                    Some(Err(_)) => tracing::debug!(%from, "TLS handshake timed out"),
-                    None => {}
-                }
-            });
-        }
-    }
-
-    /// LAN address of the gateway that the client names by SNI, if that is another one behind our
-    /// address. Only peeks: the handshake is still to be done.
-    async fn lan_target(&self, stream: &TcpStream) -> Option<SocketAddr> {
-        let mut hello = vec![0; MAX_CLIENT_HELLO_BYTES];
-        let length = stream.peek(&mut hello).await.ok()?;
-        let mut reader = rustls::server::Acceptor::default();
-        reader.read_tls(&mut hello.get(..length)?).ok()?;
-        // A ClientHello in several segments is treated as ours; if it was not, the client notices
-        // and retries.
-        let accepted = reader.accept().ok()??;
-        let hello = accepted.client_hello();
-        let (gateway, _) = hello.server_name()?.split_once(".gateway.")?;
-        self.packet_forwarding.address(gateway)
-    }
-
-    /// Forwards a connection to another gateway of our datacenter, undecoded.
-    async fn forward(&self, mut stream: TcpStream, from: SocketAddr, to: SocketAddr) {
-        let Some(_share) = self.forwarded.try_reserve(
-            from.ip().to_canonical(),
-            1,
-            MAX_FORWARDED_CONNECTIONS / 4,
-            MAX_FORWARDED_CONNECTIONS,
-        ) else {
-            return;
-        };
-        let work = async {
-            let mut sibling = tokio::time::timeout(HANDSHAKE_TIMEOUT, connect(to))
-                .await
-                .map_err(std::io::Error::other)??;
-            tokio::io::copy_bidirectional(&mut stream, &mut sibling).await
-        };
-        if let Some(Err(error)) = self.context.stop.run_until_cancelled(Box::pin(work)).await {
-            tracing::debug!(%from, %to, %error, "forwarded connection closed");
-        }
-    }
-
-    async fn handshake_tcp(
-        &self,
-        tls: &TlsAcceptor,
-        stream: TcpStream,
-        from: SocketAddr,
-    ) -> Result<AcceptedConnection, HandshakeError> {
-        let stream = tls.accept(stream).await?;
-        let (_, session) = stream.get_ref();
-        let carries_tunnel = session.alpn_protocol() == Some(FLOWS_ALPN);
-        match (session.alpn_protocol(), &self.join) {
-            (Some(TCP_ALPN), _) => {}
-            (Some(FLOWS_ALPN), _) => tune_for_flows(&SockRef::from(stream.get_ref().0)),
-            (Some(JOIN_ALPN), Some(service)) => {
-                return Ok(AcceptedConnection::Join(
-                    Arc::clone(service),
-                    Box::new(stream),
-                ));
-            }
-            _ => return Err(HandshakeError::NotGateway),
-        }
-
-        let chain = session.peer_certificates().unwrap_or_default().to_vec();
-        let peer = TcpPeer {
-            remote: from,
-            kind: TransportKind::Tcp,
-            via: None,
-            dialler: false,
-            handshake_time: None,
-            chain,
-        };
-        let TcpContext {
-            settings,
-            tasks,
-            stop,
-        } = &self.context;
-        let tcp = Tcp::start(stream, peer, settings, tasks, stop).await;
-        let tcp = Box::new(tcp.map_err(|error| HandshakeError::Streams(error.into()))?);
-        Ok(if carries_tunnel {
-            AcceptedConnection::Tunnel(tcp)
-        } else {
-            AcceptedConnection::Link(tcp)
-        })
-    }
-}
-
-/// Why the handshake of an accepted TCP connection failed.
-#[derive(Debug, thiserror::Error)]
-enum HandshakeError {
-    #[error(transparent)]
-    Tls(#[from] std::io::Error),
-    #[error("the client is not a gateway")]
-    NotGateway,
-    /// TLS succeeded, but the streams on top of it could not be set up.
-    #[error(transparent)]
-    Streams(Box<dyn std::error::Error + Send + Sync>),
-}
-
-/// An accepted TCP connection, by its purpose.
-enum AcceptedConnection {
-    /// For another gateway behind our address, and its LAN address.
-    ForSibling(TcpStream, SocketAddr),
-    Link(Box<Tcp>),
-    Tunnel(Box<Tcp>),
-    Join(
-        Arc<JoinService>,
-        Box<tokio_rustls::server::TlsStream<TcpStream>>,
-    ),
 }
 
 /// The ALPN protocol of a QUIC connection.

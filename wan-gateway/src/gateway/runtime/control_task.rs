@@ -56,7 +56,7 @@ pub(super) async fn run(
     let mut members = runner.context.members.clone();
     let mut removals = runner.context.removals.changes();
     let mut certificates = runner.dialler.tls.material().changes();
-    let mut qlog = runner.dialler.qlog.changes();
+    let mut qlog = runner.dialler.connector.qlog.changes();
     let mut may_be_long = false;
     let mut time_in_events = Duration::ZERO;
     let mut is_turn_due = true;
@@ -104,7 +104,7 @@ pub(super) async fn run(
             Ok(()) = removals.changed() => Command::RemovalsChanged,
             Ok(()) = certificates.changed() => Command::CertificatesChanged,
             Ok(()) = qlog.changed() => {
-                let on = runner.dialler.qlog.on();
+                let on = runner.dialler.connector.qlog.on();
                 tracing::info!(on, "traces of QUIC connections (gateway.qlog_dir)");
                 if !on {
                     continue;
@@ -120,8 +120,7 @@ pub(super) async fn run(
     }
 
     control.stop();
-    runner
-        .dialler
-        .endpoint
-        .close(VarInt::from_u32(CloseCode::Stopping as u32), b"");
+    if let Ok(endpoint) = &runner.dialler.connector.endpoint {
+        endpoint.close(VarInt::from_u32(CloseCode::Stopping as u32), b"");
+    }
 }

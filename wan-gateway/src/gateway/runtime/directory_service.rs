@@ -31,7 +31,7 @@ use crate::directory::{self, Anomalies};
 use crate::federation::membership::persistence::RemovedDatacenters;
 use crate::federation::renewal::Renewal;
 use crate::gateway::control::event_loop::Command;
-use crate::transport::happy_eyeballs::race::Dialler;
+use crate::transport::dialler::Dialler;
 
 /// Time for the checks of another gateway.
 const REMOTE_CHECK_TIMEOUT: Duration = Duration::from_secs(12);

@@ -23,8 +23,8 @@ use crate::link::connection::handle::{Link, LinkEvent};
 use crate::link::connection::message::{LinkMessage, Report};
 use crate::link::peer_limits::PeerBudget;
 use crate::transport::TransportKind;
+use crate::transport::dialler::Dialler;
 use crate::transport::fault::{DialError, Fault};
-use crate::transport::happy_eyeballs::race::Dialler;
 
 /// Starts a task of the gateway for each effect that has to wait, so that the loop never does.
 pub(super) struct EffectRunner {

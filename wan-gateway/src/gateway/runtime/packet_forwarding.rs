@@ -18,10 +18,10 @@ use quinn::crypto::rustls::QuicClientConfig;
 use tokio::sync::watch;
 use tokio_util::sync::DropGuard;
 
-use crate::transport::happy_eyeballs::race::TcpContext;
+use crate::transport::dialler::TcpContext;
 use crate::transport::quic;
 use crate::transport::quic::lan::forwarder::Lan;
-use crate::transport::quic::server_id::ServerId;
+use crate::transport::server_id::ServerId;
 use crate::transport::tls::Tls;
 
 /// Timeout for a dial, and for the name that the dialling gateway sends first.
@@ -63,12 +63,11 @@ pub(super) struct PacketForwarding {
 
 impl PacketForwarding {
     /// LAN address for links of this gateway, if it is alive and shares an address with us.
-    pub(super) fn address(&self, name: &str) -> Option<SocketAddr> {
-        self.members
-            .borrow()
-            .iter()
-            .find(|m| m.name == name)
-            .and_then(|m| self.lan_address_if_shared(m))
+    pub(super) fn address(&self, id: ServerId) -> Option<SocketAddr> {
+        self.members.borrow().iter().find_map(|m| {
+            self.lan_address_if_shared(m)
+                .filter(|_| ServerId::of(&m.name) == id)
+        })
     }
 
     /// Whether another gateway shares an address with us.

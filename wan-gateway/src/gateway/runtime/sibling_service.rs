@@ -27,7 +27,7 @@ use crate::diagnostics::history::History;
 use crate::gateway::control::event_loop::Command;
 use crate::gateway::control::sibling_report::{self, KNOWN_DIGEST};
 use crate::link::FederationSize;
-use crate::transport::happy_eyeballs::race::TcpContext;
+use crate::transport::dialler::TcpContext;
 
 /// A report grows with the federation, so the shortest interval between two reports does too. The
 /// answering side waits, because an open query shows the death of its gateway at once.

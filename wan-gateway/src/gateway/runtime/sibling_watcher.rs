@@ -30,7 +30,7 @@ use crate::calls::siblings::Sibling;
 use crate::config::Config;
 use crate::gateway::control::event_loop::Command;
 use crate::gateway::control::sibling_report::{self, KNOWN_DIGEST, SiblingReport};
-use crate::transport::happy_eyeballs::race::TcpContext;
+use crate::transport::dialler::TcpContext;
 
 /// Longest wait of a query, and thus the greatest age of round trip times.
 const QUERY_WAIT: Duration = Duration::from_secs(5);

@@ -48,12 +48,14 @@ use crate::gateway::control::event_loop::{Command, Context, ControlLoop, Initial
 use crate::gateway::{Dependencies, Extras, StartError};
 use crate::link::connection::handle::LinkEvent;
 use crate::link::peer_limits::SlowedAddresses;
-use crate::transport::happy_eyeballs::race::{Dialler, TcpContext};
-use crate::transport::happy_eyeballs::{Guard, race as dial};
+use crate::transport::dialler::{Dialler, TcpContext};
+use crate::transport::happy_eyeballs::Guard;
+use crate::transport::happy_eyeballs::race::Connector;
 use crate::transport::qlog::writer::Qlog;
 use crate::transport::quic;
 use crate::transport::quic::lan::forwarder::Lan;
 use crate::transport::quic::socket::io::Socket;
+use crate::transport::sockets;
 use crate::transport::tls::Tls;
 
 /// Capacity of the queue of events for the control loop.
@@ -88,14 +90,16 @@ impl Gateway {
         let tls = Tls::new(material.clone(), &config.domain, authority.clone());
         let saved = SavedState::load(config.data_dir.clone()).await;
         let settings = Arc::new(config.transport());
-        let server = match config.listen {
+        let server = match config.listen.filter(|_| config.transports.quic) {
             Some(_) => Some(
                 quic::endpoint::server(&settings, &tls)
                     .map_err(|e| StartError::Tls(e.to_string()))?,
             ),
             None => None,
         };
-        let sockets = Sockets::open(&config.node_name, config.listen, server, &saved.reset_key)?;
+        let mut sockets =
+            Sockets::open(&config.node_name, config.listen, server, &saved.reset_key)?;
+        sockets.listener.take_if(|_| !config.transports.tcp);
 
         let membership = load_membership(config.data_dir.clone()).await?;
         let removals = RemovedDatacenters::new(
@@ -131,12 +135,12 @@ impl Gateway {
         };
 
         let join = common.join_service(shared_state.clone());
-        let tunnel = common.tunnel(services, &sockets.udp);
         let dialler = common.dialler();
+        let tunnel = common.tunnel(services, &sockets.udp, &dialler);
         let (events_sender, events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let listeners = common.accept(
             sockets,
-            &dialler.qlog,
+            &dialler.connector.qlog,
             join.clone(),
             &tunnel,
             &events_sender,
@@ -236,16 +240,22 @@ impl Gateway {
         Box::pin(async move {
             let stop = CancellationToken::new();
             let _stops = stop.clone().drop_guard();
+            let settings = Arc::new(config.transport());
+            let connector = Connector::new(
+                Ok(Sockets::open(&config.node_name, None, None, &rand::random())?.endpoint),
+                Arc::clone(&settings),
+                config.egress.clone(),
+                Qlog::new(&config.node_name, None),
+                Guard::new(&[], None, &config.peers),
+            );
             let dialler = Dialler {
-                endpoint: Sockets::open(&config.node_name, None, None, &rand::random())?.endpoint,
+                connector: Arc::new(connector),
                 tls: Tls::new(Arc::clone(&material), &config.domain, None),
                 context: TcpContext {
-                    settings: Arc::new(config.transport()),
+                    settings,
                     tasks: Tasks::new(),
                     stop,
                 },
-                qlog: Qlog::new(&config.node_name, None),
-                guard: Arc::new(Guard::new(&[], None, &config.peers)),
             };
 
             let doctor = Doctor {
@@ -359,7 +369,7 @@ impl Sockets {
         if let Some(listen) = listen {
             // With port 0, the port that UDP got may be taken for TCP.
             for left in (0..MAX_BIND_ATTEMPTS).rev() {
-                match dial::listen(SocketAddr::new(listen.ip(), local_addr.port())) {
+                match sockets::listen(local_addr) {
                     Ok(open) => {
                         listener = Some(open);
                         break;
@@ -435,13 +445,11 @@ impl Common {
         Some(Arc::new(JoinService::open(parts)))
     }
 
-    fn tunnel(&self, services: Option<Channel>, udp: &Arc<Socket>) -> Tunnel {
+    fn tunnel(&self, services: Option<Channel>, udp: &Arc<Socket>, dialler: &Dialler) -> Tunnel {
         Tunnel::new(TunnelParts {
             config: Arc::clone(&self.config),
-            settings: Arc::clone(&self.context.settings),
-            endpoint: self.endpoint.clone(),
+            dialler: dialler.clone(),
             udp: Arc::clone(udp),
-            tls: self.tls.clone(),
             routes: Arc::clone(&self.routes),
             removed: self.removals.removed(),
             slowed: Arc::clone(&self.slowed),
@@ -453,16 +461,17 @@ impl Common {
 
     fn dialler(&self) -> Dialler {
         let listen = self.config.listen.map(|_| self.local_addr);
+        let connector = Connector::new(
+            Ok(self.endpoint.clone()),
+            Arc::clone(&self.context.settings),
+            self.config.egress.clone(),
+            Qlog::new(&self.config.node_name, self.config.qlog_dir.clone()),
+            Guard::new(&self.advertised.load(), listen, &self.config.peers),
+        );
         Dialler {
-            endpoint: self.endpoint.clone(),
+            connector: Arc::new(connector),
             tls: self.tls.clone(),
             context: self.context.clone(),
-            qlog: Qlog::new(&self.config.node_name, self.config.qlog_dir.clone()),
-            guard: Arc::new(Guard::new(
-                &self.advertised.load(),
-                listen,
-                &self.config.peers,
-            )),
         }
     }
 

@@ -13,8 +13,9 @@ use super::message::{Inventory, Probe, Question, REVISION, Report};
 use crate::link::peer_limits::Bound;
 use crate::link::{ConnId, State};
 use crate::transport::connection::Transport;
+use crate::transport::dialler::DialledTransport;
 use crate::transport::fault::DialError;
-use crate::transport::happy_eyeballs::race::DialledTransport;
+use crate::transport::happy_eyeballs::race::Route;
 use crate::transport::traffic::{Traffic, Urgency};
 use crate::transport::{CloseCode, DisconnectReason};
 
@@ -40,6 +41,10 @@ pub(crate) struct Link {
     pub(crate) id: ConnId,
     pub(crate) datacenter: String,
     pub(crate) conn: Transport,
+    /// The way by which we dialled it, unless it is relayed.
+    pub(crate) route: Option<Route>,
+    /// Notified when the peer says that it dials no connection for flows.
+    pub(crate) flows_declined: Notify,
     /// Our calls in flight.
     pub(crate) busy: AtomicUsize,
     /// Our calls in total.
@@ -89,6 +94,8 @@ impl Link {
             id,
             datacenter,
             conn,
+            route: None,
+            flows_declined: Notify::new(),
             busy: AtomicUsize::new(0),
             calls: AtomicU64::new(0),
             is_idle: AtomicBool::new(false),

@@ -18,6 +18,8 @@ pub(super) const REPORT: u8 = 5;
 pub(super) const FLOWS: u8 = 6;
 /// First byte of a one-way stream with an [`Inventory`].
 pub(super) const INVENTORY: u8 = 7;
+/// First byte of a one-way stream: the connection that [`FLOWS`] asked for will not come.
+pub(super) const NO_FLOWS: u8 = 8;
 
 /// Revision of these messages. From 1 on, the answer to a probe holds both clocks, and
 /// inventories are answered.

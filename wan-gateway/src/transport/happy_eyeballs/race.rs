@@ -1,602 +1,504 @@
 //! Races the transports and addresses of a gateway, with staggered starts (Happy Eyeballs).
-#![allow(clippy::disallowed_methods, reason = "dials, resolves names")]
+#![allow(clippy::disallowed_methods, reason = "times the attempts")]
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use causeway_util::tasks::Tasks;
+use arc_swap::ArcSwap;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use quinn::crypto::rustls::QuicClientConfig;
-use rustls_pki_types::ServerName;
-use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
-use tokio::sync::Semaphore;
-use tokio_rustls::TlsConnector;
-use tokio_util::sync::CancellationToken;
+use tokio::net::TcpStream;
+use tokio::sync::OnceCell;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::super::connection::{Tcp, TcpPeer, Transport};
-use super::super::proxy::{MAX_RESPONSE_BYTES, Proxy};
-use super::super::{DelayedTransport, TransportKind};
 use super::Guard;
-use super::fault::{DialError, Fault};
+use super::lookups::Lookups;
+use super::refusals::Refusals;
+use crate::transport::address::Address;
+use crate::transport::fault::{DialError, Fault};
 use crate::transport::qlog::writer::Qlog;
-use crate::transport::tls::{TCP_ALPN, Tls};
-use crate::transport::{Settings, quic};
+use crate::transport::sockets::{self, ByteStream};
+use crate::transport::{DelayedTransport, Egress, Proxy, Settings, TransportKind};
 
-/// TCP segment size for an MTU of 1280 bytes or less, so that links work where ICMP is dropped.
-const TCP_SEGMENT_BYTES: u32 = 1160;
-/// Time without an acknowledgement after which the kernel closes a connection.
-#[cfg(target_os = "linux")]
-const USER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between dials of several addresses of one target.
 const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(150);
-/// Most addresses dialled for one target.
+/// Most addresses that are dialled for one name, and for a target that a peer has advertised.
 const MAX_DIALLED_ADDRESSES: usize = 8;
-/// Interval of TCP keepalives.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// Unsent bytes of flows in the kernel. It would hold megabytes, and a small message of another
-/// flow would wait behind them.
-#[cfg(target_os = "linux")]
-const MAX_UNSENT_BYTES: u32 = 128 << 10;
-/// Backlog of the listening socket.
-const LISTEN_BACKLOG: u32 = 256;
-
-/// Configures a TCP socket for a link.
-pub(crate) fn tune(socket: &SockRef<'_>) {
-    // Optional: links work without these options too.
-    let _ = socket.set_tcp_nodelay(true);
-    let _ = socket.set_tcp_mss(TCP_SEGMENT_BYTES);
-    #[cfg(target_os = "linux")]
-    let _ = socket.set_tcp_user_timeout(Some(USER_TIMEOUT));
-}
-
-/// Configures a TCP socket for flows, which have no probes: keepalives detect a dead peer or an
-/// expired NAT mapping. BBR, if available, keeps the rate under random loss.
-pub(crate) fn tune_for_flows(socket: &SockRef<'_>) {
-    let keep_alive = TcpKeepalive::new()
-        .with_time(KEEP_ALIVE_INTERVAL)
-        .with_interval(KEEP_ALIVE_INTERVAL)
-        .with_retries(3);
-    let _ = socket.set_tcp_keepalive(&keep_alive);
-    #[cfg(target_os = "linux")]
-    let _ = socket.set_tcp_congestion(b"bbr");
-    #[cfg(target_os = "linux")]
-    let _ = socket.set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
-}
-
-/// Opens the listening TCP socket.
-pub(crate) fn listen(addr: SocketAddr) -> std::io::Result<TcpListener> {
-    let socket = if addr.is_ipv4() {
-        TcpSocket::new_v4()?
-    } else {
-        TcpSocket::new_v6()?
-    };
-    if addr.is_ipv6() && addr.ip().is_unspecified() {
-        SockRef::from(&socket).set_only_v6(false)?;
-    }
-    socket.set_reuseaddr(true)?;
-    tune(&SockRef::from(&socket));
-    socket.bind(addr)?;
-    socket.listen(LISTEN_BACKLOG)
-}
-
-/// Dependencies of TCP transports.
-#[derive(Clone, Debug)]
-pub(crate) struct TcpContext {
-    pub(crate) settings: Arc<Settings>,
-    pub(crate) tasks: Tasks,
-    pub(crate) stop: CancellationToken,
-}
 
 /// A gateway to dial, and the transports to race.
+#[derive(Default)]
 pub(crate) struct DialTarget {
     pub(crate) addresses: Vec<String>,
+    /// The machine for direct connections, in place of those that the addresses resolve to.
+    pub(crate) at: Option<SocketAddr>,
     /// Datacenter that must answer; `None`: any.
     pub(crate) expect: Option<String>,
     /// Gateway that must answer, if several share an address; `None`: any.
     pub(crate) gateway: Option<String>,
     pub(crate) transports: Vec<DelayedTransport>,
     pub(crate) deadline: Duration,
+    /// Whether an operator asks for the dial, so that a proxy is asked although it has refused.
+    pub(crate) ignores_refusals: bool,
 }
 
-/// Dials gateways.
-#[derive(Clone, Debug)]
-pub(crate) struct Dialler {
-    pub(crate) endpoint: quinn::Endpoint,
-    pub(crate) tls: Tls,
-    pub(crate) context: TcpContext,
-    pub(crate) qlog: Qlog,
-    pub(crate) guard: Arc<Guard>,
+/// The TLS configurations for one purpose: a join, a link or flows.
+pub(crate) struct ClientTls {
+    pub(crate) quic: Arc<rustls::ClientConfig>,
+    pub(crate) tcp: Arc<rustls::ClientConfig>,
 }
 
-/// A dialled connection.
-#[derive(Debug)]
-pub(crate) struct DialledTransport {
-    pub(crate) transport: Transport,
-    /// How it won the race, for operators.
+/// One way to a gateway.
+#[derive(Debug, Clone)]
+pub(crate) struct Route {
+    pub(crate) address: Address,
+    /// QUIC, TCP or the proxy. A WebSocket takes one of the last two.
+    pub(crate) kind: TransportKind,
+    /// The machine to connect to, which may be the proxy.
+    pub(crate) via: SocketAddr,
+}
+
+impl Route {
+    /// Whether the connection passes no proxy that we know of.
+    pub(crate) fn is_direct(&self) -> bool {
+        self.kind != TransportKind::Proxy && !self.address.is_websocket()
+    }
+
+    /// The transport that operators see.
+    pub(crate) fn transport(&self) -> TransportKind {
+        if self.address.is_websocket() {
+            TransportKind::WebSocket
+        } else {
+            self.kind
+        }
+    }
+}
+
+/// A connection after its handshakes.
+pub(crate) enum Connection {
+    Quic(quinn::Connection),
+    Tls(Box<tokio_rustls::client::TlsStream<Box<dyn ByteStream>>>),
+}
+
+/// The winner of a race.
+pub(crate) struct Winner {
+    pub(crate) connection: Connection,
+    pub(crate) route: Route,
+    /// How it won, for operators.
     pub(crate) reason: String,
 }
 
-/// State of a race.
-#[derive(Default)]
-struct Progress {
-    /// Last error of each transport.
-    errors: Mutex<BTreeMap<TransportKind, DialError>>,
-    /// Whether a TCP connection was accepted but nothing has answered on it.
-    mute: AtomicBool,
+/// The error of each transport at each address.
+#[derive(Debug, Default)]
+pub(crate) struct Failures(pub(crate) BTreeMap<(TransportKind, String), DialError>);
+
+impl Failures {
+    /// Keeps the error that tells most: an explicit refusal tells more than a timeout.
+    fn add(&mut self, kind: TransportKind, address: String, error: DialError) {
+        let known = self
+            .0
+            .entry((kind, address))
+            .or_insert_with(|| error.clone());
+        if error.fault > known.fault {
+            *known = error;
+        }
+    }
+
+    fn by_transport(&self) -> BTreeMap<TransportKind, DialError> {
+        let mut all = Vec::from_iter(&self.0);
+        all.sort_by_key(|(_, error)| error.fault);
+        all.into_iter()
+            .map(|((kind, address), error)| (*kind, error.clone().about(address)))
+            .collect()
+    }
+
+    pub(crate) fn summary(&self) -> DialError {
+        if self.0.is_empty() {
+            return DialError::new(
+                Fault::Other,
+                "gateway.transports allows no way to this address",
+            );
+        }
+        let named = self
+            .by_transport()
+            .into_iter()
+            .map(|(kind, error)| (kind.as_str(), error));
+        super::summary(&named.collect())
+    }
 }
 
-type Try<'a> = futures::future::BoxFuture<'a, (TransportKind, Result<Transport, DialError>)>;
+/// The settings of the way out, and what dials have learnt about it. A reload replaces both.
+#[derive(Debug, Default)]
+pub(super) struct EgressState {
+    pub(super) egress: Egress,
+    pub(super) refusals: Mutex<Refusals>,
+    pub(super) outer_tls: OnceCell<Arc<rustls::ClientConfig>>,
+    /// The keys are `host:port`. See [`super::attempt`].
+    pub(super) wants_internal_name: Mutex<BTreeMap<String, (bool, std::time::Instant)>>,
+}
 
-impl Dialler {
-    /// Races all transports to all addresses of a target; returns the first connection.
-    pub(crate) async fn dial(&self, target: &DialTarget) -> Result<DialledTransport, DialError> {
-        let mut failed: BTreeMap<&'static str, DialError> = BTreeMap::new();
+/// Makes every connection to the gateway of another datacenter.
+#[derive(Debug)]
+pub(crate) struct Connector {
+    pub(crate) endpoint: Result<quinn::Endpoint, DialError>,
+    pub(super) settings: Arc<Settings>,
+    pub(crate) qlog: Qlog,
+    pub(crate) lookups: Lookups,
+    pub(super) guard: Guard,
+    state: ArcSwap<EgressState>,
+}
+
+impl Connector {
+    pub(crate) fn new(
+        endpoint: Result<quinn::Endpoint, DialError>,
+        settings: Arc<Settings>,
+        egress: Egress,
+        qlog: Qlog,
+        guard: Guard,
+    ) -> Self {
+        let (lookups, state) = Default::default();
+        let connector = Self {
+            endpoint,
+            settings,
+            qlog,
+            lookups,
+            guard,
+            state,
+        };
+        connector.set_egress(egress);
+        connector
+    }
+
+    pub(crate) fn set_egress(&self, egress: Egress) {
+        self.state.store(Arc::new(EgressState {
+            egress,
+            ..EgressState::default()
+        }));
+    }
+
+    pub(crate) fn proxy(&self) -> Option<Proxy> {
+        self.state.load().egress.proxy.clone()
+    }
+
+    /// Races all transports to all addresses of a target, and returns the first connection.
+    pub(crate) async fn connect(
+        &self,
+        target: &DialTarget,
+        tls: &ClientTls,
+    ) -> Result<Winner, Failures> {
+        let race = Race {
+            connector: self,
+            state: self.state.load_full(),
+            target,
+            tls,
+            advertised: Mutex::default(),
+            stages: Mutex::default(),
+            failures: Mutex::default(),
+        };
+        Box::pin(race.run()).await
+    }
+}
+
+/// The state of one dial.
+pub(super) struct Race<'a> {
+    pub(super) connector: &'a Connector,
+    pub(super) state: Arc<EgressState>,
+    pub(super) target: &'a DialTarget,
+    pub(super) tls: &'a ClientTls,
+    /// The machines that are dialled on the word of a peer.
+    advertised: Mutex<BTreeSet<SocketAddr>>,
+    /// The errors for attempts that are still under way at the deadline.
+    stages: Mutex<Failures>,
+    failures: Mutex<Failures>,
+}
+
+impl Race<'_> {
+    async fn run(self) -> Result<Winner, Failures> {
         let started = Instant::now();
-        let progress = Progress::default();
-        let result =
-            tokio::time::timeout(target.deadline, self.race(target, &mut failed, &progress)).await;
-        let errors = progress.errors.into_inner();
-        if let Ok(Some(transport)) = result {
-            let errors = errors
-                .into_iter()
-                .map(|(kind, error)| (kind, error.text))
-                .collect();
-            let proxy = self.context.settings.proxy.is_some();
-            let transports: Vec<DelayedTransport> = target
-                .transports
+        let addresses = self.addresses();
+        let mut transports = self.target.transports.clone();
+        transports.retain(|it| {
+            addresses
                 .iter()
-                .filter(|t| t.kind != TransportKind::Proxy || proxy)
-                .copied()
-                .collect();
-            let reason = super::origin(
-                transport.kind(),
+                .any(|address| self.leads_to(it.kind, address))
+        });
+        // A transport that does not take part has no head start.
+        let first = transports
+            .iter()
+            .map(|it| it.after)
+            .min()
+            .unwrap_or_default();
+        transports.iter_mut().for_each(|it| it.after -= first);
+
+        let mut lanes = Vec::new();
+        for transport in &transports {
+            let served = addresses
+                .iter()
+                .filter(|address| self.leads_to(transport.kind, address));
+            for (place, address) in (0..).zip(served) {
+                let start = started + transport.after + CONNECTION_ATTEMPT_DELAY * place;
+                lanes.push(self.try_address(transport.kind, address, start));
+            }
+        }
+        let won = timeout(self.target.deadline, first_success(lanes)).await;
+
+        let mut failures = self.failures.into_inner();
+        let Ok(Ok((connection, route))) = won else {
+            for (key, error) in self.stages.into_inner().0 {
+                // A machine without IPv6 has no route to some addresses of many names.
+                if failures
+                    .0
+                    .get(&key)
+                    .is_none_or(|it| it.fault == Fault::NoRoute)
+                {
+                    failures.0.insert(key, error);
+                }
+            }
+            return Err(failures);
+        };
+        let errors = failures
+            .by_transport()
+            .into_iter()
+            .map(|(kind, error)| (kind, error.text));
+        let reason = match self.connector.settings.transports.quic {
+            _ if route.address.is_websocket() => {
+                format!("{} answered by {}", route.address, route.kind.as_str())
+            }
+            false => format!(
+                "gateway.transports turns QUIC off; {} answered",
+                route.kind.as_str()
+            ),
+            true => super::origin(
+                route.kind,
                 &transports,
                 started.elapsed(),
-                &errors,
+                &errors.collect(),
                 "",
-            );
-            return Ok(DialledTransport { transport, reason });
-        }
-
-        for delayed in target
-            .transports
-            .iter()
-            .filter(|t| t.kind != TransportKind::Proxy || self.context.settings.proxy.is_some())
-        {
-            failed.entry(delayed.kind.as_str()).or_insert_with(|| {
-                let at = target.addresses.join(", ");
-                let within = target.deadline;
-                if let Some(error) = errors.get(&delayed.kind) {
-                    // This transport failed while another one was still silent.
-                    error.clone()
-                } else if delayed.kind == TransportKind::Tcp
-                    && progress.mute.load(Ordering::Relaxed)
-                {
-                    DialError::new(
-                        Fault::Mute,
-                        format!("{at}: connected, but no gateway answered within {within:?}"),
-                    )
-                } else {
-                    DialError::new(Fault::Silent, format!("{at}: no answer within {within:?}"))
-                }
-            });
-        }
-        Err(super::summary(&failed))
-    }
-
-    async fn race(
-        &self,
-        target: &DialTarget,
-        failed: &mut BTreeMap<&'static str, DialError>,
-        progress: &Progress,
-    ) -> Option<Transport> {
-        // Over TCP, SNI names the wanted gateway; the certificate is checked for the datacenter
-        // only.
-        let domain = &self.context.settings.domain;
-        let name = match (&target.expect, &target.gateway) {
-            (Some(dc), Some(gateway)) => {
-                let own = format!("{gateway}.gateway.{dc}.{domain}");
-                if ServerName::try_from(own.as_str()).is_ok() {
-                    own
-                } else {
-                    format!("gateway.{dc}.{domain}")
-                }
-            }
-            (Some(dc), None) => format!("gateway.{dc}.{domain}"),
-            (None, _) => format!("gateway.{domain}"),
+            ),
         };
+        Ok(Winner {
+            connection,
+            route,
+            reason,
+        })
+    }
 
-        let expect = target.expect.as_deref();
-        let mut tries: FuturesUnordered<Try<'_>> = FuturesUnordered::new();
-        if let Some(proxy) = &self.context.settings.proxy
-            && let Some(delayed) = target
-                .transports
-                .iter()
-                .find(|t| t.kind == TransportKind::Proxy)
-        {
-            let may = |a: &String| self.guard.is_configured(a) || self.guard.allows_by_proxy(a);
-            let served = target
-                .addresses
-                .iter()
-                .filter(|a| proxy.serves(a) && may(a))
-                .take(MAX_DIALLED_ADDRESSES);
-            for (i, address) in served.enumerate() {
-                let after =
-                    delayed.after + CONNECTION_ATTEMPT_DELAY * u32::try_from(i).unwrap_or(u32::MAX);
-                let name = name.clone();
-                tries.push(Box::pin(async move {
-                    tokio::time::sleep(after).await;
-                    (
-                        TransportKind::Proxy,
-                        self.connect_by_proxy(proxy, address, expect, name).await,
-                    )
-                }));
-            }
-        }
-
-        tries.push(Box::pin(async move {
-            let direct = Box::pin(self.direct(target, name, progress)).await;
-            direct.map_or_else(
-                |(kind, reason)| (kind, Err(reason)),
-                |transport| (transport.kind(), Ok(transport)),
-            )
-        }));
-        while let Some((kind, result)) = tries.next().await {
-            match result {
-                Ok(transport) => return Some(transport),
-                Err(reason) => {
-                    failed.insert(kind.as_str(), reason);
+    fn addresses(&self) -> Vec<Address> {
+        let mut all = Vec::new();
+        for text in &self.target.addresses {
+            let has_room =
+                all.len() < MAX_DIALLED_ADDRESSES || self.connector.guard.is_configured(text);
+            match text.parse() {
+                Ok(address) if has_room && !all.contains(&address) => all.push(address),
+                Ok(_) => {}
+                Err(error) => {
+                    let error = DialError::new(Fault::Name, format!("it is no address: {error}"));
+                    self.failures
+                        .lock()
+                        .add(TransportKind::Tcp, text.clone(), error);
                 }
             }
         }
-        None
+        all
     }
 
-    /// Dials all resolved addresses over QUIC and TCP.
-    async fn direct(
-        &self,
-        target: &DialTarget,
-        name: String,
-        progress: &Progress,
-    ) -> Result<Transport, (TransportKind, DialError)> {
-        let first = target
-            .transports
-            .first()
-            .map_or(TransportKind::Quic, |t| t.kind);
-        let mut last = (first, DialError::new(Fault::Name, "no address"));
-        let mut resolved: Vec<SocketAddr> = Vec::new();
-        for address in &target.addresses {
-            let mut found = match address.parse::<SocketAddr>() {
-                Ok(addr) => vec![addr],
-                Err(_) => match resolve(address.clone()).await {
-                    Ok(found) => found,
-                    Err(error) => {
-                        last = (
-                            first,
-                            DialError::new(Fault::Name, format!("{address}: {error}")),
-                        );
-                        continue;
-                    }
-                },
-            };
-            if !self.guard.is_configured(address) {
-                found.retain(|addr| self.guard.allows(*addr));
-                if found.is_empty() {
-                    let text = format!(
-                        "{address}: skipped: a peer advertised it, and it is an address of this machine"
-                    );
-                    last = (first, DialError::new(Fault::Other, text));
+    /// Whether this transport is used for this address.
+    fn leads_to(&self, kind: TransportKind, address: &Address) -> bool {
+        let Connector {
+            guard, settings, ..
+        } = self.connector;
+        let authority = address.authority();
+        settings.transports.allow(kind)
+            && match kind {
+                TransportKind::Quic => !address.is_websocket(),
+                TransportKind::Proxy => {
+                    self.proxy_for(kind)
+                        .is_some_and(|proxy| proxy.serves(&authority))
+                        && (guard.is_configured(&address.to_string())
+                            || guard.allows_by_proxy(&authority))
                 }
+                _ => true,
             }
-            resolved.extend(found);
-        }
-
-        let mut seen = BTreeSet::new();
-        resolved.retain(|addr| seen.insert(*addr));
-        resolved.truncate(MAX_DIALLED_ADDRESSES);
-        let mut tries: FuturesUnordered<Try<'_>> = FuturesUnordered::new();
-
-        for delayed in target
-            .transports
-            .iter()
-            .filter(|t| t.kind != TransportKind::Proxy)
-        {
-            for (i, addr) in resolved.iter().copied().enumerate() {
-                let after =
-                    delayed.after + CONNECTION_ATTEMPT_DELAY * u32::try_from(i).unwrap_or(u32::MAX);
-                let kind = delayed.kind;
-                let name = name.clone();
-                let expect = target.expect.as_deref();
-                tries.push(Box::pin(async move {
-                    tokio::time::sleep(after).await;
-                    let result = match kind {
-                        TransportKind::Quic => {
-                            self.quic(addr, expect, target.gateway.as_deref(), &name)
-                                .await
-                        }
-                        _ => self.tcp(addr, expect, name, &progress.mute).await,
-                    };
-                    (kind, result.map_err(|error| error.about(addr)))
-                }));
-            }
-        }
-
-        let mut errors: BTreeMap<TransportKind, DialError> = BTreeMap::new();
-        while let Some((kind, result)) = tries.next().await {
-            match result {
-                Ok(transport) => return Ok(transport),
-                Err(reason) => {
-                    progress.errors.lock().insert(kind, reason.clone());
-                    errors.insert(kind, reason);
-                }
-            }
-        }
-
-        // `progress` has the errors of the other transports.
-        Err(errors.pop_first().unwrap_or(last))
     }
 
-    async fn quic(
-        &self,
-        addr: SocketAddr,
-        expect: Option<&str>,
-        gateway: Option<&str>,
-        name: &str,
-    ) -> Result<Transport, DialError> {
-        let crypto =
-            QuicClientConfig::try_from(self.tls.client(expect)).map_err(DialError::other)?;
-        let mut client = quinn::ClientConfig::new(Arc::new(crypto));
-        let trace = self.qlog.open(true, addr).await;
-        client.transport_config(quic::endpoint::connection(&self.context.settings, trace));
-        if let Some(gateway) = gateway {
-            quic::endpoint::address_gateway(&mut client, gateway);
-        }
-        let connecting = self
-            .endpoint
-            .connect_with(client, addr, name)
-            .map_err(DialError::other)?;
-        Ok(Transport::Quic(connecting.await?))
+    pub(super) fn proxy_for(&self, kind: TransportKind) -> Option<&Proxy> {
+        self.state
+            .egress
+            .proxy
+            .as_ref()
+            .filter(|_| kind == TransportKind::Proxy)
     }
 
-    async fn tcp(
-        &self,
-        addr: SocketAddr,
-        expect: Option<&str>,
-        name: String,
-        mute: &AtomicBool,
-    ) -> Result<Transport, DialError> {
-        let stream = connect(addr).await?;
-        mute.store(true, Ordering::Relaxed);
-        let result = self
-            .handshake(stream, addr, TransportKind::Tcp, expect, name)
-            .await;
-        mute.store(false, Ordering::Relaxed);
-        result
+    /// Notes how far an attempt has come, as the error for the case that it gets no further.
+    pub(super) fn note_stage(&self, route: &Route, error: DialError) {
+        self.stages
+            .lock()
+            .add(route.kind, route.address.to_string(), error);
     }
 
-    async fn connect_by_proxy(
+    /// Races the machines of an address, or those of the proxy, up to the end of the handshakes.
+    async fn try_address(
         &self,
-        proxy: &Proxy,
-        target: &str,
-        expect: Option<&str>,
-        name: String,
-    ) -> Result<Transport, DialError> {
-        let (stream, addr) = connect_through_proxy(proxy, target).await?;
-        self.handshake(stream, addr, TransportKind::Proxy, expect, name)
-            .await
-            .map_err(|error| error.about(target))
-    }
-
-    async fn handshake(
-        &self,
-        stream: TcpStream,
-        remote: SocketAddr,
         kind: TransportKind,
-        expect: Option<&str>,
-        name: String,
-    ) -> Result<Transport, DialError> {
-        let name = ServerName::try_from(name).map_err(DialError::other)?;
-        let connector = TlsConnector::from(self.tls.tcp_client(expect));
-        let stream = connector.connect(name, stream).await?;
-        let (_, session) = stream.get_ref();
-        if session.alpn_protocol() != Some(TCP_ALPN) {
-            return Err(DialError::new(
-                Fault::Protocol,
-                "the server at this address is not a gateway",
-            ));
-        }
-        let chain = session.peer_certificates().unwrap_or_default().to_vec();
-        let peer = TcpPeer {
-            remote,
-            kind,
-            via: None,
-            dialler: true,
-            handshake_time: None,
-            chain,
+        address: &Address,
+        start: Instant,
+    ) -> Result<(Connection, Route), ()> {
+        let within = self.target.deadline;
+        let key = (kind, address.to_string());
+        let proxy = self.proxy_for(kind);
+        let name = &proxy.map_or_else(|| address.authority(), |proxy| proxy.address().to_owned());
+        let of_proxy =
+            |error: DialError| proxy.map_or(error.clone(), |proxy| proxy.unreachable(error));
+        let fail = &|error| self.failures.lock().add(kind, address.to_string(), error);
+
+        let unresolved = of_proxy(DialError::new(
+            Fault::Name,
+            format!("no answer from the resolver within {within:?}"),
+        ));
+        self.stages
+            .lock()
+            .0
+            .entry(key.clone())
+            .or_insert(unresolved.clone());
+        let machines = match self.target.at.filter(|_| proxy.is_none()) {
+            Some(at) => vec![at],
+            None => {
+                let found = self.connector.lookups.resolve(name).await;
+                let found = found.map_err(|error| fail(of_proxy(error)))?;
+                match proxy {
+                    Some(_) => found,
+                    None => self.permitted(address, found).map_err(fail)?,
+                }
+            }
         };
-        let context = &self.context;
-        Tcp::start(
-            stream,
-            peer,
-            &context.settings,
-            &context.tasks,
-            &context.stop,
-        )
-        .await
-        .map(|tcp| Transport::Tcp(Box::new(tcp)))
-        .map_err(DialError::other)
+        if let Some(stage) = self
+            .stages
+            .lock()
+            .0
+            .get_mut(&key)
+            .filter(|stage| **stage == unresolved)
+        {
+            *stage = DialError::new(Fault::Silent, format!("no answer within {within:?}"));
+        }
+
+        sleep_until(start).await;
+        let attempt = |via| async move {
+            let route = Route {
+                address: address.clone(),
+                kind,
+                via,
+            };
+            let connection = self.attempt(&route).await.map_err(fail)?;
+            self.connector.lookups.prefer(name, via);
+            Ok::<_, ()>((connection, route))
+        };
+        let result = first_to_answer(machines, attempt).await;
+        self.stages.lock().0.remove(&key);
+        result.map_err(drop)
+    }
+
+    /// Leaves out the machines that no peer may make us dial.
+    fn permitted(
+        &self,
+        address: &Address,
+        mut found: Vec<SocketAddr>,
+    ) -> Result<Vec<SocketAddr>, DialError> {
+        let guard = &self.connector.guard;
+        if guard.is_configured(&address.to_string()) {
+            return Ok(found);
+        }
+        found.retain(|addr| guard.allows(*addr));
+        if found.is_empty() {
+            let text = "skipped: a peer advertised it, and it is an address of this machine";
+            return Err(DialError::new(Fault::Other, text));
+        }
+        let mut dialled = self.advertised.lock();
+        found.retain(|addr| {
+            dialled.contains(addr) || dialled.len() < MAX_DIALLED_ADDRESSES && dialled.insert(*addr)
+        });
+        Ok(found)
     }
 }
 
-pub(crate) async fn connect(addr: SocketAddr) -> std::io::Result<TcpStream> {
-    let socket = if addr.is_ipv4() {
-        TcpSocket::new_v4()?
-    } else {
-        TcpSocket::new_v6()?
-    };
-    tune(&SockRef::from(&socket));
-    socket.connect(addr).await
-}
-
-/// Unmaps an IPv4 address, which a dual-stack socket reports as IPv6.
-pub(crate) fn without_mapping(addr: SocketAddr) -> SocketAddr {
-    match addr.ip().to_canonical() {
-        IpAddr::V4(ip) => (ip, addr.port()).into(),
-        IpAddr::V6(_) => addr,
+/// Returns the first success, or else the last error.
+async fn first_success<T, E>(
+    attempts: Vec<impl Future<Output = Result<T, E>>>,
+) -> Result<T, Option<E>> {
+    let mut attempts = FuturesUnordered::from_iter(attempts);
+    let mut last = None;
+    while let Some(result) = attempts.next().await {
+        match result {
+            Ok(won) => return Ok(won),
+            Err(error) => last = Some(error),
+        }
     }
+    Err(last)
 }
 
-/// Whether the host answers that this UDP port is closed. No answer proves nothing, as the network
-/// may be down. QUIC's own socket does not receive such errors, since it is not connected.
-pub(crate) async fn nobody_listens(addr: SocketAddr, within: Duration) -> bool {
-    let addr = without_mapping(addr);
-    let any: SocketAddr = if addr.is_ipv4() {
-        (Ipv4Addr::UNSPECIFIED, 0).into()
-    } else {
-        (Ipv6Addr::UNSPECIFIED, 0).into()
-    };
-    let probe = async {
-        let socket = UdpSocket::bind(any).await?;
-        socket.connect(addr).await?;
-        // Not a QUIC packet: a listening gateway drops it.
-        socket.send(&[0]).await?;
-        socket.recv(&mut [0; 16]).await
-    };
-    // An unreachable network or host gives other errors, which do not prove that the process is
-    // gone.
-    let answer: std::io::Result<usize> = match tokio::time::timeout(within, probe).await {
-        Ok(answer) => answer,
-        Err(_) => return false,
-    };
-    answer.is_err_and(|e| {
-        matches!(
-            e.kind(),
-            ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset
-        )
-    })
-}
-
-/// Resolves `host:port`, with a limit on concurrent lookups. The system's resolver blocks a thread
-/// until it times out, even if the caller is gone: without the limit, a dead resolver could use up
-/// the threads for disk access.
-async fn resolve(name: String) -> std::io::Result<Vec<SocketAddr>> {
-    static LOOKUPS: Semaphore = Semaphore::const_new(16);
-    let permit = LOOKUPS.acquire().await.map_err(std::io::Error::other)?;
-    let work = async move {
-        let found = tokio::net::lookup_host(name).await.map(Iterator::collect);
-        drop(permit);
-        found
-    };
-    // Ends with the lookup, which cannot be cancelled.
-    tokio::spawn(work).await.map_err(std::io::Error::other)?
+/// Dials the machines of one name with staggered starts.
+pub(crate) async fn first_to_answer<T, E, F: Future<Output = Result<T, E>>>(
+    mut machines: Vec<SocketAddr>,
+    dial: impl Fn(SocketAddr) -> F,
+) -> Result<T, Option<E>> {
+    machines.truncate(MAX_DIALLED_ADDRESSES);
+    let mut attempts = Vec::new();
+    for (place, machine) in (0..).zip(machines) {
+        let attempt = dial(machine);
+        attempts.push(async move {
+            if place > 0 {
+                sleep(CONNECTION_ATTEMPT_DELAY * place).await;
+            }
+            attempt.await
+        });
+    }
+    first_success(attempts).await
 }
 
 impl Proxy {
-    /// Connects to `host:port` through the proxy.
+    /// Connects to a web server at `host:port` through the proxy.
     pub async fn connect(&self, target: &str) -> std::io::Result<TcpStream> {
-        connect_through_proxy(self, target)
-            .await
-            .map(|(stream, _)| stream)
-            .map_err(std::io::Error::other)
+        let found = Lookups::default().resolve(self.address()).await;
+        let machines = found.map_err(|error| std::io::Error::other(self.unreachable(error)))?;
+        let attempt = |machine| async move {
+            let mut stream = sockets::connect(machine)
+                .await
+                .map_err(|error| self.unreachable(error))?;
+            self.open_tunnel(&mut stream, target)
+                .await
+                .map_err(|error| error.about(target))?;
+            Ok(stream)
+        };
+        let connected = first_to_answer(machines, attempt).await;
+        connected.map_err(|error| {
+            std::io::Error::other(error.unwrap_or_else(|| self.unreachable("no address")))
+        })
     }
-}
-
-/// Connects to the first address that answers, with staggered starts, since several proxies often
-/// share a name.
-async fn first_to_answer<T, F>(
-    addrs: &[SocketAddr],
-    dial: impl Fn(SocketAddr) -> F,
-) -> std::io::Result<(T, SocketAddr)>
-where
-    F: Future<Output = std::io::Result<T>>,
-{
-    let dialled = (0..)
-        .zip(addrs.iter().take(MAX_DIALLED_ADDRESSES))
-        .map(|(i, addr)| {
-            let dialled = dial(*addr);
-            async move {
-                tokio::time::sleep(CONNECTION_ATTEMPT_DELAY * i).await;
-                (dialled.await, *addr)
-            }
-        });
-    let mut dialled: FuturesUnordered<_> = dialled.collect();
-    let mut failed = std::io::Error::new(ErrorKind::NotFound, "no address");
-    while let Some((result, addr)) = dialled.next().await {
-        match result {
-            Ok(stream) => return Ok((stream, addr)),
-            Err(error) => failed = error,
-        }
-    }
-    Err(failed)
-}
-
-/// Connects to `host:port` through a proxy, with HTTP CONNECT; also returns the proxy's address.
-pub(crate) async fn connect_through_proxy(
-    proxy: &Proxy,
-    target: &str,
-) -> Result<(TcpStream, SocketAddr), DialError> {
-    let at = |error: std::io::Error| {
-        DialError::from(error).about(format!("the proxy {}", proxy.address()))
-    };
-    let request = proxy
-        .request(target)
-        .ok_or_else(|| DialError::new(Fault::Name, format!("{target:?} is no address")))?;
-    let addrs = resolve(proxy.address().to_owned()).await.map_err(at)?;
-    let (mut stream, addr) = first_to_answer(&addrs, connect).await.map_err(at)?;
-    stream.write_all(request.as_bytes()).await.map_err(at)?;
-    let mut answer = Vec::new();
-    // Byte by byte: TLS begins directly after the head.
-    while !answer.ends_with(b"\r\n\r\n") && answer.len() < MAX_RESPONSE_BYTES {
-        match stream.read_u8().await {
-            Ok(byte) => answer.push(byte),
-            Err(_) if !answer.is_empty() => break,
-            Err(error) => return Err(at(error)),
-        }
-    }
-    proxy
-        .judge(&String::from_utf8_lossy(&answer))
-        .map_err(|error| error.about(target))?;
-    Ok((stream, addr))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[tokio::test]
-    async fn a_port_where_nobody_listens_says_so_and_one_where_somebody_does_says_nothing() {
-        let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        let port = socket.local_addr().unwrap();
-        let within = Duration::from_millis(200);
-        assert!(!nobody_listens(port, within).await);
-        drop(socket);
-        assert!(nobody_listens(port, within).await);
-    }
-
-    #[tokio::test]
-    async fn one_of_several_proxies_that_is_down_keeps_nobody_from_the_others() {
+    #[tokio::test(start_paused = true)]
+    async fn one_of_several_machines_that_is_down_keeps_nobody_from_the_others() {
         let [silent, refuses, answers] =
             [1, 2, 3].map(|n| SocketAddr::from(([192, 0, 2, n], 3128)));
         let dial = move |addr| async move {
             match addr {
                 _ if addr == silent => std::future::pending().await,
-                _ if addr == refuses => Err(std::io::Error::from(ErrorKind::ConnectionRefused)),
-                _ => Ok("connected"),
+                _ if addr == refuses => Err("refused"),
+                _ => Ok(addr),
             }
         };
-        let reached = first_to_answer(&[silent, refuses, answers], dial).await;
-        assert_eq!(reached.unwrap(), ("connected", answers));
         assert_eq!(
-            first_to_answer(&[refuses], dial).await.unwrap_err().kind(),
-            ErrorKind::ConnectionRefused
+            first_to_answer(vec![silent, refuses, answers], dial).await,
+            Ok(answers)
+        );
+        assert_eq!(
+            first_to_answer(vec![refuses], dial).await,
+            Err(Some("refused"))
         );
     }
 }

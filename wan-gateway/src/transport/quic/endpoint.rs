@@ -15,10 +15,10 @@ use quinn::{Endpoint, EndpointConfig, IdleTimeout, TransportConfig, VarInt};
 
 use super::lan;
 use super::lan::forwarder::Lan;
-use super::server_id::{self, ServerId};
 use super::socket::io::Socket;
 use crate::transport::congestion::PathModel;
 use crate::transport::congestion::acknowledged::Observed;
+use crate::transport::server_id::{self, ServerId};
 use crate::transport::tls::Tls;
 use crate::transport::{Congestion, Settings};
 
@@ -89,11 +89,14 @@ fn socket(listen: Option<SocketAddr>) -> io::Result<std::net::UdpSocket> {
         socket.bind(&addr.into())?;
         Ok(socket.into())
     };
-    match listen {
-        Some(addr) => open(addr),
-        None => open(SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)))
-            .or_else(|_: io::Error| open(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)))),
-    }
+    let addr = listen.unwrap_or((Ipv6Addr::UNSPECIFIED, 0).into());
+    open(addr).or_else(|error: io::Error| {
+        // All addresses of a machine without IPv6 are those of IPv4.
+        if addr.ip() == Ipv6Addr::UNSPECIFIED && error.kind() != io::ErrorKind::AddrInUse {
+            return open((Ipv4Addr::UNSPECIFIED, addr.port()).into());
+        }
+        Err(error)
+    })
 }
 
 /// Generates connection IDs that name the gateway. quinn's default generator recognises IDs of an

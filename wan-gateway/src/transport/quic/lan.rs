@@ -16,7 +16,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::server_id::ServerId;
+use crate::transport::server_id::ServerId;
 
 /// Prefix of virtual addresses of IPv4 clients, from the range for local use (RFC 4193).
 const VIRTUAL_ADDRESS_PREFIX: [u8; 4] = [0xfd, 0x63, 0x77, 0x73];

@@ -88,6 +88,7 @@ fn write_directory(
         write(&dir.join(file), pem)?;
     }
     let mut settings = datacenter.config(own);
+    datacenter.store_egress(&dir, &mut settings)?;
     if let Some(dir) = &machine.data_dir {
         settings["data_dir"] = json!(std::path::absolute(dir).map_err(disk(dir))?);
     }
@@ -198,8 +199,11 @@ fn settle(
             // gateway's calls to other datacenters.
             config["cert_file"] = json!(beside("agent/agent.pem"));
             config["key_file"] = json!(beside("agent/agent-key.pem"));
-            if let Some(proxy) = machine.proxy {
-                config["gateway"]["proxy"] = json!(proxy);
+            machine
+                .datacenter(Vec::new(), granted)
+                .store_egress(&dir, &mut config)?;
+            if !machine.public.is_empty() {
+                config["gateway"]["advertise"] = json!(machine.public);
             }
             if let Some(dir) = &machine.data_dir {
                 config["data_dir"] = json!(std::path::absolute(dir).map_err(disk(dir))?);

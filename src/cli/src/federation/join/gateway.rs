@@ -133,6 +133,7 @@ pub(super) fn join(
         // calls to other datacenters.
         (config["cert_file"], config["key_file"]) = (json!(client), json!(client_key));
     }
+    datacenter.store_egress(&dir, &mut config)?;
     let file = dir.join("gateway.json");
     write(&file, &format!("{config:#}\n"))?;
 
@@ -176,11 +177,8 @@ fn config(datacenter: &Datacenter, neighbour: &Neighbour, token: &str) -> Value 
         config["gateway"]["connect_without_token"] = json!(false);
         config["acl"] = json!({ "enabled": true, "default_policy": default_policy, "tokens": { "agent": token } });
     }
-    if datacenter.public.is_some() {
+    if !datacenter.public.is_empty() {
         config["gateway"]["advertise"] = json!(datacenter.gateways());
-    }
-    if let Some(proxy) = &datacenter.proxy {
-        config["gateway"]["proxy"] = json!(proxy);
     }
     config
 }

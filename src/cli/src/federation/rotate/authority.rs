@@ -18,6 +18,7 @@ use super::retries::{Retries, is_transient};
 use super::{RotationError, request_rotation};
 use crate::args::{Input, print_out};
 use crate::client::{Api, ApiError, text};
+use crate::federation::company_ca;
 
 /// Lifetime of the new authority in days, as in `tls ca create`.
 const VALIDITY_DAYS: u32 = 1825;
@@ -55,7 +56,12 @@ fn named(input: &Input) -> Result<(PathBuf, PathBuf), ApiError> {
 impl Succession {
     /// Continues an earlier attempt, or creates a new authority and stores it before any node is
     /// notified.
-    fn begin(ca: &Path, key: &Path) -> Result<Self, ApiError> {
+    fn begin(
+        ca: &Path,
+        key: &Path,
+        chosen: Option<Authority>,
+        may_self_sign: bool,
+    ) -> Result<Self, ApiError> {
         let file = key.with_extension("rotation");
         let read = |path: &Path| std::fs::read_to_string(path).map_err(|e| settings(path, e));
         let authority = |cert: &str, key: &str| {
@@ -69,6 +75,14 @@ impl Succession {
                 ["Old", "OldKey", "New", "NewKey"].map(|name| text(&stored, name));
             let old = authority(&old_pem, &old_key)?;
             let new = authority(&new, &new_key)?;
+            if chosen.map_or(may_self_sign && !new.is_root(), |chosen| {
+                chosen.der() != new.der()
+            }) {
+                return Err(settings(
+                    &file,
+                    "a rotation to another CA is under way: finish it first, without -new-ca and -self-signed",
+                ));
+            }
             return Ok(Self {
                 old,
                 old_pem,
@@ -90,9 +104,24 @@ impl Succession {
             .unwrap_or_default()
             .to_owned();
 
-        let permitted = old.permitted_domains().map_err(|e| settings(ca, e))?;
-        let new = Authority::create(VALIDITY_DAYS, &permitted, SystemTime::now())
-            .map_err(|e| settings(key, e))?;
+        let new = match chosen {
+            // Nodes tell the two apart by their subjects and keys.
+            Some(new) if new.subject() == old.subject() || new.key_pem() == old.key_pem() => {
+                let reason = "-new-ca needs another subject and another key than this CA: put the year into its name";
+                return Err(settings(ca, reason));
+            }
+            Some(new) => new,
+            None if !old.is_root() && !may_self_sign => {
+                let reason = "this CA is in your company's chain. Name its successor with -new-ca and -new-key, \
+                              or leave the chain with -self-signed";
+                return Err(settings(ca, reason));
+            }
+            None => {
+                let permitted = old.permitted_domains().map_err(|e| settings(ca, e))?;
+                Authority::create(VALIDITY_DAYS, &permitted, SystemTime::now())
+                    .map_err(|e| settings(key, e))?
+            }
+        };
         let stored = json!({ "Old": old_pem, "OldKey": old_key, "New": new.cert_pem(), "NewKey": new.key_pem() });
         super::super::write(&file, &stored.to_string())
             .map_err(|e| ApiError::Settings(e.to_string()))?;
@@ -260,7 +289,30 @@ pub(super) fn rotate(
     datacenters.sort_by_key(|datacenter| *datacenter == own);
     let datacenters = datacenters.as_slice();
 
-    let both = Succession::begin(&ca, &key)?;
+    let agent = retries.retry("the domain", is_transient, || api.get("/v1/agent/self"))?;
+    let domain = agent["DebugConfig"]["DNSDomain"]
+        .as_str()
+        .unwrap_or("consul");
+    let servers = retries.retry("the servers", is_transient, || {
+        api.get("/v1/agent/members?wan=1")
+    })?;
+    let addresses = servers
+        .as_array()
+        .into_iter()
+        .flatten()
+        .flat_map(|it| text(it, "Addr").parse());
+    let chosen = company_ca::named(
+        input,
+        ["new-ca", "new-key"],
+        domain.trim_end_matches('.'),
+        addresses.collect(),
+    );
+    let both = Succession::begin(
+        &ca,
+        &key,
+        chosen.map_err(ApiError::Settings)?,
+        input.bool("self-signed"),
+    )?;
     let missing = || {
         eprintln!(
             "\nUntil every datacenter has done this step, the old CA stays in force, too; both are kept in {}. To leave out a datacenter that is gone for good: causeway federation remove",

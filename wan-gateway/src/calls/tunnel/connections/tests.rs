@@ -1,9 +1,12 @@
+use std::pin::pin;
+
 use bytes::Bytes;
 use futures::FutureExt;
 use http_body_util::{BodyExt, StreamBody};
 
 use super::*;
 use crate::calls::testing::{link, pipe, table};
+use crate::transport::connection::Tcp;
 
 /// Adds a connection for flows, and returns its other end.
 async fn add(peer: &mut Peer, kind: TransportKind) -> Tcp {
@@ -231,51 +234,6 @@ async fn available_chunks_are_written_as_one_frame_before_the_end() {
     .await;
     assert!(matches!(incoming.next().await, Ok(Some(Item::Data(data))) if data == "select 1"));
     assert!(matches!(incoming.next().await, Ok(None)));
-}
-
-#[tokio::test]
-async fn the_first_connection_wins() {
-    let at_once = Duration::ZERO;
-    let never = Duration::MAX;
-    let silent = std::future::pending::<Result<&str, ConnectError>>;
-    let connects = |name| async move { Ok(name) };
-    let fails =
-        |reason: &'static str| async move { Err::<&str, _>(ConnectError::Setup(reason.into())) };
-    assert_eq!(
-        first_to_connect(connects("quic"), silent(), never)
-            .await
-            .unwrap(),
-        "quic"
-    );
-    assert_eq!(
-        first_to_connect(silent(), connects("tcp"), at_once)
-            .await
-            .unwrap(),
-        "tcp"
-    );
-    assert_eq!(
-        first_to_connect(fails("refused"), connects("tcp"), never)
-            .await
-            .unwrap(),
-        "tcp"
-    );
-    let (failed, notified) = tokio::sync::oneshot::channel();
-    let late = async {
-        notified
-            .await
-            .map(|()| "quic")
-            .map_err(|_| ConnectError::PeerDidNotDial)
-    };
-    let refused = async {
-        failed.send(()).unwrap();
-        Err(ConnectError::Setup("refused".into()))
-    };
-    assert_eq!(
-        first_to_connect(late, refused, at_once).await.unwrap(),
-        "quic"
-    );
-    let error = first_to_connect(fails("refused"), fails("closed"), never).await;
-    assert_eq!(error.unwrap_err().to_string(), "refused; closed");
 }
 
 #[test]

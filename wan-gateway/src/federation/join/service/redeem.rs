@@ -1,49 +1,46 @@
 //! Redeems a join token, for a new datacenter.
 
-use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use causeway_certs::requests::KeyRequest;
 use causeway_util::clock::unix_ms;
-use futures::StreamExt;
-use futures::future::BoxFuture;
-use futures::stream::FuturesUnordered;
 use prost::Message;
-use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ConnectionError, Endpoint, VarInt};
-use rustls_pki_types::ServerName;
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
+use tokio::time::timeout;
 
 use super::super::attempt_limit::Throttled;
 use super::super::wire::{JoinReply, JoinRequest, Kind, Refusal};
 use super::super::{JoinError, JoinGrant, Secret, Token};
 use super::{read_message, write_message};
 use crate::config::Access;
-use crate::transport::TransportKind;
-use crate::transport::happy_eyeballs::fault::{DialError, Fault};
-use crate::transport::happy_eyeballs::race::{connect, connect_through_proxy};
-use crate::transport::proxy::Proxy;
+use crate::transport::address::{dial_timeout, is_websocket};
+use crate::transport::fault::{DialError, Fault};
+use crate::transport::happy_eyeballs::Guard;
+use crate::transport::happy_eyeballs::race::{
+    ClientTls, Connection, Connector, DialTarget, Failures, Route,
+};
+use crate::transport::network_request::network_request;
+use crate::transport::qlog::writer::Qlog;
+use crate::transport::{
+    Congestion, DelayedTransport, Egress, Proxy, Settings, TransportKind, Transports,
+};
 
-/// Timeout for one attempt.
+/// Timeout for a dial, and for the request after it.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for all attempts.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(20);
-/// Timeout for resolving a name.
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Largest response, in bytes.
-const MAX_RESPONSE_BYTES: usize = 256 << 10;
+const MAX_RESPONSE_BYTES: u32 = 256 << 10;
 /// Delay between rounds over all addresses.
 const ROUND_DELAY: Duration = Duration::from_millis(500);
-/// Head starts in the first round: of QUIC over TCP, of both over a proxy, and of each address over
-/// the next.
-const TCP_DELAY: Duration = Duration::from_millis(300);
-const PROXY_DELAY: Duration = Duration::from_millis(500);
-const ADDRESS_DELAY: Duration = Duration::from_millis(150);
-/// Most addresses tried.
-const MAX_DIALLED_ADDRESSES: usize = 16;
+/// The transports, and their delays in milliseconds.
+const TRANSPORTS: [(TransportKind, u64); 3] = [
+    (TransportKind::Quic, 0),
+    (TransportKind::Tcp, 300),
+    (TransportKind::Proxy, 500),
+];
 
 /// Key requests of a new datacenter, in the order of [`Kind::ALL`], and then that of the command
 /// line.
@@ -70,8 +67,6 @@ impl Keys {
 enum RedeemError {
     /// Another address or transport may work, or this one later.
     Unreachable(String),
-    /// Unreachable until an operator changes a setting.
-    Hopeless(String),
     /// Retrying is useless.
     Final(JoinError),
 }
@@ -80,51 +75,44 @@ fn unreachable(e: impl std::fmt::Display) -> RedeemError {
     RedeemError::Unreachable(e.to_string())
 }
 
-/// Parameters of all attempts.
-struct RedeemAttempt {
-    endpoint: std::io::Result<Endpoint>,
-    quic: quinn::ClientConfig,
-    tls: Arc<rustls::ClientConfig>,
-    name: String,
-    request: Vec<u8>,
-}
-
-type AttemptFuture<'a> = BoxFuture<
-    'a,
-    (
-        TransportKind,
-        String,
-        Result<(JoinGrant, String), RedeemError>,
-    ),
->;
-
 /// Calls [`redeem_through`] without a proxy.
 pub async fn redeem(token: &Token, datacenter: &str, keys: &Keys) -> Result<JoinGrant, JoinError> {
-    Box::pin(redeem_through(token, datacenter, keys, None)).await
+    Box::pin(redeem_through(token, datacenter, keys, &Egress::default())).await
 }
 
-/// Has the keys signed by a gateway named in the token, over the first transport that works: QUIC,
-/// TCP or the proxy. `datacenter`: name of this datacenter.
+/// Has the keys signed by a gateway named in the token, over the first transport that works.
+/// `datacenter`: name of this datacenter.
 pub async fn redeem_through(
     token: &Token,
     datacenter: &str,
     keys: &Keys,
-    proxy: Option<&Proxy>,
+    egress: &Egress,
 ) -> Result<JoinGrant, JoinError> {
     let tls = causeway_certs::tls_config::join::client(token.pin()?, &token.issuer, &token.domain)
         .map_err(|e| JoinError::Answer(e.to_string()))?;
-    let crypto = QuicClientConfig::try_from(Arc::clone(&tls))
-        .map_err(|e| JoinError::Answer(e.to_string()))?;
-    let mut quic = quinn::ClientConfig::new(Arc::new(crypto));
-    let mut transport = quinn::TransportConfig::default();
-    transport
-        .max_concurrent_bidi_streams(VarInt::from_u32(0))
-        .max_concurrent_uni_streams(VarInt::from_u32(0));
-    quic.transport_config(Arc::new(transport));
-
+    let tls = ClientTls {
+        quic: Arc::clone(&tls),
+        tcp: tls,
+    };
     // TCP may work even without a UDP socket.
     let endpoint = Endpoint::client(SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)))
-        .or_else(|_| Endpoint::client(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))));
+        .or_else(|_| Endpoint::client(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))))
+        .map_err(|error| DialError::other(error).about("no UDP socket can be opened"));
+    let settings = Arc::new(Settings {
+        domain: token.domain.clone(),
+        transports: Transports::default(),
+        congestion: Congestion::Cubic,
+        stream_window: MAX_RESPONSE_BYTES,
+        receive_window: MAX_RESPONSE_BYTES,
+    });
+    let guard = Guard::new(&[], None, &token.addresses);
+    let connector = Connector::new(
+        endpoint.clone(),
+        settings,
+        egress.clone(),
+        Qlog::new(datacenter, None),
+        guard,
+    );
 
     let request = JoinRequest {
         secret: token.secret().to_vec(),
@@ -141,159 +129,126 @@ pub async fn redeem_through(
             .unwrap_or_default(),
     }
     .encode_to_vec();
-    let setup = RedeemAttempt {
-        endpoint,
-        quic,
-        tls,
-        name: format!("gateway.{}.{}", token.issuer, token.domain),
-        request,
-    };
+    let (mut granted, route) = ask_until_answered(&connector, &tls, token, &request).await?;
+    if let Ok(endpoint) = &endpoint {
+        endpoint.close(VarInt::from_u32(0), b"");
+        // Lets the last acknowledgement go out.
+        let _ = timeout(Duration::from_millis(300), endpoint.wait_idle()).await;
+    }
 
-    let until = Instant::now() + TOTAL_TIMEOUT;
-    let mut failed: BTreeMap<String, String> = BTreeMap::new();
-    let mut first = true;
-    while Instant::now() < until {
-        failed.clear();
-        let mut hopeless = false;
-        match round(&setup, token, proxy, first, &mut failed, &mut hopeless).await {
-            Ok(Some((mut granted, address))) => {
-                if let Ok(endpoint) = &setup.endpoint {
-                    endpoint.close(VarInt::from_u32(0), b"");
-                    // Lets the last acknowledgement go out.
-                    let _ = tokio::time::timeout(Duration::from_millis(300), endpoint.wait_idle())
-                        .await;
-                }
-
-                // Gateways of one datacenter do not link to each other.
-                if datacenter == token.issuer {
-                    return Ok(granted);
-                }
-                if granted.peers.is_empty() {
-                    granted.peers.clone_from(&token.addresses);
-                }
-                // The address that worked comes first.
-                granted.peers.retain(|p| *p != address);
-                granted.peers.insert(0, address);
-                return Ok(granted);
-            }
-            Ok(None) if hopeless => break,
-            Ok(None) => {}
-            Err(error) => return Err(error),
+    // Gateways of one datacenter do not link to each other.
+    if datacenter != token.issuer {
+        if granted.peers.is_empty() {
+            granted.peers.clone_from(&token.addresses);
         }
+        // The address that worked comes first.
+        let address = route.address.to_string();
+        granted.peers.retain(|peer| *peer != address);
+        granted.peers.insert(0, address);
+    }
+    Ok(granted)
+}
 
-        first = false;
+async fn ask_until_answered(
+    connector: &Connector,
+    tls: &ClientTls,
+    token: &Token,
+    request: &[u8],
+) -> Result<(JoinGrant, Route), JoinError> {
+    let until = Instant::now() + TOTAL_TIMEOUT;
+    let delayed = |(kind, ms)| DelayedTransport {
+        kind,
+        after: Duration::from_millis(ms),
+    };
+    let mut target = DialTarget {
+        addresses: token.addresses.clone(),
+        expect: Some(token.issuer.clone()),
+        transports: TRANSPORTS.map(delayed).into(),
+        deadline: dial_timeout(&token.addresses, ATTEMPT_TIMEOUT),
+        ..DialTarget::default()
+    };
+    loop {
+        let (error, may_pass) = match connector.connect(&target, tls).await {
+            Ok(won) => {
+                let reply = timeout(ATTEMPT_TIMEOUT, exchange(won.connection, request)).await;
+                let reply =
+                    reply.unwrap_or_else(|_| Err(unreachable("connected, but no response came")));
+                let route = won.route;
+                let reason = match reply.and_then(|reply| granted(reply, &route)) {
+                    Ok(granted) => return Ok((granted, route)),
+                    Err(RedeemError::Final(error)) => return Err(error),
+                    Err(RedeemError::Unreachable(reason)) => reason,
+                };
+                // A route that only completes handshakes must not win every round.
+                target
+                    .addresses
+                    .sort_by_key(|address| *address == route.address.to_string());
+                for transport in &mut target.transports {
+                    transport.after = if transport.kind == route.kind {
+                        ATTEMPT_TIMEOUT / 3
+                    } else {
+                        Duration::ZERO
+                    };
+                }
+                let reasons = format!("{} by {}: {reason}", route.address, route.kind.as_str());
+                (
+                    JoinError::Unreachable {
+                        reasons,
+                        advice: String::new(),
+                    },
+                    true,
+                )
+            }
+            Err(failures) => (
+                explain(&failures, token, connector.proxy().as_ref()),
+                failures.0.values().all(|error| error.fault.is_temporary()),
+            ),
+        };
+        if !may_pass || Instant::now() >= until {
+            return Err(error);
+        }
         tokio::time::sleep(ROUND_DELAY).await;
     }
-
-    let all: Vec<String> = failed
-        .into_iter()
-        .map(|(what, reason)| format!("{what}: {reason}"))
-        .collect();
-    Err(JoinError::Unreachable(all.join("; ")))
 }
 
-/// Races all transports to all addresses, and returns the first result.
-async fn round(
-    setup: &RedeemAttempt,
-    token: &Token,
-    proxy: Option<&Proxy>,
-    first: bool,
-    failed: &mut BTreeMap<String, String>,
-    hopeless: &mut bool,
-) -> Result<Option<(JoinGrant, String)>, JoinError> {
-    let mut resolved: Vec<(String, SocketAddr)> = Vec::new();
-    for address in &token.addresses {
-        match tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(address.as_str())).await
-        {
-            Ok(Ok(found)) => resolved.extend(found.map(|addr| (address.clone(), addr))),
-            Ok(Err(e)) => {
-                failed.insert(address.clone(), format!("the name is not known here ({e})"));
-            }
-            Err(_) => {
-                failed.insert(address.clone(), "no answer from the resolver".to_owned());
-            }
-        }
-    }
-
-    let mut seen = std::collections::BTreeSet::new();
-    resolved.retain(|(_, addr)| seen.insert(*addr));
-    resolved.truncate(MAX_DIALLED_ADDRESSES);
-
-    let delay = |head_start: Duration, i: usize| {
-        let head_start = if first { head_start } else { Duration::ZERO };
-        head_start + ADDRESS_DELAY * u32::try_from(i).unwrap_or(u32::MAX)
-    };
-    let mut attempts: FuturesUnordered<AttemptFuture<'_>> = FuturesUnordered::new();
-    for (i, (address, addr)) in resolved.iter().enumerate() {
-        attempts.push(attempt(
-            delay(Duration::ZERO, i),
-            TransportKind::Quic,
-            address,
-            setup.by_quic(*addr),
-        ));
-        attempts.push(attempt(
-            delay(TCP_DELAY, i),
-            TransportKind::Tcp,
-            address,
-            setup.by_tcp(*addr),
-        ));
-    }
-    if let Some(proxy) = proxy {
-        for (i, address) in token
-            .addresses
-            .iter()
-            .filter(|a| proxy.serves(a))
-            .enumerate()
-        {
-            attempts.push(attempt(
-                delay(PROXY_DELAY, i),
-                TransportKind::Proxy,
-                address,
-                setup.by_proxy(proxy, address),
-            ));
-        }
-    }
-
-    while let Some((path, address, result)) = attempts.next().await {
-        match result {
-            Ok(done) => return Ok(Some(done)),
-            Err(failure) => {
-                let (reason, is_hopeless) = match failure {
-                    RedeemError::Final(error) => return Err(error),
-                    RedeemError::Unreachable(reason) => (reason, false),
-                    RedeemError::Hopeless(reason) => (reason, true),
-                };
-                *hopeless |= is_hopeless;
-                failed.insert(format!("{address} by {}", path.as_str()), reason);
-            }
-        }
-    }
-    Ok(None)
-}
-
-fn attempt<'a>(
-    after: Duration,
-    path: TransportKind,
-    address: &str,
-    work: impl Future<Output = Result<JoinReply, RedeemError>> + Send + 'a,
-) -> AttemptFuture<'a> {
-    let address = address.to_owned();
-    Box::pin(async move {
-        tokio::time::sleep(after).await;
-        let result = match tokio::time::timeout(ATTEMPT_TIMEOUT, work).await {
-            Ok(result) => result
-                .and_then(|reply| granted(reply, path))
-                .map(|granted| (granted, address.clone())),
-            Err(_) => Err(RedeemError::Unreachable(format!(
-                "no answer within {} s",
-                ATTEMPT_TIMEOUT.as_secs()
-            ))),
+/// Lists the failed dials, and says what to do about the address that asks least of a network.
+fn explain(failures: &Failures, token: &Token, proxy: Option<&Proxy>) -> JoinError {
+    let reasons = failures
+        .0
+        .iter()
+        .map(|((kind, address), error)| format!("{address} by {}: {error}", kind.as_str()));
+    let reasons = Vec::from_iter(reasons).join("; ");
+    let websocket = token.addresses.iter().find(|address| is_websocket(address));
+    let best = websocket.or(token.addresses.first());
+    let of_best = failures
+        .0
+        .iter()
+        .filter(|((_, address), _)| Some(address) == best);
+    // The proxy is the last transport, and the one that a network with a proxy expects.
+    let telling = of_best.max_by_key(|((kind, _), error)| (error.fault == Fault::Protocol, *kind));
+    let advice = telling.and_then(|((kind, address), error)| {
+        let proxy = proxy.filter(|_| *kind == TransportKind::Proxy);
+        let advice = match error.fault {
+            Fault::Protocol => "Either no gateway answers there, or it has no \"gateway.ca_key_file\" and cannot admit datacenters.",
+            Fault::OuterCertificate => "Name the CA of the reverse proxy, or of TLS inspection, with -websocket-ca-file.",
+            Fault::Authority => "If TLS must be inspected, give the hub a wss:// address.",
+            Fault::ProxyLogin | Fault::ProxyDown => "Correct -proxy or HTTPS_PROXY.",
+            Fault::ProxyProtocol => "Turn the PROXY protocol off at the hub's load balancer.",
+            Fault::BeyondProxy | Fault::Refused => "Check that a gateway runs at this address.",
+            Fault::Silent | Fault::NoRoute | Fault::Name if proxy.is_none() => "Allow outgoing UDP or TCP to one of these addresses, or set a proxy (HTTPS_PROXY or -proxy).",
+            _ => "",
         };
-        (path, address, result)
-    })
+        let request = network_request("", &address.parse().ok()?, proxy, error);
+        let request = request.map(|text| format!("\n\nSend this to your network team:\n  {text}"));
+        Some(format!(" {advice}").trim_end().to_owned() + &request.unwrap_or_default())
+    });
+    JoinError::Unreachable {
+        reasons,
+        advice: advice.unwrap_or_default(),
+    }
 }
 
-fn granted(reply: JoinReply, path: TransportKind) -> Result<JoinGrant, RedeemError> {
+fn granted(reply: JoinReply, route: &Route) -> Result<JoinGrant, RedeemError> {
     match reply.refusal() {
         Refusal::None
             if reply.certificates.len() == Kind::ALL.len() && !reply.authorities.is_empty() =>
@@ -302,8 +257,9 @@ fn granted(reply: JoinReply, path: TransportKind) -> Result<JoinGrant, RedeemErr
                 certificates: reply.certificates,
                 cli_certificate: Some(reply.cli_certificate).filter(|pem| !pem.is_empty()),
                 authorities: reply.authorities,
-                peers: reply.peers,
-                path: path.as_str(),
+                peers: [reply.peers, reply.websocket_peers].concat(),
+                path: route.transport().as_str(),
+                used_proxy: route.kind == TransportKind::Proxy,
                 clock_skew_ms: (reply.unix_ms > 0).then(|| {
                     reply
                         .unix_ms
@@ -328,78 +284,29 @@ fn granted(reply: JoinReply, path: TransportKind) -> Result<JoinGrant, RedeemErr
     }
 }
 
-fn decoded(bytes: &[u8]) -> Result<JoinReply, RedeemError> {
-    JoinReply::decode(bytes).map_err(|e| RedeemError::Final(JoinError::Answer(e.to_string())))
-}
-
-impl RedeemAttempt {
-    async fn by_quic(&self, addr: SocketAddr) -> Result<JoinReply, RedeemError> {
-        let endpoint = self
-            .endpoint
-            .as_ref()
-            .map_err(|e| unreachable(format!("no UDP socket can be opened: {e}")))?;
-        let connecting = endpoint
-            .connect_with(self.quic.clone(), addr, &self.name)
-            .map_err(unreachable)?;
-        let conn = connecting.await.map_err(|e| match &e {
-            ConnectionError::TimedOut => unreachable("no response over UDP"),
-            other => failed(other.clone().into()),
-        })?;
-
-        let (mut send, mut recv) = conn.open_bi().await.map_err(|e| closed(&e))?;
-        send.write_all(&self.request).await.map_err(unreachable)?;
-        send.finish().map_err(unreachable)?;
-        let bytes = recv
-            .read_to_end(MAX_RESPONSE_BYTES)
-            .await
-            .map_err(|e| match &e {
+/// Sends the request, and reads the reply.
+async fn exchange(connection: Connection, request: &[u8]) -> Result<JoinReply, RedeemError> {
+    let limit = MAX_RESPONSE_BYTES as usize;
+    let bytes = match connection {
+        Connection::Quic(conn) => {
+            let (mut send, mut recv) = conn.open_bi().await.map_err(|e| closed(&e))?;
+            send.write_all(request).await.map_err(unreachable)?;
+            send.finish().map_err(unreachable)?;
+            recv.read_to_end(limit).await.map_err(|e| match &e {
                 quinn::ReadToEndError::Read(quinn::ReadError::ConnectionLost(lost)) => closed(lost),
                 _ => unreachable(&e),
-            })?;
-        decoded(&bytes)
-    }
-
-    async fn by_tcp(&self, addr: SocketAddr) -> Result<JoinReply, RedeemError> {
-        self.exchange(connect(addr).await.map_err(unreachable)?)
-            .await
-    }
-
-    async fn by_proxy(&self, proxy: &Proxy, address: &str) -> Result<JoinReply, RedeemError> {
-        let (stream, _) = connect_through_proxy(proxy, address)
-            .await
-            .map_err(failed)?;
-        self.exchange(stream).await
-    }
-
-    async fn exchange(&self, stream: TcpStream) -> Result<JoinReply, RedeemError> {
-        let name = ServerName::try_from(self.name.clone()).map_err(unreachable)?;
-        let connector = TlsConnector::from(Arc::clone(&self.tls));
-        let handshake = connector.connect(name, stream).await;
-        let mut stream = handshake.map_err(|error| failed(error.into()))?;
-        if stream.get_ref().1.alpn_protocol() != Some(causeway_certs::tls_config::join::JOIN_ALPN) {
-            return Err(unreachable("the server at this address is not a gateway"));
+            })?
         }
-
-        write_message(&mut stream, &self.request)
-            .await
-            .map_err(unreachable)?;
-        decoded(
-            &read_message(&mut stream, MAX_RESPONSE_BYTES)
+        Connection::Tls(mut stream) => {
+            write_message(&mut stream, request)
                 .await
-                .map_err(unreachable)?,
-        )
-    }
-}
-
-/// Classifies a failed dial, and says what to do.
-fn failed(error: DialError) -> RedeemError {
-    match error.fault {
-        Fault::Protocol => RedeemError::Unreachable(
-            "this gateway cannot admit datacenters: it has no \"gateway.ca_key_file\"".to_owned(),
-        ),
-        fault if fault.is_temporary() => RedeemError::Unreachable(error.text),
-        _ => RedeemError::Hopeless(error.text),
-    }
+                .map_err(unreachable)?;
+            read_message(&mut stream, limit)
+                .await
+                .map_err(unreachable)?
+        }
+    };
+    JoinReply::decode(&bytes[..]).map_err(|e| RedeemError::Final(JoinError::Answer(e.to_string())))
 }
 
 fn closed(error: &ConnectionError) -> RedeemError {

@@ -29,7 +29,7 @@ use crate::link::peer_limits::{
 };
 use crate::link::{ConnId, Effect as LinkEffect, Event, Links, State, Target, peer_limits};
 use crate::transport::connection::Transport;
-use crate::transport::happy_eyeballs::race::DialTarget;
+use crate::transport::happy_eyeballs::race::{DialTarget, Route};
 use crate::transport::traffic::Urgency;
 use crate::transport::{CloseCode, DisconnectReason, End, TransportKind};
 
@@ -41,6 +41,7 @@ pub(super) struct NewConnection {
     pub(super) transport: Transport,
     /// The key of the target and the number of the attempt, if we dialled it.
     pub(super) dial: Option<(String, u64)>,
+    pub(super) route: Option<Route>,
     /// Why this transport was used, for operators.
     pub(super) origin: String,
     /// Number of links in the path of a relayed connection that we dialled.
@@ -324,6 +325,7 @@ impl Connections {
             dial,
             origin,
             hops,
+            route,
         } = new;
         let from = transport.remote();
         let kind = transport.kind();
@@ -337,13 +339,15 @@ impl Connections {
         let id = self.next_id;
         self.next_id += 1;
         let budget = self.budget_or_new(now, &datacenter);
-        let link = Arc::new(Link::new(
+        let mut link = Link::new(
             now,
             id,
             datacenter.clone(),
             transport,
             self.context.events.clone(),
-        ));
+        );
+        link.route = route;
+        let link = Arc::new(link);
 
         let is_outbound = dial.is_some();
         self.active.insert(
@@ -712,6 +716,7 @@ impl Connections {
                         gateway,
                         transports,
                         deadline,
+                        ..DialTarget::default()
                     };
                     self.context.emit(Effect::Dial {
                         key,

@@ -21,7 +21,7 @@ use quinn::{AsyncUdpSocket, Connection, SendDatagramError, UdpPoller};
 use tokio::sync::mpsc;
 
 use super::{Arrivals, ForwardedPacket, Via};
-use crate::transport::quic::server_id::ServerId;
+use crate::transport::server_id::ServerId;
 
 /// Packets queued for another gateway or for QUIC; further ones are dropped.
 const MAX_QUEUED_PACKETS: usize = 1024;

@@ -9,7 +9,7 @@ async fn pair() -> (Tcp, Tcp) {
 async fn over(here: DuplexStream, there: DuplexStream) -> (Tcp, Tcp) {
     let settings = Settings {
         domain: String::new(),
-        proxy: None,
+        transports: crate::transport::Transports::default(),
         congestion: Congestion::default(),
         stream_window: 2 << 20,
         receive_window: 16 << 20,

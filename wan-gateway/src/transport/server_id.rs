@@ -2,7 +2,7 @@
 //!
 //! They have the plaintext format of QUIC-LB (draft-ietf-quic-load-balancers), by which a load
 //! balancer can route. Behind any other load balancer, the gateways forward packets to each other
-//! ([`super::lan`]).
+//! ([`super::quic::lan`]).
 
 /// Length of a connection ID in bytes: first octet, server ID, nonce.
 pub(crate) const LENGTH: usize = 12;
@@ -13,7 +13,19 @@ const FIRST_OCTET: u8 = 11;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct ServerId(pub(super) [u8; 4]);
 
+impl std::fmt::Display for ServerId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:08x}", u32::from_be_bytes(self.0))
+    }
+}
+
 impl ServerId {
+    /// Reads an ID as it is displayed.
+    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
+        let number = u32::from_str_radix(std::str::from_utf8(text).ok()?, 16).ok()?;
+        Some(Self(number.to_be_bytes()))
+    }
+
     /// ID of the gateway with this node name.
     pub(crate) fn of(gateway: &str) -> Self {
         let digest = ring::digest::digest(&ring::digest::SHA256, gateway.as_bytes());
