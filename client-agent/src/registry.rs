@@ -1,5 +1,6 @@
 //! Services and checks registered with this agent, kept across restarts.
 
+pub mod absence;
 pub mod consul_registration;
 mod file;
 mod handle;

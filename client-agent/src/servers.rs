@@ -2,6 +2,7 @@
 
 mod answers;
 pub mod choose;
+mod laggards;
 mod pool;
 
 pub use pool::Servers;

@@ -15,6 +15,7 @@ mod messages;
 pub mod network;
 pub mod node;
 mod pipeline;
+mod promises;
 mod read_index_batch;
 pub mod recovery;
 pub mod service;
@@ -31,7 +32,7 @@ pub mod types;
 
 use std::path::PathBuf;
 
-pub use node::{Consensus, Leadership, NotLeading, Settings};
+pub use node::{Consensus, Leadership, NotLeading, Settings, Standing};
 
 /// The prefix of the targets of the Raft library's log events.
 pub const RAFT_LOG_TARGET: &str = "openraft";

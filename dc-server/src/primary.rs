@@ -166,6 +166,11 @@ impl Primary {
         self.source().is_none() && self.continuity.awaits_restore()
     }
 
+    /// Whether that is still possible. Only the leader learns it, once a replica has asked.
+    pub(crate) fn may_await_restore(&self) -> bool {
+        self.source().is_none() && self.continuity.is_new() && self.parts.gateways.exist()
+    }
+
     /// Whether this datacenter was the primary once, but its data is new and comes from no restore.
     pub(crate) fn was_replaced_while_empty(&self) -> bool {
         self.source().is_some()

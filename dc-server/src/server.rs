@@ -169,6 +169,7 @@ impl Server {
         let consensus = Arc::new(
             Consensus::open(settings, store.clone(), channels, addresses.clone(), hook).await?,
         );
+        consensus.set_awaits_restore(startup.is_pending());
         let parts = primary::Parts::new(
             store.clone(),
             config.primary_datacenter,
@@ -374,6 +375,16 @@ impl Server {
         })
     }
 
+    /// Tells whether this server has not been current for some seconds, for gossip.
+    pub fn stays_behind(&self) -> watch::Receiver<bool> {
+        self.node.consensus.stays_behind()
+    }
+
+    /// The failed servers that autopilot has replaced, which gossip is to mark as left.
+    pub fn replaced_servers(&self) -> watch::Receiver<Vec<String>> {
+        self.node.pilot.replaced.subscribe()
+    }
+
     /// Completes with the reason when this server cannot continue and must be restarted.
     pub async fn broken(&self) -> String {
         self.node.consensus.broken().await
@@ -400,7 +411,7 @@ impl Server {
             stats: StatsReply {
                 raft,
                 store,
-                last_contact_us: 0,
+                ..StatsReply::default()
             },
         }
     }

@@ -38,6 +38,7 @@ use self::hashes::Comparison;
 use self::lookups::Lookups;
 use crate::consensus::{Consensus, Leadership};
 use crate::leader::autopilot::monitor::Pilot;
+use crate::leader::peers::admission::Obstacle;
 use crate::primary::Primary;
 use crate::replicate::keys::ReplicatedPrefixes;
 
@@ -270,6 +271,13 @@ vec![Finding::new("configuration", Severity::Unknown, &self.node, summary).costs
         for server in self.pilot.health().servers.iter().filter(|it| !it.healthy) {
             findings.push(unhealthy_server(&server.name).since(server.stable_since_ms));
         }
+        findings.extend(
+            self.pilot
+                .outsiders
+                .lock()
+                .iter()
+                .map(|(name, obstacle)| outsider(name, *obstacle)),
+        );
         for drain in state.drains(now_ms()) {
             let subject = match drain.service.as_str() {
                 "" => drain.datacenter.clone(),
@@ -302,6 +310,37 @@ vec![Finding::new("configuration", Severity::Unknown, &self.node, summary).costs
             ..ReportReply::default()
         })
     }
+}
+
+fn outsider(name: &str, obstacle: Obstacle) -> Finding {
+    let (severity, summary, cost, advice) = match obstacle {
+        Obstacle::Foreign => (
+            Severity::Failure,
+            "has the data of another cluster",
+            "Agents that ask it get that cluster's answers",
+            "If it belongs here, stop it, move its data directory away and start it without `bootstrap`. \
+             Otherwise, give the two clusters different gossip keys",
+        ),
+        Obstacle::Silent => (
+            Severity::Warning,
+            "does not answer the leader",
+            "It gets no data, and does not vote",
+            "Open its \"ports.server\" to the other servers, and check its certificate",
+        ),
+        Obstacle::Contested => (
+            Severity::Warning,
+            "sees the leaders of two clusters",
+            "It gets no data, and does not vote",
+            "Give the two clusters different gossip keys",
+        ),
+    };
+    Finding::new(
+        "server",
+        severity,
+        name,
+        format!("the server {name} {summary}"),
+    )
+    .costs(cost, advice)
 }
 
 fn unhealthy_server(name: &str) -> Finding {

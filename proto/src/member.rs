@@ -75,6 +75,10 @@ pub mod tag {
     /// Index at which a server last restored a snapshot; absent: not since its start. Registrations
     /// newer than the snapshot are lost, so agents then run anti-entropy.
     pub const RESTORED: &str = "restored";
+    /// Set by a server whose data has not been current for some seconds. Agents then prefer others.
+    pub const BEHIND: &str = "behind";
+    /// Set by an agent that was away, until the catalog no longer has the old results of its checks.
+    pub const UNCHECKED: &str = "unchecked";
 }
 
 /// One member.

@@ -46,6 +46,7 @@ mod revocation;
 mod rolling_restart;
 mod rotate;
 mod secure_setup;
+mod sick_machines;
 mod snapshot;
 mod startup;
 mod tls_reload;

@@ -1,5 +1,7 @@
 //! The reference company passes its judge after each fault. `SCALE` sets its size.
 
+mod sick_machines;
+
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
@@ -99,7 +101,7 @@ fn stall(company: &mut Company) {
     servers.iter().for_each(|server| server.signal("CONT"));
 }
 
-fn endures_every_fault(scale: f64, prepare: &dyn Fn(&Machine)) {
+fn endures(faults: &[(&str, Fault)], scale: f64, prepare: &dyn Fn(&Machine)) {
     let mut company = Company::start("company", Size::at_scale(scale), prepare);
     company.watch_all_services();
     company.endure("empty branches", |company| {
@@ -108,7 +110,7 @@ fn endures_every_fault(scale: f64, prepare: &dyn Fn(&Machine)) {
             company.look_up_names(branch);
         }
     });
-    for (name, fault) in FAULTS {
+    for (name, fault) in faults {
         company.endure(name, fault);
     }
 }
@@ -118,14 +120,14 @@ fn endures_every_fault(scale: f64, prepare: &dyn Fn(&Machine)) {
 fn the_reference_company_converges_after_every_fault() {
     // At this scale, the keys still take the thinnest line longer than any deadline.
     let scale = std::env::var("SCALE").map_or(0.3, |scale| scale.parse().unwrap());
-    endures_every_fault(scale, &|_| {});
+    endures(FAULTS, scale, &|_| {});
 }
 
 /// Views cross every pair of an old and a new process. The data is within what 0.4.0 could do.
 #[test]
 #[ignore = "needs root and release 0.4.0"]
 fn nodes_of_0_4_0_work_beside_new_ones() {
-    endures_every_fault(0.05, &|machine| {
+    endures(FAULTS, 0.05, &|machine| {
         if ["dc1-server-2", "dc2-server-1", "dc3-server-1", "dc4-agent"].contains(&&*machine.name) {
             machine.install(earlier_release());
         }

@@ -29,6 +29,7 @@ mod proxies;
 mod quorum;
 mod recovery;
 mod resolver;
+mod sick_machines;
 mod tokens;
 mod verdict;
 mod zones;

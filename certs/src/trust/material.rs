@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
 use causeway_proto::peer::{Identity, Role};
-pub use loader::{read_authorities, system_bundles};
+pub use loader::{read_authorities, save_or_keep, system_bundles};
 pub(crate) use parse::Current;
 use rustls_pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use x509_parser::prelude::{FromDer, X509Certificate};

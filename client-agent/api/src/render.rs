@@ -725,7 +725,9 @@ pub fn member_tags(member: &Member) -> Map<&str> {
         // Consul's federation states. Tools check for this tag before they request one.
         tags.entry("ft_fs".to_owned()).or_insert("1");
         tags.remove(tag::RAFT);
-        tags.remove(tag::RESTORED);
+        for internal in [tag::RESTORED, tag::BEHIND, tag::UNCHECKED] {
+            tags.remove(internal);
+        }
     }
     tags
 }

@@ -411,6 +411,13 @@ impl Gossip {
         self.0.tags.send_replace(tags);
     }
 
+    /// Removes one of this node's tags.
+    pub fn remove_tag(&self, name: &str) {
+        self.0
+            .tags
+            .send_if_modified(|tags| tags.remove(name).is_some());
+    }
+
     /// Sets one of this node's tags, unless the others leave no room for it.
     pub fn set_tag(&self, name: &str, value: &str) {
         self.0.tags.send_if_modified(|tags| {

@@ -629,8 +629,7 @@ impl causeway_proto::status::status_server::Status for Servers {
     ) -> Result<Response<status::StatsReply>, Status> {
         Ok(self.answer(status::StatsReply {
             raft: map(&[("state", "Leader")]),
-            store: BTreeMap::new(),
-            last_contact_us: 0,
+            ..Default::default()
         }))
     }
 }

@@ -369,6 +369,9 @@ impl Runner {
             .schedule
             .finished(run, outcome, Instant::now().into_std())
         {
+            // A failure that counts only as a warning must not return an instance to DNS.
+            CheckUpdate::Tell(outcome)
+                if outcome.status != result.0 && self.is_critical(&check_id) => {}
             CheckUpdate::Tell(outcome) => self.report(&check_id, &outcome),
             CheckUpdate::Wait => {}
             // A run of the new definition follows.
@@ -379,6 +382,14 @@ impl Runner {
             // Fails only if the caller is gone.
             let _ = done.send(result.clone());
         }
+    }
+
+    fn is_critical(&self, id: &str) -> bool {
+        let local = self.registry.peek();
+        local
+            .checks
+            .get(id)
+            .is_some_and(|it| it.status == Status::Critical)
     }
 
     fn report(&self, id: &str, outcome: &Outcome) {

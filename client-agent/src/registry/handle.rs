@@ -17,6 +17,7 @@ use causeway_util::files;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::absence;
 use super::file::{self, DecodeError, Subdirectory};
 use super::state::{ChangeError, Effect, Local, RegisterError, SavedState, State};
 use crate::registry::policy::Policy;
@@ -187,6 +188,7 @@ struct Inner {
     published: ArcSwap<Local>,
     changed: watch::Sender<u64>,
     disk: Option<mpsc::Sender<QueuedWrite>>,
+    data_dir: Option<PathBuf>,
     runs: mpsc::Sender<RunRequest>,
     /// Until the runner of checks takes it.
     run_requests: Mutex<Option<mpsc::Receiver<RunRequest>>>,
@@ -243,13 +245,15 @@ impl Registry {
     pub fn open(data_dir: Option<PathBuf>, node: &str, policy: Policy) -> Result<Self, OpenError> {
         let mut state = State::new(node.to_owned(), policy);
         let mut disk = None;
-        if let Some(dir) = data_dir {
+        if let Some(dir) = data_dir.clone() {
             for subdirectory in Subdirectory::ALL {
                 let path = dir.join(subdirectory.name());
                 std::fs::create_dir_all(&path)
                     .map_err(|source| OpenError::Directory { path, source })?;
             }
+            state.was_away = absence::outdates_results(&dir);
             load(&dir, &mut state)?;
+            absence::record(&dir, false);
             let (sender, jobs) = mpsc::channel(WRITE_QUEUE_CAPACITY);
             // The thread ends when the last clone of the registry is dropped and everything is
             // written.
@@ -270,6 +274,7 @@ impl Registry {
                 published,
                 changed,
                 disk,
+                data_dir,
                 runs,
                 run_requests,
             }),
@@ -438,7 +443,9 @@ impl Registry {
                 |state: &State| state.local().checks.get(check_id).map(|check| check.status);
             let before = status(state);
             let answer = change(state, now);
-            if status(state) != before
+            // Without a file, an initial status of "passing" would apply again after an absence.
+            let is_first = before.is_some() && state.saved.insert(check_id.to_owned());
+            if (status(state) != before || (is_first && before != Some(Status::Critical)))
                 && let Some(check) = state.local().checks.get(check_id)
             {
                 self.hint(&Effect::WriteState(check.clone()), now);
@@ -518,19 +525,36 @@ impl Registry {
 
     /// Waits until all earlier changes are written, for a graceful shutdown.
     pub async fn flush(&self) {
-        let Some(disk) = &self.inner.disk else { return };
-        let (done, written) = oneshot::channel();
-        if disk
-            .send(QueuedWrite {
-                writes: Vec::new(),
-                sync: false,
-                done: Some(done),
-            })
-            .await
-            .is_ok()
+        self.write_last(Vec::new()).await;
+    }
+
+    /// As [`Registry::flush`], for an agent that stays in DNS. If it returns quickly, its checks keep
+    /// their results.
+    pub async fn flush_for_restart(&self) {
+        // Their files may still say "passing", after an absence or on a full disk.
+        let local = self.snapshot();
+        let failing = local
+            .checks
+            .values()
+            .filter(|it| it.status != Status::Passing);
+        let writes = failing.map(|check| write_of(&Effect::WriteState(check.clone()), now()));
+        if self.write_last(writes.collect()).await.is_some()
+            && let Some(dir) = &self.inner.data_dir
         {
-            let _ = written.await;
+            absence::record(dir, true);
         }
+    }
+
+    /// Returns `Some` once these files are written, after all earlier ones.
+    async fn write_last(&self, writes: Vec<FileWrite>) -> Option<()> {
+        let (done, written) = oneshot::channel();
+        let job = QueuedWrite {
+            writes,
+            sync: false,
+            done: Some(done),
+        };
+        self.inner.disk.as_ref()?.send(job).await.ok()?;
+        written.await.ok()?.ok()
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

@@ -1,6 +1,6 @@
 //! State of the registry. Pure, and cheap to copy. Each change returns its effects on disk.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -181,6 +181,10 @@ pub struct State {
     local: Local,
     /// Saved statuses of checks that a configuration file has yet to define.
     unclaimed: BTreeMap<String, SavedState>,
+    /// Whether the node has been out of DNS since the statuses were saved.
+    pub(super) was_away: bool,
+    /// The checks whose status this process has saved.
+    pub(super) saved: BTreeSet<String>,
 }
 
 impl State {
@@ -190,6 +194,8 @@ impl State {
             node,
             policy,
             discard_output: false,
+            was_away: false,
+            saved: BTreeSet::new(),
             local: Local::default(),
             unclaimed: BTreeMap::new(),
         }
@@ -412,7 +418,7 @@ impl State {
     }
 
     /// Restores the status of a check, now or as soon as the check is defined. It takes precedence
-    /// over the initial status, so a restart does not change the health of a service.
+    /// over the initial status, so a quick restart does not change the health of a service.
     pub fn restore_state(&mut self, saved: &SavedState, now: Instant) {
         let Some(before) = self.local.checks.get(&saved.check_id) else {
             self.unclaimed.insert(saved.check_id.clone(), saved.clone());
@@ -430,6 +436,10 @@ impl State {
             if saved.left.is_zero() {
                 expire(&mut check, self.discard_output, now);
             }
+        } else if self.was_away && saved.status != Status::Critical {
+            let output =
+                self.retained_output("The check has not run since the agent returned".to_owned());
+            set(&mut check, Status::Critical, output, now);
         }
         self.local
             .checks
@@ -680,6 +690,7 @@ impl State {
     }
 
     fn drop_check(&mut self, id: &str, effects: &mut Vec<Effect>) {
+        self.saved.remove(id);
         let Some(before) = self.local.checks.remove(id) else {
             return;
         };

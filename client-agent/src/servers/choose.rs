@@ -69,6 +69,10 @@ impl Order {
 /// Retries, hedging and deadline of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Plan {
+    /// The kind of the method, if it is known.
+    pub kind: Option<Kind>,
+    /// Whether it is a read that waits for a change.
+    pub is_blocking: bool,
     /// Whether a retry is safe even if an earlier attempt was executed.
     pub repeatable: bool,
     /// When to ask another server while the first is silent; `None`: never.
@@ -97,6 +101,8 @@ pub fn plan(uri: &Uri, headers: &HeaderMap) -> Plan {
     let hedge = (matches!(kind, Some(Kind::Read | Kind::Local)) && !blocking && !away)
         .then_some(HEDGE_DELAY);
     Plan {
+        kind,
+        is_blocking: blocking && kind == Some(Kind::Read),
         repeatable,
         hedge,
         deadline,
@@ -189,6 +195,8 @@ mod tests {
         assert_eq!(
             plan_of(read, &[]),
             Plan {
+                kind: Some(Kind::Read),
+                is_blocking: false,
                 repeatable: true,
                 hedge: Some(HEDGE_DELAY),
                 deadline: ten
@@ -198,6 +206,8 @@ mod tests {
         assert_eq!(
             blocking,
             Plan {
+                kind: Some(Kind::Read),
+                is_blocking: true,
                 repeatable: true,
                 hedge: None,
                 deadline: Duration::from_secs(17 + 5)
@@ -211,6 +221,8 @@ mod tests {
         assert_eq!(
             write,
             Plan {
+                kind: Some(Kind::Write),
+                is_blocking: false,
                 repeatable: false,
                 hedge: None,
                 deadline: ten

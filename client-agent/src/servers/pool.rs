@@ -19,9 +19,9 @@ use causeway_proto::rejection::{Reason, limit_reached};
 use causeway_rpc::dial::{CONNECT_TIMEOUT, Dialer};
 use causeway_util::quota::{QuotaGuard, RequestBytes};
 use causeway_util::rate::{Bucket, Rate};
-use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -33,6 +33,7 @@ use tonic::body::Body;
 
 use super::answers::{self, AnswerBytes};
 use super::choose::{self, MAX_ATTEMPTS, Order, Plan};
+use super::laggards::Laggards;
 
 /// Largest request, in bytes. Requests are buffered for retries.
 const MAX_REQUEST_BYTES: usize = 8 << 20;
@@ -53,6 +54,7 @@ struct Inner {
     limited: AtomicBool,
     local: Option<Channel>,
     order: Mutex<Order>,
+    laggards: Laggards,
     dial: Box<dyn Fn(SocketAddr) -> Channel + Send + Sync>,
     /// Requests in flight from other datacenters, which a gateway in this process forwards.
     foreign: RequestBytes<String>,
@@ -103,6 +105,7 @@ impl Servers {
             limited,
             local,
             order: Mutex::default(),
+            laggards: Laggards::default(),
             dial: Box::new(dial),
             foreign: RequestBytes::default(),
             answers: AnswerBytes::default(),
@@ -115,12 +118,24 @@ impl Servers {
         let follower = inner.clone();
         // Ends with `stop`, or with the gossip that sends the members.
         tokio::spawn(async move {
-            while let Some(Ok(())) = stop.run_until_cancelled(members.changed()).await {
-                let now = members.borrow_and_update().clone();
-                follower.update(&now, &datacenter, &mut rng);
-            }
+            let leave = follower
+                .laggards
+                .follow(members.clone(), || follower.candidates(None));
+            let update = async {
+                while members.changed().await.is_ok() {
+                    let now = members.borrow_and_update().clone();
+                    follower.update(&now, &datacenter, &mut rng);
+                }
+            };
+            stop.run_until_cancelled(futures::future::join(update, leave))
+                .await;
         });
         Self { inner }
+    }
+
+    /// Names the server in this process, so that it can be left like any other.
+    pub fn set_own_name(&self, name: &str) {
+        self.inner.laggards.own_name.get_or_init(|| name.to_owned());
     }
 
     /// Sets the rate limit (`limits.rpc_rate`). Calls beyond it are refused with Consul's text.
@@ -245,17 +260,18 @@ impl Inner {
     }
 
     /// The servers to try for one call, in this order.
-    fn candidates(&self) -> Vec<(Option<SocketAddr>, Channel)> {
+    fn candidates(&self, kind: Option<Kind>) -> Vec<(Option<SocketAddr>, Channel)> {
         let channels = self.channels.load();
         let local = self.local.iter().map(|channel| (None, channel.clone()));
-        local
-            .chain(
-                channels
-                    .iter()
-                    .map(|(addr, channel)| (Some(*addr), channel.clone())),
-            )
-            .take(MAX_ATTEMPTS)
-            .collect()
+        let others = channels
+            .iter()
+            .map(|(addr, channel)| (Some(*addr), channel.clone()));
+        let mut all = Vec::from_iter(local.chain(others));
+        // Probes and operators ask a server about itself.
+        let is_about_itself = |key: &Option<_>| key.is_none() && kind == Some(Kind::Local);
+        all.sort_by_cached_key(|(key, _)| self.laggards.is_avoided(*key) && !is_about_itself(key));
+        all.truncate(MAX_ATTEMPTS);
+        all
     }
 
     /// Tries all servers, and starts over while they are silent, since the only server of a
@@ -268,7 +284,7 @@ impl Inner {
         loop {
             let began = Instant::now();
             let answer = self
-                .try_all(self.candidates(), template, plan, &mut doubt)
+                .try_all(self.candidates(plan.kind), template, plan, &mut doubt)
                 .await;
             let may_repeat = answer
                 .as_ref()
@@ -348,10 +364,22 @@ impl Inner {
         let mut tried = Vec::with_capacity(MAX_ATTEMPTS);
         let mut last = Err(TransportError::unsent(NO_SERVERS));
         loop {
+            // A server may have been left while an attempt waited, and ours is listed twice.
+            if !tried.is_empty() {
+                candidates
+                    .as_mut_slice()
+                    .sort_by_cached_key(|(key, _)| self.laggards.is_avoided(*key));
+            }
             if let Some((addr, channel)) = candidates.next() {
                 tried.push(addr);
                 let request = template.request();
-                running.push(Box::pin(async move { (addr, channel.call(request).await) }));
+                let is_stream = plan.kind == Some(Kind::Stream);
+                running.push(if is_stream || plan.is_blocking {
+                    let call = self.laggards.call(addr, channel, request, is_stream);
+                    Box::pin(call.map(move |response| (addr, response)))
+                } else {
+                    Box::pin(async move { (addr, channel.call(request).await) })
+                });
             }
 
             let hedge = plan
@@ -415,6 +443,13 @@ impl Template {
                 meta::IDEMPOTENCY_KEY,
                 call.aged(self.start.elapsed()).header_value(),
             );
+        }
+        // A blocking query that moves to another server waits there only for the rest of its time.
+        let waited = self.start.elapsed();
+        if waited >= CONNECT_TIMEOUT && request.headers().contains_key(meta::INDEX) {
+            let wait = meta::Meta::read(request.headers()).wait_time(0.0);
+            let rest = u64::try_from(wait.saturating_sub(waited).as_millis()).unwrap_or(u64::MAX);
+            request.headers_mut().insert(meta::WAIT, rest.max(1).into());
         }
         request
     }

@@ -31,6 +31,7 @@ use super::machine::{SnapshotFile, file};
 use super::messages::{AppendResult, InFlight, append_in, append_out, failure, malformed};
 pub use super::messages::{Clock, Moment};
 use super::pipeline::{MAX_IN_FLIGHT, Pipeline};
+use super::promises::Promises;
 use super::types::{Peer, Types, Vote, log_id_opt, log_id_out, vote_in, vote_out};
 
 /// Largest Raft message, bytes: an entry with the largest transaction, with room to spare.
@@ -52,6 +53,7 @@ pub struct Network {
     channels: Channels,
     addresses: Addresses,
     clock: Clock,
+    promises: Arc<Promises>,
 }
 
 /// Current addresses of servers by Raft ID, from gossip, which is more recent than the Raft
@@ -60,11 +62,17 @@ pub type Addresses = Arc<arc_swap::ArcSwap<HashMap<u64, SocketAddr>>>;
 
 impl Network {
     /// A network that connects through these channels.
-    pub fn new(channels: Channels, addresses: Addresses, clock: Clock) -> Self {
+    pub(super) fn new(
+        channels: Channels,
+        addresses: Addresses,
+        clock: Clock,
+        promises: Arc<Promises>,
+    ) -> Self {
         Self {
             channels,
             addresses,
             clock,
+            promises,
         }
     }
 
@@ -169,6 +177,7 @@ impl Link {
             replies,
             to,
             self.network.clock.clone(),
+            self.network.promises.clone(),
             deadline,
         )
         .answers())
@@ -185,6 +194,9 @@ impl Link {
         pre_vote: bool,
         deadline: Duration,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        if self.network.promises.rules_out(rpc.last_log_id) {
+            return Err(NetworkError::from_string("this server lacks committed entries").into());
+        }
         let request = wire::VoteRequest {
             vote: Some(vote_out(&rpc.vote)),
             last_log: rpc.last_log_id.as_ref().map(log_id_out),
@@ -229,10 +241,11 @@ impl RaftNetworkV2<Types> for Link {
             option.hard_ttl().max(MIN_APPEND_TIMEOUT)
         };
         let request = append_out(&rpc, self.target, (self.network.clock)());
-        append_in(
-            &self.call(deadline, client.append(request)).await?,
-            &InFlight::of(&rpc),
-        )
+        let reply = self.call(deadline, client.append(request)).await?;
+        self.network
+            .promises
+            .record_lease(self.target, reply.lease_ms);
+        append_in(&reply, &InFlight::of(&rpc))
     }
 
     fn stream_append<'s, S>(

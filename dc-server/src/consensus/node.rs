@@ -5,6 +5,7 @@
 )]
 
 mod files;
+mod standing;
 mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +32,8 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use self::files::{Files, open_files};
+pub use self::standing::Standing;
+use self::standing::StandingState;
 pub use self::transfer::TransferError;
 use super::election_timeout::{ElectionTimeout, LATENESS_PROBE_INTERVAL};
 use super::log::Options;
@@ -38,6 +41,7 @@ use super::log_time::LogTime;
 use super::machine::Machine;
 use super::machine::storage::{Applied, Hook};
 use super::network::{Addresses, Channels, Moment, Network};
+use super::promises::{Promises, SHORTEST_LEASE_MS};
 use super::read_index_batch::ReadIndexBatch;
 use super::recovery::peers_file::recover;
 use super::service::RaftService;
@@ -55,7 +59,7 @@ const HEARTBEAT_INTERVAL_MS: u64 = 100;
 /// 800 ms after the last heartbeat.
 const MIN_ELECTION_TIMEOUT_MS: u64 = 220;
 /// Longest election timeout, milliseconds, before the multiplier; also the leader's lease.
-const MAX_ELECTION_TIMEOUT_MS: u64 = 400;
+const MAX_ELECTION_TIMEOUT_MS: u64 = SHORTEST_LEASE_MS;
 /// Shortest silence after which a leader is no longer reported. It is longer than an election, so
 /// that a busy machine raises no alert.
 const MIN_LEADER_EXPIRY: Duration = Duration::from_secs(2);
@@ -211,7 +215,10 @@ pub struct Consensus {
     changes: LeadershipWatch,
     applied: Arc<Applied>,
     contact: Arc<LeaderContact>,
+    /// The time for which this server refuses its vote after it has heard from a leader.
     lease: Duration,
+    promises: Arc<Promises>,
+    standing: StandingState,
     /// Reads that wait for a proof of leadership; see [`confirm_leadership`].
     proof_waiters: mpsc::Sender<ProofWaiter>,
     _rounds: AbortOnDropHandle<()>,
@@ -340,12 +347,14 @@ impl Consensus {
         let own = Arc::new(OnceLock::<WatchReceiverOf<Types, RaftMetrics<Types>>>::new());
         let leader = Arc::clone(&own);
         let acknowledged = Arc::clone(&applied);
+        let promises = Arc::<Promises>::default();
+        let promised = Arc::clone(&promises);
 
         // A leader dates its messages at the time a quorum last heard it. So a follower that is cut
         // off together with it does not take them for current.
         let sent = move || {
             let silence = leader.get().map_or(Duration::ZERO, |own| {
-                quorum_silence(&own.borrow_watched(), lease, &acks)
+                quorum_silence(&own.borrow_watched(), promised.lease(lease), &acks)
             });
             // Read before the applied index: that may rise meanwhile, but must not be lower than at
             // this time.
@@ -356,7 +365,7 @@ impl Consensus {
             }
         };
 
-        let network = Network::new(channels, addresses, Arc::new(sent));
+        let network = Network::new(channels, addresses, Arc::new(sent), Arc::clone(&promises));
         let raft = Raft::new(id, Arc::new(config), network.clone(), log, machine)
             .await
             .map_err(|e| OpenError::Raft {
@@ -397,6 +406,8 @@ impl Consensus {
             applied,
             contact,
             lease,
+            promises,
+            standing: StandingState::default(),
             proof_waiters,
             _rounds: rounds,
             snapshots: settings.dir.join("snapshots"),
@@ -417,8 +428,8 @@ impl Consensus {
         self.raft.runtime_config().elect(true);
     }
 
-    /// Extends the election timeout while this process itself runs late. Run it beside the server,
-    /// after [`Consensus::settle`].
+    /// Extends the election timeout while this process itself runs late, and reviews the standing.
+    /// Run it beside the server, after [`Consensus::settle`].
     pub async fn extend_election_timeout(&self) {
         let mut timeout = ElectionTimeout::default();
         let mut led = None;
@@ -431,6 +442,7 @@ impl Consensus {
             let now = self.started.elapsed();
             timeout.record(now, now.saturating_sub(slept + LATENESS_PROBE_INTERVAL));
 
+            self.standing.review(self.standing());
             let silence = match self.leadership() {
                 Leadership::Here(_) => {
                     led = Some(now);
@@ -460,6 +472,7 @@ impl Consensus {
         let mut has_rested = false;
         while leads_alone(&changes.borrow_watched(), self.id) {
             has_rested = true;
+            self.standing.review(Standing::Current);
             self.raft.runtime_config().tick(false);
             if changes.changed().await.is_err() {
                 // Raft has stopped.
@@ -495,6 +508,8 @@ impl Consensus {
             self.quiet.subscribe(),
             self.contact.clone(),
             self.applied.clone(),
+            self.promises.clone(),
+            self.lease,
         )
     }
 
@@ -553,7 +568,7 @@ impl Consensus {
             Leadership::There(_) => self.contact.quorum_silence(),
             Leadership::Unknown => Duration::MAX,
         };
-        if silence < MIN_LEADER_EXPIRY.max(2 * self.lease) {
+        if silence < leader_expiry(self.lease) {
             elected
         } else {
             Leadership::Unknown
@@ -569,15 +584,18 @@ impl Consensus {
         }
     }
 
-    /// Completes when this server is not the leader, or no longer.
+    /// Completes when this server is not the leader, or has had no quorum for some seconds. A leader
+    /// that is cut off never hears of its successor.
     pub async fn deposed(&self) {
         let mut changes = self.leadership_changes();
+        let mut stays_behind = self.stays_behind();
         while matches!(
             leadership(&changes.borrow_watched(), self.id),
             Leadership::Here(_)
         ) {
-            if changes.changed().await.is_err() {
-                return;
+            tokio::select! {
+                changed = changes.changed() => if changed.is_err() { return },
+                Ok(()) = stays_behind.changed() => if *stays_behind.borrow() { return },
             }
         }
     }
@@ -634,7 +652,7 @@ impl Consensus {
                 return if is_transferring {
                     self.clock.since(|| acknowledged_at.elapsed()).0
                 } else {
-                    quorum_silence(&metrics, self.lease, &self.clock)
+                    quorum_silence(&metrics, self.promises.lease(self.lease), &self.clock)
                 };
             }
         }
@@ -699,7 +717,7 @@ impl Consensus {
         };
         let (ago, was_suspended) = self.clock.since(|| acknowledged_at.elapsed());
         // A tenth shorter than the followers' promise, for clocks that run at different speeds.
-        !was_suspended && ago < self.lease.mul_f64(0.9)
+        !was_suspended && ago < self.promises.lease(self.lease).mul_f64(0.9)
     }
 
     /// Simulates that the machine has just resumed.
@@ -885,6 +903,11 @@ impl Consensus {
     }
 }
 
+/// The silence after which a leader counts as gone.
+fn leader_expiry(lease: Duration) -> Duration {
+    MIN_LEADER_EXPIRY.max(2 * lease)
+}
+
 fn as_ms(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
@@ -974,6 +997,9 @@ fn config(settings: &Settings) -> Result<Config, openraft::ConfigError> {
             .saturating_add(settings.trailing_logs)
             .max(1),
         enable_pre_vote: Some(true),
+        // A follower whose disk was rolled back gets its entries again. That alone does not make its
+        // vote safe: see `Promises::rules_out`.
+        allow_log_reversion: Some(true),
         // After a restart a leader must be elected like any other server: its lease may have
         // expired.
         enable_leader_restore: Some(false),

@@ -16,6 +16,7 @@
 
 use std::collections::VecDeque;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_proto::raft as wire;
@@ -27,6 +28,7 @@ use tokio::sync::mpsc;
 use tonic::Streaming;
 
 use super::messages::{AppendResult, Clock, InFlight, append_in, append_out, failure, malformed};
+use super::promises::Promises;
 use super::types::{LogId, MessageError, Types};
 
 /// Messages in flight to a follower: one with entries, one with their commit index, and the next
@@ -45,6 +47,7 @@ pub(super) struct Pipeline<S> {
     /// The follower's Raft ID and name.
     to: (u64, String),
     clock: Clock,
+    promises: Arc<Promises>,
     /// Timeout for each response.
     timeout: Duration,
     overdue: Pin<Box<tokio::time::Sleep>>,
@@ -61,6 +64,7 @@ where
         replies: Streaming<wire::AppendReply>,
         to: (u64, String),
         clock: Clock,
+        promises: Arc<Promises>,
         timeout: Duration,
     ) -> Self {
         let overdue = Box::pin(tokio::time::sleep(timeout));
@@ -72,6 +76,7 @@ where
             in_flight,
             to,
             clock,
+            promises,
             timeout,
             overdue,
         }
@@ -142,6 +147,7 @@ where
             .pop_front()
             .ok_or_else(|| malformed(MessageError("an answer to nothing")))?;
         self.overdue.set(tokio::time::sleep(self.timeout));
+        self.promises.record_lease(self.to.0, reply.lease_ms);
         append_in(reply, &message)
     }
 

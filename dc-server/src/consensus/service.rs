@@ -2,12 +2,14 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use causeway_proto::raft as wire;
 use causeway_proto::raft::raft_server::Raft as Service;
 use causeway_proto::rejection::Reason;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
+use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest,
@@ -18,6 +20,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::machine::storage::{Applied, Incoming};
 use super::machine::{Machine, SnapshotFile, file};
+use super::promises::Promises;
 use super::staleness::Call;
 use super::staleness::tracker::LeaderContact;
 use super::types::{
@@ -37,6 +40,8 @@ struct Follower {
     raft: openraft::Raft<Types, Machine>,
     contact: Arc<LeaderContact>,
     applied: Arc<Applied>,
+    promises: Arc<Promises>,
+    lease: Duration,
 }
 
 /// Messages of one stream that may wait for the disk: more than a leader has in flight.
@@ -44,18 +49,22 @@ const MAX_QUEUED_APPENDS: usize = 8;
 
 impl RaftService {
     /// The service of this Raft. `snapshots`: directory in which it receives snapshots.
-    pub fn new(
+    pub(super) fn new(
         raft: openraft::Raft<Types, Machine>,
         snapshots: PathBuf,
         quiet: tokio::sync::watch::Receiver<bool>,
         contact: Arc<LeaderContact>,
         applied: Arc<Applied>,
+        promises: Arc<Promises>,
+        lease: Duration,
     ) -> Self {
         Self {
             follower: Arc::new(Follower {
                 raft,
                 contact,
                 applied,
+                promises,
+                lease,
             }),
             snapshots: Arc::new(snapshots),
             quiet,
@@ -76,6 +85,28 @@ impl Follower {
         )))
     }
 
+    /// Refuses a leader that our configuration does not name, while our own is in charge. It leads
+    /// another cluster, and runs a release that adds servers without asking for their history.
+    fn check_sender(&self, vote: Option<&wire::Vote>) -> Result<(), Status> {
+        let sender = vote.and_then(|vote| vote.leader).unwrap_or_default().node;
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let members = &metrics.membership_config;
+        if sender == metrics.vote.leader_id.node_id || members.get_node(&sender).is_some() {
+            return Ok(());
+        }
+        let silence = match metrics.last_quorum_acked.as_ref() {
+            _ if members.voter_ids().eq([metrics.id]) => Duration::ZERO,
+            Some(at) => at.elapsed(),
+            // After a start, our own leader gets the time to call first.
+            None => self.contact.quorum_silence().min(self.contact.uptime()),
+        };
+        if silence < 4 * self.lease {
+            return Err(Reason::Denied.status("this server belongs to another cluster"));
+        }
+        Ok(())
+    }
+
     /// Decodes a message. The returned [`Call`] is to be recorded once Raft has accepted the
     /// message.
     fn read(
@@ -84,6 +115,7 @@ impl Follower {
     ) -> Result<(Call, AppendEntriesRequest<Types>), Status> {
         let came = self.contact.now();
         self.check_addressee(request.to)?;
+        self.check_sender(request.vote.as_ref())?;
         let leader = request
             .vote
             .as_ref()
@@ -107,6 +139,7 @@ impl Follower {
                 .map_err(malformed)?,
             leader_commit: log_id_opt(request.commit.as_ref()).map_err(malformed)?,
         };
+        self.promises.record_commit(rpc.leader_commit);
         Ok((call, rpc))
     }
 
@@ -123,6 +156,7 @@ impl Follower {
         wire::AppendReply {
             outcome: outcome.into(),
             matching: None,
+            lease_ms: u64::try_from(self.lease.as_millis()).unwrap_or_default(),
             vote: vote.as_ref().map(vote_out),
         }
     }
@@ -199,6 +233,7 @@ impl RaftService {
             return Err(malformed(MessageError("a snapshot without its head")));
         };
         self.follower.check_addressee(head.to)?;
+        self.follower.check_sender(head.vote.as_ref())?;
         let meta = file::meta(&head).map_err(malformed)?;
         let mut incoming = Incoming::begin(self.snapshots.clone(), meta.clone(), head.size)
             .await
@@ -273,6 +308,13 @@ impl Service for RaftService {
             last_log_id: log_id_opt(request.last_log.as_ref()).map_err(malformed)?,
             leadership_transfer_from,
         };
+        // If our own log has the entry, Raft refuses by itself, and tells the candidate more.
+        let promises = &self.follower.promises;
+        if promises.rules_out(rpc.last_log_id)
+            && promises.rules_out(raft.data_metrics().borrow_watched().last_log)
+        {
+            return Err(Reason::Draining.status("the candidate lacks committed entries"));
+        }
         let answer = if request.pre_vote {
             raft.pre_vote(rpc).await
         } else {

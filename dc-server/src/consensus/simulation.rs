@@ -30,6 +30,7 @@ mod history;
 mod lan;
 mod membership;
 pub(super) mod runtime;
+mod sick_servers;
 mod steps;
 
 use std::time::Duration;

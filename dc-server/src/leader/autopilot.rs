@@ -16,6 +16,8 @@ use crate::consensus::types::Peer;
 pub struct Report {
     /// Time since it heard from its leader.
     pub last_contact: Duration,
+    /// Whether its [standing](crate::consensus::Standing) is current.
+    pub is_current: bool,
     /// Its Raft term.
     pub term: u64,
     /// Index of its last log entry.
@@ -79,7 +81,8 @@ impl HealthHistory {
             .map(|s| {
                 let healthy = s.status == Some(MemberStatus::Alive)
                     && s.report.is_some_and(|r| {
-                        r.last_contact <= threshold
+                        r.is_current
+                            && r.last_contact <= threshold
                             && r.term == leader.term
                             && r.last.saturating_add(rules.max_trailing_logs) >= leader.last
                     });
@@ -176,6 +179,7 @@ mod tests {
             feature_level: 2,
             voter: true,
             report: Some(Report {
+                is_current: true,
                 last_contact: Duration::from_millis(90),
                 term: 3,
                 last: 1000,
@@ -205,6 +209,7 @@ mod tests {
         assert_eq!(healthy(report(|r| r.last = 750)), (true, 1));
         assert_eq!(healthy(report(|r| r.last = 749)), (false, 0));
         assert_eq!(healthy(report(|r| r.term = 2)), (false, 0));
+        assert_eq!(healthy(report(|r| r.is_current = false)), (false, 0));
         assert_eq!(
             healthy(report(|r| r.last_contact = Duration::from_millis(400))),
             (true, 1)

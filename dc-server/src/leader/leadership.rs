@@ -5,6 +5,7 @@
 )]
 
 mod missing;
+mod outsiders;
 mod recovery;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
@@ -17,8 +18,6 @@ use causeway_proto::member::{MemberStatus, Members};
 use causeway_proto::operator::{Autopilot, SetAutopilotRequest};
 use causeway_proto::rejection::Reason;
 use causeway_proto::session::DestroyRequest;
-use causeway_proto::status::RaftConfigurationRequest;
-use causeway_proto::status::status_client::StatusClient;
 use causeway_util::clock::unix_ms;
 use futures::StreamExt;
 use openraft::async_runtime::watch::WatchReceiver as _;
@@ -239,35 +238,20 @@ impl Leader {
         }
     }
 
-    /// Asks the other servers whether they belong to a cluster. A server whose Raft ID differs from
-    /// the one in gossip has lost its data and was restarted; its answer does not count until
-    /// gossip has the new ID.
+    /// Asks the other servers whether they belong to a cluster.
     async fn probe(&self, servers: &[Candidate]) -> HashMap<u64, Probe> {
         let probes = servers
             .iter()
             .filter(|s| s.id != self.consensus.id() && s.status == MemberStatus::Alive)
             .map(|s| async {
-                let channel = self
-                    .consensus
-                    .network()
-                    .channel_at(s.peer.address.parse().ok()?);
-                let mut client = StatusClient::new(channel);
-                let reply = timeout(
-                    Duration::from_secs(1),
-                    client.raft_configuration(RaftConfigurationRequest {}),
-                )
-                .await
-                .ok()?
-                .ok()?
-                .into_inner();
-                let known = reply.own_id == 0 || reply.own_id == s.id;
+                let reply = self.configuration_at(s).await?;
                 let probe = match reply.feature_level {
                     level if level > feature::KNOWN => Probe::Newer(level),
                     _ if reply.servers.is_empty() && reply.has_snapshot => Probe::HasSnapshot,
                     _ if reply.servers.is_empty() => Probe::Fresh,
                     _ => Probe::Initialised,
                 };
-                known.then_some((s.id, probe))
+                Some((s.id, probe))
             });
         futures::future::join_all(probes)
             .await
@@ -538,13 +522,25 @@ impl Leader {
                 }
             }
 
-            while let Some(change) = tracker.next(
-                Instant::now(),
-                self.consensus.id(),
-                &self.servers(),
-                &configuration(&self.consensus),
-                &self.rules(),
-            ) {
+            let admitted = self.review_outsiders().await;
+            let mut next = || {
+                let (servers, mut rules) = (self.servers(), self.rules());
+                rules.held_out.extend(
+                    servers
+                        .iter()
+                        .map(|it| it.id)
+                        .filter(|id| !admitted.contains(id)),
+                );
+                let now_is = configuration(&self.consensus);
+                tracker.next(
+                    Instant::now(),
+                    self.consensus.id(),
+                    &servers,
+                    &now_is,
+                    &rules,
+                )
+            };
+            while let Some(change) = next() {
                 tracing::info!(
                     change = change.to_string(),
                     "changing the Raft configuration"

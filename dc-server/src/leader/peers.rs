@@ -1,6 +1,7 @@
 //! Decides which servers belong to the Raft configuration: bootstrap, joining, leaving, cleanup.
 //! Pure; [`membership`] makes the changes.
 
+pub mod admission;
 pub mod membership;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -31,7 +32,7 @@ pub struct Rules {
     pub max_trailing: u64,
     /// Servers that have been healthy for long enough to vote.
     pub stable: BTreeSet<u64>,
-    /// Servers that an operator removed recently, and that are not added now.
+    /// Servers that are not added now: an operator removed them recently, or see [`admission`].
     pub held_out: BTreeSet<u64>,
     /// Feature level of the datacenter: a server that supports less cannot apply the log and is not
     /// added.
@@ -253,7 +254,12 @@ impl Tracker {
                     .is_some_and(|at| at.saturating_add(rules.max_trailing) >= now_is.last)
         });
         if let Some(id) = caught_up {
-            return Some(Change::Promote(*id));
+            // Beside a failed voter, another one would only raise the quorum.
+            let living = now_is.voters.iter().filter(|id| alive(id)).count();
+            let may_remove =
+                rules.cleanup && living + 1 >= rules.min_quorum && living * 2 > now_is.voters.len();
+            let failed = now_is.voters.iter().find(|id| may_remove && !alive(id));
+            return Some(failed.map_or(Change::Promote(*id), |id| Change::Remove(*id)));
         }
 
         let missing = |s: &&Candidate| {
@@ -268,8 +274,9 @@ impl Tracker {
         new.map(|s| Change::AddLearner(s.id, s.peer.clone()))
     }
 
-    /// Finds a server to remove. One that left is removed at once. A failed one is removed if the
-    /// rules allow it: after [`REPLACED_AFTER`] if it was replaced, else after [`DEAD_AFTER`] while
+    /// Finds a server to remove. One that left is removed at once. So is one whose successor has
+    /// joined under its name or address, which must not vote beside it. Another failed one is removed
+    /// if the rules allow it: after [`REPLACED_AFTER`] if it was replaced, else after [`DEAD_AFTER`] while
     /// more than half of the voters are alive. A voter is never removed if the live ones would not
     /// be a quorum of the rest.
     fn removable(
@@ -303,7 +310,15 @@ impl Tracker {
                     (gone >= REPLACED_AFTER && failed < voters / 2)
                         || (gone >= DEAD_AFTER && living * 2 > voters)
                 });
-                left || (dead && rules.cleanup && enough)
+                let succeeds = |(other, new): (&u64, &Peer)| {
+                    let is_in_place =
+                        |old: &Peer| old.node == new.node || old.address == new.address;
+                    alive(other)
+                        && !now_is.voters.contains(other)
+                        && now_is.peers.get(id).is_some_and(is_in_place)
+                };
+                let has_successor = !alive(id) && now_is.peers.iter().any(succeeds);
+                left || has_successor || (dead && rules.cleanup && enough)
             })
     }
 }
@@ -316,7 +331,7 @@ impl Tracker {
 mod tests {
     use super::*;
 
-    fn server(id: u64, status: MemberStatus) -> Candidate {
+    pub(super) fn server(id: u64, status: MemberStatus) -> Candidate {
         Candidate {
             id,
             peer: peer(id),
@@ -334,7 +349,7 @@ mod tests {
         }
     }
 
-    fn configuration_of(voters: &[u64], learners: &[u64]) -> Configuration {
+    pub(super) fn configuration_of(voters: &[u64], learners: &[u64]) -> Configuration {
         Configuration {
             voters: voters.iter().copied().collect(),
             is_joint: false,
@@ -476,6 +491,25 @@ mod tests {
             tracker.next(now + DEAD_AFTER, 1, &failed, &three, &rules()),
             None
         );
+    }
+
+    #[test]
+    fn a_reinstalled_server_does_not_vote_beside_its_old_self() {
+        let all = [
+            server(1, Alive),
+            server(2, Alive),
+            Candidate {
+                peer: peer(3),
+                ..server(4, Alive)
+            },
+        ];
+        let next = |voters| {
+            let mut now_is = configuration_of(voters, &[4]);
+            now_is.peers.insert(4, peer(3));
+            Tracker::default().next(Instant::now(), 1, &all, &now_is, &rules())
+        };
+        assert_eq!(next(&[1, 2, 3]), Some(Change::Remove(3)));
+        assert_eq!(next(&[1, 2]), Some(Change::Promote(4)));
     }
 
     #[test]

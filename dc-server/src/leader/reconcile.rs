@@ -68,6 +68,13 @@ fn replaced(member: &Member, members: &[Member], last: &CatalogNode) -> bool {
 
 fn follow_status(member: &Member, known: Option<&CatalogNode>, own: &str) -> Option<Command> {
     match member.status {
+        // Its services would return with the results from before its failure.
+        MemberStatus::Alive
+            if member.tags.contains_key(tag::UNCHECKED)
+                && known.is_some_and(|it| it.serf.as_deref() == Some("critical")) =>
+        {
+            None
+        }
         MemberStatus::Alive => alive(member, known),
         MemberStatus::Failed => failed(&member.name, known?),
         MemberStatus::Left if member.name != own => known.map(|known| deregister(&known.node.name)),

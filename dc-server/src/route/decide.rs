@@ -13,7 +13,8 @@
 //! 6. Requests for the list of datacenters and for the renewal of a gateway's certificate go to a
 //!    gateway. Our own gateways are refused the list, since they serve it themselves.
 //! 7. Local methods, streams and `stale` reads are answered here without a proof. The exception is
-//!    a consistent read of the Raft configuration. A `stale` drain is accepted here as well.
+//!    a consistent read of the Raft configuration. A `stale` drain is accepted here as well. A server
+//!    without data passes such reads to the leader, or sends their callers to another server.
 //! 8. Everything else needs the leader. The call is answered here if this server leads, forwarded
 //!    if another one does, and held if no leader is known.
 //!
@@ -32,6 +33,8 @@ use causeway_proto::rejection::{NO_PATH, Reason};
 
 use crate::consensus::Leadership;
 
+/// It begins with the words that Consul has for such a server.
+const NO_DATA: &str = "No cluster leader has sent this server the data of its datacenter yet";
 const RAFT_CONFIGURATION: &str = "/causeway.status.v1.Status/RaftConfiguration";
 
 /// The sender of a call.
@@ -72,6 +75,8 @@ pub struct ServerState<'a> {
     pub datacenter: &'a str,
     /// The current leader.
     pub leadership: Leadership,
+    /// Whether it has ever had the data of its datacenter.
+    pub has_data: bool,
     /// Whether it is shutting down.
     pub draining: bool,
     /// Whether the LAN RPC uses TLS, so that servers can prove their role.
@@ -165,6 +170,13 @@ pub fn decide(method: &Method, meta: &Meta, caller: Caller, here: &ServerState<'
         (Kind::Local, Consistency::Consistent) if method.path == RAFT_CONFIGURATION => {
             Proof::Quorum
         }
+        (Kind::Stream, _) | (Kind::Read, Consistency::Stale) if !here.has_data => {
+            match here.leadership {
+                Leadership::Here(_) => return Route::Hold,
+                Leadership::There(_) if method.kind == Kind::Read => Proof::Lease,
+                _ => return Route::Refuse(Reason::Draining, NO_DATA),
+            }
+        }
         (Kind::Local | Kind::Stream, _) | (Kind::Read, Consistency::Stale) => {
             return Route::Here(Proof::None);
         }
@@ -234,6 +246,7 @@ mod tests {
     use super::*;
 
     const HERE: ServerState<'static> = ServerState {
+        has_data: true,
         datacenter: "dc1",
         leadership: Leadership::Here(3),
         draining: false,

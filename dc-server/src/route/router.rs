@@ -102,6 +102,7 @@ pub struct Router {
     large: LargeReads,
     clients: ClientLimits,
     draining: watch::Receiver<bool>,
+    stays_behind: watch::Receiver<bool>,
     exports: Exports,
     replicas: Replicas,
     continuity: Arc<Continuity>,
@@ -140,6 +141,7 @@ impl Router {
         let waits = Arc::new(Semaphore::new(limits.waits));
         let remote = RemoteLimits::new(limits.calls / REMOTE_SHARE, limits.waits / REMOTE_SHARE);
         Self {
+            stays_behind: consensus.stays_behind(),
             consensus,
             services,
             gateways,
@@ -186,6 +188,7 @@ impl Router {
         let here = ServerState {
             datacenter: &self.datacenter,
             leadership: self.consensus.leadership(),
+            has_data: self.consensus.has_data(),
             draining: *self.draining.borrow(),
             tls: self.tls,
         };
@@ -199,7 +202,8 @@ impl Router {
             return false;
         }
         let proof = match self.decide(method, meta, Caller::Inside) {
-            Route::Here(Proof::None) => return true,
+            // The channel may know a better server.
+            Route::Here(Proof::None) => return !*self.stays_behind.borrow(),
             Route::Here(proof) => proof,
             _ => return false,
         };

@@ -207,7 +207,19 @@ impl<L: Log> Service<L> {
                 let mut drains = self.drains.active(state);
                 drains.retain(|_| request.get_ref().known.is_some());
                 drains.iter_mut().for_each(|drain| drain.reason.clear());
-                (EntriesReply { drains, ..reply }, index)
+                let may_await_restore = index <= 1
+                    && self
+                        .primary
+                        .as_ref()
+                        .is_some_and(|it| it.may_await_restore());
+                (
+                    EntriesReply {
+                        drains,
+                        may_await_restore,
+                        ..reply
+                    },
+                    index,
+                )
             })
             .await?;
 

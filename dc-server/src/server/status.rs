@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status};
 
 use crate::access::exports::enforcer::Exports;
 use crate::access::exports::readers::merged;
-use crate::consensus::{Consensus, Leadership};
+use crate::consensus::{Consensus, Leadership, Standing};
 use crate::replicate::keys::ReplicatedPrefixes;
 use crate::restore::startup::StartupSnapshot;
 use crate::store::Store;
@@ -107,6 +107,7 @@ pub(crate) fn servers(consensus: &Consensus) -> RaftConfigurationReply {
     RaftConfigurationReply {
         servers: servers.collect(),
         index: membership.log_id().as_ref().map_or(0, |id| id.index),
+        raft_ids: membership.nodes().map(|(id, _)| *id).collect(),
         has_snapshot: false,
         own_id: consensus.id(),
         feature_level: consensus.feature_level(),
@@ -273,6 +274,7 @@ impl Service for StatusService {
         ];
         let last_contact = self.consensus.last_contact(self.consensus.leadership());
         Ok(Response::new(StatsReply {
+            is_behind: self.consensus.standing() != Standing::Current,
             raft,
             store: store.into_iter().collect(),
             last_contact_us: u64::try_from(last_contact.as_micros()).unwrap_or(u64::MAX),

@@ -201,7 +201,7 @@ pub static COMMANDS: &[&Command] = &[
 /// Finds and runs the command. Exit codes are Consul's: 0 success, 1 failure or invalid usage, 2 a
 /// negative result (where a command documents it), 127 unknown command.
 pub fn main(args: &[String]) -> ExitCode {
-    if let Some(code) = completion::answer(COMMANDS) {
+    if let Some(code) = lock::guard::serve().or_else(|| completion::answer(COMMANDS)) {
         return code;
     }
 

@@ -1,6 +1,7 @@
 //! `lock`: runs a child process while it holds a lock or a slot of a semaphore. Keys, flags,
 //! sessions, texts and exit codes are Consul's, so both products' commands exclude each other.
 
+pub(crate) mod guard;
 mod mutex;
 mod semaphore;
 
@@ -22,8 +23,8 @@ pub static COMMAND: Command = Command {
     operands: "PREFIX CHILD...",
     rest: Rest::Child,
     about: "Run a command while holding a lock",
-    more: "Waits for the lock at PREFIX, runs the command, and releases the lock. If the lock is lost, the command gets SIGTERM, and SIGKILL\n\
-           after 5 s. Flags behind PREFIX belong to the command.",
+    more: "Waits for the lock at PREFIX, runs the command, and releases the lock. If the lock is lost, or `lock` dies or is suspended,\n\
+           the command gets SIGTERM, and SIGKILL after 5 s. Flags behind PREFIX belong to the command.",
     flags: &[
         flag(
             "child-exit-code",
@@ -404,16 +405,19 @@ async fn run_child(
         command.stdin(Stdio::null()).process_group(0);
     }
 
-    let mut child = match command.spawn() {
-        Ok(child) => child,
-        Err(e) => {
-            eprintln!("Error starting handler: {e}");
-            return true;
-        }
-    };
+    let (mut guard, mut child) =
+        match guard::Guard::start().and_then(|guard| Ok((guard, command.spawn()?))) {
+            Ok(both) => both,
+            Err(e) => {
+                eprintln!("Error starting handler: {e}");
+                return true;
+            }
+        };
     let target = Target::of(&child, !options.pass_stdin);
 
-    tokio::select! {
+    let has_failed = tokio::select! {
+        biased;
+        never = guard.watch(target) => match never {},
         ended = child.wait() => {
             let failure = match ended {
                 Ok(status) => child::failure(status),
@@ -436,7 +440,9 @@ async fn run_child(
             end(options, &mut child, target).await;
             false
         }
-    }
+    };
+    guard.dismiss().await;
+    has_failed
 }
 
 fn forward(target: Option<Target>, number: rustix::process::Signal) {

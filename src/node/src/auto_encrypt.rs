@@ -7,7 +7,6 @@
 //! renewal interrupts nothing.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -15,7 +14,7 @@ use causeway_agent::servers::Servers;
 use causeway_agent::sync::AntiEntropy;
 use causeway_certs::agents::{AgentRoots, renewal_time};
 use causeway_certs::authority::IssueError;
-use causeway_certs::material::{LoadError, Material};
+use causeway_certs::material::{LoadError, Material, save_or_keep};
 use causeway_certs::requests::KeyRequest;
 use causeway_config::plan::CertificateRequest;
 use causeway_gossip::Gossip;
@@ -27,7 +26,7 @@ use causeway_proto::signing::{SignReply, SignRequest};
 use causeway_proto::status::LeaderRequest;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_rpc::dial::Dialer;
-use causeway_util::{backoff, files};
+use causeway_util::backoff;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -56,8 +55,6 @@ enum RequestError {
     Refused(String),
     #[error("{0}: no answer within {seconds} s", seconds = REQUEST_TIMEOUT.as_secs())]
     Timeout(SocketAddr),
-    #[error("{0} cannot be written: {1}")]
-    Write(PathBuf, std::io::Error),
     #[error(transparent)]
     Key(#[from] IssueError),
     #[error(transparent)]
@@ -223,10 +220,13 @@ impl CertificateRenewer {
     async fn install(&self, reply: SignReply, key: &str) -> Result<(), RequestError> {
         let text = format!("{}{}{key}", reply.certificate, reply.authority);
         let file = self.request.file.clone();
-        let written =
-            tokio::task::spawn_blocking(move || files::replace(&file, text, files::PRIVATE))
-                .await?;
-        written.map_err(|e| RequestError::Write(self.request.file.clone(), e))?;
+        if let Err(error) = tokio::task::spawn_blocking(move || save_or_keep(&file, text)).await? {
+            tracing::warn!(
+                file = %self.request.file.display(),
+                %error,
+                "cannot save the certificate; using it from memory, and asking for another after a restart"
+            );
+        }
         for material in &self.materials {
             let staged = material.stage(issued(material.files(), &self.request))?;
             staged.require(Role::Agent, &self.datacenter)?;

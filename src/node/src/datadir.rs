@@ -79,12 +79,20 @@ pub enum DataDirError {
     },
 }
 
+/// The file that tells a renamed machine from a copy of its disk. It has the address too, since
+/// clones often keep the machine's ID.
+const MACHINE: &str = "machine";
+
 /// A data directory that passed the checks, or none.
 pub struct DataDir {
     dir: Option<PathBuf>,
     /// The node's UUID.
     pub node_id: String,
     identity: String,
+    /// The content of [`MACHINE`] for this machine.
+    machine: String,
+    /// The name that the node had before its host was renamed.
+    former_name: Option<String>,
     lock: Option<fs::File>,
     consul: Option<ConsulDir>,
 }
@@ -146,6 +154,12 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
         "node_name {}\ndatacenter {}\n",
         plan.node_name, plan.datacenter
     );
+    let machine = format!(
+        "{} {}\n",
+        derive_node_id(&host_id().unwrap_or_default()),
+        plan.advertise
+    );
+    let mut former_name = None;
     let id_of_host = || {
         host_id()
             .as_deref()
@@ -164,6 +178,8 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
             dir: None,
             node_id: new_id(),
             identity,
+            machine,
+            former_name,
             lock: None,
             consul: None,
         });
@@ -195,15 +211,20 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
                 what: "it names no node".into(),
             });
         };
-        let wants = plan.node_name.clone();
-        let wants_dc = plan.datacenter.clone();
-        return Err(DataDirError::Foreign {
-            path: dir.clone(),
-            has,
-            has_dc,
-            wants,
-            wants_dc,
-        });
+        let follows_host = !plan.server && plan.settings.optional_string(&t::NODE_NAME).is_none();
+        if !follows_host
+            || has_dc != plan.datacenter
+            || read(&dir.join(MACHINE))?.as_ref() != Some(&machine)
+        {
+            return Err(DataDirError::Foreign {
+                path: dir.clone(),
+                has,
+                has_dc,
+                wants: plan.node_name.clone(),
+                wants_dc: plan.datacenter.clone(),
+            });
+        }
+        former_name = Some(has);
     }
 
     let configured = plan
@@ -248,6 +269,8 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
         dir: Some(dir.clone()),
         node_id,
         identity,
+        machine,
+        former_name,
         lock: None,
         consul,
     })
@@ -296,10 +319,23 @@ impl DataDir {
             ("identity", self.identity.clone()),
         ] {
             let path = dir.join(name);
-            if path.exists() {
+            if path.exists() && self.former_name.is_none() {
                 continue;
             }
             files::replace(&path, text, files::PUBLIC).map_err(io(&path, "cannot be written"))?;
+        }
+
+        if let Some(former_name) = &self.former_name {
+            tracing::warn!(
+                former_name,
+                "the host was renamed, and so is this node; its token must permit the new name"
+            );
+        }
+        let path = dir.join(MACHINE);
+        if fs::read_to_string(&path).ok().as_ref() != Some(&self.machine)
+            && let Err(error) = files::replace(&path, &self.machine, files::PUBLIC)
+        {
+            tracing::warn!(file = %path.display(), %error, "cannot record this machine; the agent would not start under another host name");
         }
 
         match &self.consul {

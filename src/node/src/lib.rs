@@ -36,6 +36,7 @@ mod gossip;
 mod http;
 pub mod log;
 mod node;
+mod notices;
 mod ports;
 mod process_limits;
 mod rate_limits;
@@ -104,6 +105,7 @@ pub fn main(plan: Plan, sources: Sources) -> ExitCode {
     runtime.shutdown_timeout(Duration::from_millis(500));
     large_reads.shutdown_background();
     log::audit::flush();
+    log::queue::flush();
 
     match outcome {
         Ok(code) => code,

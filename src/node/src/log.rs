@@ -2,6 +2,7 @@
 //! time.
 
 pub(crate) mod audit;
+pub(crate) mod queue;
 mod rotate;
 mod stream;
 mod tap;
@@ -9,7 +10,7 @@ mod tap;
 use std::io::Write;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use causeway_config::options::{ConfigError, Settings, table as t};
 use causeway_server::consensus::RAFT_LOG_TARGET;
@@ -138,8 +139,13 @@ pub fn start(settings: &Settings) -> Result<Level, ConfigError> {
     let syslog = syslog.map_err(|e| settings.error(&t::SYSLOG_FACILITY, e))?;
     let missing_syslog = settings.bool(&t::ENABLE_SYSLOG) && syslog.is_none();
 
+    let queued = |output| {
+        queue::Queue::start(output)
+            .map_err(|e| settings.error(&t::LOG_LEVEL, format!("the log cannot be started: {e}")))
+    };
     let mut layers: Vec<Box<dyn Layer<_> + Send + Sync>> = Vec::new();
-    let format = tracing_subscriber::fmt::layer().with_writer(OneLine(std::io::stdout));
+    let format =
+        tracing_subscriber::fmt::layer().with_writer(OneLine(queued(Stream::Output.writer())?));
     layers.push(if json {
         format.json().boxed()
     } else {
@@ -148,7 +154,7 @@ pub fn start(settings: &Settings) -> Result<Level, ConfigError> {
     if let Some(file) = file {
         let format = tracing_subscriber::fmt::layer()
             .with_ansi(false)
-            .with_writer(OneLine(Mutex::new(file)));
+            .with_writer(OneLine(queued(file)?));
         layers.push(if json {
             format.json().boxed()
         } else {
@@ -331,6 +337,7 @@ impl Drop for SyslogLine {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Mutex;
     use std::time::Duration;
 
     use super::*;

@@ -172,7 +172,10 @@ impl Node {
             self.agent.tunnel.save().await;
             self.checks.stopped().await;
             self.agent.views.stopped().await;
-            self.agent.registry.flush().await;
+            match leave {
+                true => self.agent.registry.flush().await,
+                false => self.agent.registry.flush_for_restart().await,
+            }
         })
         .await;
 

@@ -13,7 +13,6 @@ use causeway_rpc::dial::Dialer;
 use causeway_server::feature;
 use causeway_server::server::Server;
 use causeway_util::tasks::Tasks;
-use futures::StreamExt;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -118,13 +117,18 @@ pub(super) async fn start(
         None => (None, None, None),
     };
 
+    let is_unchecked = plan
+        .data_dir
+        .as_deref()
+        .is_some_and(causeway_agent::registry::absence::outdates_results);
+    if is_unchecked {
+        gossip_config
+            .tags
+            .insert(tag::UNCHECKED.to_owned(), "1".to_owned());
+    }
     let (gossip, events) = gossip::start(&shared, gossip_config, members).await?;
     if let Some(server) = &server {
-        let gossip = gossip.clone();
-        shared.spawn(server.restores().for_each(move |index| {
-            gossip.set_tag(tag::RESTORED, &index.to_string());
-            std::future::ready(())
-        }));
+        crate::notices::of_server(&shared, server, gossip.clone());
     }
 
     let own = server
@@ -137,6 +141,7 @@ pub(super) async fn start(
         own,
         stop.clone(),
     );
+    servers.set_own_name(&plan.node_name);
     let calls = server.is_none().then(|| servers.clone());
     shared.limits.set(&limit_settings, calls.as_ref());
 
@@ -163,6 +168,12 @@ pub(super) async fn start(
         gateway.as_ref(),
     )
     .await?;
+    if is_unchecked {
+        shared.spawn(crate::notices::end_unchecked(
+            agent.sync.clone(),
+            gossip.clone(),
+        ));
+    }
     let agent = Arc::new(agent);
     services.set(agent.services.channel());
     if let Some(channel) = &agent.tunnel_admission {
@@ -288,6 +299,7 @@ pub(super) async fn start(
 
     let (dns, http, https) = (listed(&plan.dns), listed(&plan.http), listed(&plan.https));
     tracing::info!(%dns, %http, %https, "ready");
+    crate::log::queue::flush();
     systemd::notify(systemd::READY);
     let node = Node {
         shared,

@@ -185,6 +185,7 @@ impl Datacenter {
         let seen = all.iter().map(|id| {
             let gossip = servers.iter().find(|server| server.id == *id as u64);
             let report = self.answering(at, *id).map(|server| Report {
+                is_current: true,
                 last_contact: if *id == own {
                     Duration::ZERO
                 } else {

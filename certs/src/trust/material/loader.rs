@@ -4,6 +4,7 @@
     reason = "this is the file that reads the disk and the clock for material"
 )]
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -138,8 +139,26 @@ fn read_directory(path: &Path) -> Result<Vec<(PathBuf, Vec<u8>)>, LoadError> {
         .collect()
 }
 
+/// The contents that [`save_or_keep`] could not write.
+static UNSAVED: parking_lot::Mutex<BTreeMap<PathBuf, String>> =
+    parking_lot::Mutex::new(BTreeMap::new());
+
+/// Writes a certificate with its key. If that fails, this process still reads the new content at
+/// that path, so that a full disk does not let its certificate expire.
+pub fn save_or_keep(path: &Path, text: String) -> std::io::Result<()> {
+    let saved = causeway_util::files::replace(path, &text, causeway_util::files::PRIVATE);
+    match saved {
+        Ok(()) => UNSAVED.lock().remove(path),
+        Err(_) => UNSAVED.lock().insert(path.to_owned(), text),
+    };
+    saved
+}
+
 fn read_file(path: &Path) -> Result<Vec<u8>, LoadError> {
     use std::io::Read;
+    if let Some(text) = UNSAVED.lock().get(path) {
+        return Ok(text.clone().into_bytes());
+    }
     let unreadable = |e: std::io::Error| {
         let hint = match e.kind() {
             std::io::ErrorKind::NotFound => ": look at the path in the configuration",

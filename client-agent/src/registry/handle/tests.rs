@@ -188,6 +188,7 @@ async fn the_last_known_health_outlives_a_restart() {
     };
     for (registered, last) in [
         (Some(Status::Passing), Status::Critical),
+        (Some(Status::Passing), Status::Passing),
         (None, Status::Passing),
         (None, Status::Warning),
     ] {
@@ -206,9 +207,14 @@ async fn the_last_known_health_outlives_a_restart() {
             registry.expire_ttl("silent", now() + Duration::from_secs(61)),
             None
         );
-        registry.flush().await;
+        registry.flush_for_restart().await;
         drop(registry);
         let after = open(&dir).snapshot();
+        assert_eq!(
+            open(&dir).snapshot().checks["h"].status,
+            Status::Critical,
+            "after a crash"
+        );
         assert_eq!(
             (
                 after.checks["h"].status,

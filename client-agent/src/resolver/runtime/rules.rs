@@ -19,7 +19,7 @@ use super::{Inner, MAX_RESPONSE_BYTES, RPC_TIMEOUT, RulesState, rules_file};
 /// How long the servers hold a request for the rules.
 const RULES_QUERY_WAIT: Duration = Duration::from_secs(300);
 /// The same while servers of an earlier release hide some entries: they do not respond when the
-/// token gets more permissions.
+/// token gets more permissions. Nor do they respond when an empty primary is accepted.
 const FILTERED_RULES_QUERY_WAIT: Duration = Duration::from_secs(10);
 /// How long requests may fail before that is logged. They do so at each start, until the agent has
 /// found its servers.
@@ -39,7 +39,9 @@ impl Inner {
         };
         let apply = self.apply_rules(to_apply, file.as_deref());
         self.stop
-            .run_until_cancelled(async { tokio::join!(self.read_rules(&latest), apply, save) })
+            .run_until_cancelled(async {
+                tokio::join!(self.read_rules(&latest, file.as_deref()), apply, save)
+            })
             .await;
     }
 
@@ -84,7 +86,8 @@ impl Inner {
         }
     }
 
-    async fn read_rules(&self, latest: &watch::Sender<Option<EntriesReply>>) {
+    async fn read_rules(&self, latest: &watch::Sender<Option<EntriesReply>>, file: Option<&Path>) {
+        let mut holds = false;
         let mut last = ResponseMeta::default();
         let mut known = KnownImports::default();
         let mut failures = 0_u32;
@@ -94,7 +97,7 @@ impl Inner {
         loop {
             // After a failure it must not block, so that the end of the failure is noticed.
             let min_index = if failures == 0 { last.index } else { 0 };
-            let wait = if last.filtered {
+            let wait = if last.filtered || holds {
                 FILTERED_RULES_QUERY_WAIT
             } else {
                 RULES_QUERY_WAIT
@@ -125,6 +128,18 @@ impl Inner {
                         reply
                             .entries
                             .sort_by_cached_key(|entry| entry.name.to_lowercase());
+                    }
+                    holds = std::mem::take(&mut reply.may_await_restore);
+                    if holds {
+                        let before = latest.borrow().clone();
+                        let before = match file {
+                            Some(file) if before.is_none() => rules_file::read(file).await,
+                            _ => before,
+                        };
+                        reply.entries = before.unwrap_or_default().entries;
+                        // Later changes would not be relative to these entries.
+                        known.version = 0;
+                        holds = !reply.entries.is_empty();
                     }
                     let now_ms = unix_ms(SystemTime::now());
                     for drain in &mut reply.drains {

@@ -106,6 +106,7 @@ async fn link(together: usize) -> (Link, Arc<AtomicUsize>) {
         Arc::new(move |_| channel.clone()),
         Addresses::default(),
         Arc::new(|| Moment { ms: 1, applied: 0 }),
+        Arc::default(),
     );
     let peer = Peer {
         address: "127.0.0.1:1".into(),

@@ -48,6 +48,14 @@ struct Slot {
     starts: u32,
     /// Whether it has a server, which may be down.
     taken: bool,
+    backup: Option<Backup>,
+}
+
+/// An earlier state of a server's disk.
+struct Backup {
+    disk: Disk,
+    snapshots: tempfile::TempDir,
+    configured_at: Option<crate::consensus::types::LogId>,
 }
 
 /// Entries between a server's snapshots, and entries kept after one.
@@ -68,6 +76,8 @@ pub(super) struct Cluster {
     began: Instant,
     recorder: Option<Recorder>,
     pub(super) history: History,
+    /// The `raft_multiplier` for the next start of each server.
+    pub(super) multipliers: [u32; SLOTS],
 }
 
 impl Cluster {
@@ -81,6 +91,7 @@ impl Cluster {
             speed: 1.0 + (between(0, 2 * drift) as f64 - drift as f64) / 1e6,
             starts: 0,
             taken: false,
+            backup: None,
         };
 
         let mut cluster = Self {
@@ -92,6 +103,7 @@ impl Cluster {
                 every: between(20, 300),
                 behind: between(0, 100),
             },
+            multipliers: [1; SLOTS],
             next: SLOTS as u64 + 1,
             dir: dir.to_owned(),
             began: Instant::now(),
@@ -161,7 +173,7 @@ impl Cluster {
         let settings = Settings {
             uuid: String::new(),
             dir,
-            multiplier: 1,
+            multiplier: self.multipliers[i],
             snapshot_threshold: self.snapshots.every,
             snapshot_interval: Duration::ZERO,
             trailing_logs: self.snapshots.behind,
@@ -229,19 +241,50 @@ impl Cluster {
         let before = self.home(i).join("snapshots");
         self.slots[i].starts += 1;
         let after = self.home(i).join("snapshots");
-        std::fs::create_dir_all(&after).unwrap();
-        for snapshot in std::fs::read_dir(before)
-            .unwrap()
-            .map(|entry| entry.unwrap().path())
-        {
-            if snapshot
-                .extension()
-                .is_some_and(|extension| extension == "snap")
-            {
-                // One that is being deleted is not the newest.
-                let _ = std::fs::hard_link(&snapshot, after.join(snapshot.file_name().unwrap()));
-            }
+        link_snapshots(&before, &after);
+    }
+
+    /// Copies a server's disk, as a snapshot of its virtual machine does.
+    fn back_up(&mut self, i: usize) -> Option<Backup> {
+        let configured_at = *self.members[i].as_ref()?.consensus.membership().log_id();
+        let snapshots = tempfile::tempdir_in(&self.dir).unwrap();
+        link_snapshots(&self.home(i).join("snapshots"), snapshots.path());
+        Some(Backup {
+            disk: self.slots[i].disk.copy(),
+            snapshots,
+            configured_at,
+        })
+    }
+
+    /// Restarts a server with the copy of its disk, if it has one.
+    pub(super) async fn roll_back(&mut self, i: usize) {
+        self.kill(i);
+        if let Some(backup) = self.slots[i].backup.take() {
+            self.slots[i].disk = Arc::new(backup.disk);
+            self.slots[i].starts += 1;
+            link_snapshots(backup.snapshots.path(), &self.home(i).join("snapshots"));
         }
+        self.start(i).await;
+    }
+
+    /// Kills a server, and tells whether it is the only one that a rollback takes anything from. No
+    /// protocol survives the loss of the only copy that a majority can reach.
+    async fn is_safe_to_roll_back(&mut self, i: usize) -> bool {
+        let (Some(all), Some(member)) = (self.all(), self.members[i].clone()) else {
+            return false;
+        };
+        let term = member.consensus.term();
+        let last = member.consensus.last_index_of(self.slots[i].id);
+        self.kill(i);
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let backup = self.slots[i].backup.as_ref();
+        all.iter().filter(|(j, _)| *j != i).all(|(_, other)| {
+            let is_same_cluster =
+                backup.is_some_and(|it| it.configured_at == *other.consensus.membership().log_id());
+            is_same_cluster
+                && other.consensus.term() >= term
+                && Some(other.store.state().index()) > last
+        })
     }
 
     /// Destroys a server and its disk; its successor is a new server.
@@ -249,6 +292,7 @@ impl Cluster {
         self.kill(i);
         let slot = &mut self.slots[i];
         (slot.id, slot.disk, slot.starts) = (self.next, Arc::default(), slot.starts + 1);
+        slot.backup = None;
         self.next += 1;
     }
 
@@ -279,7 +323,7 @@ impl Cluster {
     }
 
     /// The slot of the server to which a fault applies now.
-    fn find(&self, target: Target) -> usize {
+    pub(super) fn find(&self, target: Target) -> usize {
         let leads = |i: &usize| {
             let member = self.members[*i].as_ref();
             member
@@ -291,7 +335,7 @@ impl Cluster {
         }
     }
 
-    async fn begin(&mut self, i: usize, what: What) {
+    pub(super) async fn begin(&mut self, i: usize, what: What) {
         let from = move |j| (j, i);
         let to = move |j| (i, j);
         let others = (0..SLOTS).filter(move |j| *j != i);
@@ -304,6 +348,10 @@ impl Cluster {
             What::Unheard(by) => self.lan.cut([to((i + by) % SLOTS)]),
             What::Unwritten => self.history.set_written(i, false),
             What::Killed => self.kill(i),
+            // The model of Raft that the recorder compares with has no such fault.
+            What::RolledBack => {
+                self.slots[i].backup = self.back_up(i).filter(|_| self.recorder.is_none())
+            }
             What::SlowDisk => self.slow_disk(i, 400),
             What::Paused => member.iter().for_each(|member| member.process.pause()),
             What::Suspended => member.iter().for_each(|member| member.process.suspend()),
@@ -341,7 +389,7 @@ impl Cluster {
         }
     }
 
-    async fn end(&mut self, i: usize, what: What) {
+    pub(super) async fn end(&mut self, i: usize, what: What) {
         let from = move |j| (j, i);
         let to = move |j| (i, j);
         let others = (0..SLOTS).filter(move |j| *j != i);
@@ -359,6 +407,12 @@ impl Cluster {
             What::Leaves => {
                 self.kill(i);
                 self.start(i).await;
+            }
+            What::RolledBack => {
+                if !self.is_safe_to_roll_back(i).await {
+                    self.slots[i].backup = None;
+                }
+                self.roll_back(i).await;
             }
             What::HandsOver | What::Joins => {}
         }
@@ -401,6 +455,22 @@ impl Cluster {
             self.history
                 .note(format_args!("server {i}: no longer {what:?}"));
             self.end(i, what).await;
+        }
+    }
+}
+
+fn link_snapshots(before: &Path, after: &Path) {
+    std::fs::create_dir_all(after).unwrap();
+    for snapshot in std::fs::read_dir(before)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+    {
+        if snapshot
+            .extension()
+            .is_some_and(|extension| extension == "snap")
+        {
+            // One that is being deleted is not the newest.
+            let _ = std::fs::hard_link(&snapshot, after.join(snapshot.file_name().unwrap()));
         }
     }
 }

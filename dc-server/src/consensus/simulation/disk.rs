@@ -45,6 +45,16 @@ struct Records {
 }
 
 impl Disk {
+    /// A copy of what is durable now.
+    pub(super) fn copy(&self) -> Self {
+        let copy = Self::default();
+        copy.records
+            .lock()
+            .synced
+            .clone_from(&self.records.lock().synced);
+        copy
+    }
+
     /// Simulates a power failure.
     pub(super) fn crash(&self) {
         let mut records = self.records.lock();

@@ -31,6 +31,8 @@ pub(super) enum What {
     /// As `Paused`, and its clock stops.
     Suspended,
     Killed,
+    /// At the end, it restarts with a copy of its disk from the beginning.
+    RolledBack,
     SlowDisk,
     HandsOver,
     /// Dies and is replaced by a server with the same name and address and an empty disk.
@@ -123,7 +125,8 @@ pub(super) fn plan(seed: u64, time: Duration) -> Vec<Fault> {
                 5 => (target, What::Unheard(rng.random_range(1..FOUNDERS))),
                 6 => (target, What::Paused),
                 7 => (target, What::Suspended),
-                8 | 9 => (target, What::Killed),
+                8 => (target, What::Killed),
+                9 => (target, What::RolledBack),
                 10 => (target, What::SlowDisk),
                 11 => (target, What::HandsOver),
                 12 => (target, What::Replaced),

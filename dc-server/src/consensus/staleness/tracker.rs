@@ -14,7 +14,7 @@ const NEVER: u64 = u64::MAX;
 
 /// When this server last heard from its leader, and as of when its data is complete.
 #[derive(Debug)]
-pub struct LeaderContact {
+pub(in crate::consensus) struct LeaderContact {
     start: Instant,
     /// Total time for which the machine was suspended, in milliseconds: `start` does not count it.
     suspended_ms: fn() -> u64,
@@ -96,6 +96,10 @@ impl LeaderContact {
     /// Whether the last known leader is transferring leadership.
     pub(in crate::consensus) fn is_leader_leaving(&self) -> bool {
         self.term.load(Ordering::Relaxed) < self.awaited_from.load(Ordering::Relaxed)
+    }
+
+    pub(in crate::consensus) fn uptime(&self) -> Duration {
+        self.start.elapsed()
     }
 
     /// Time since the last call; [`Duration::MAX`] if there was none.

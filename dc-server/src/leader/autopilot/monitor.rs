@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::{Duration, Instant, SystemTime};
 
 use causeway_proto::jobs::{self, Job};
@@ -24,7 +25,8 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use super::{HealthHistory, LeaderState, ObservedServer, Report, stabilization};
-use crate::consensus::{Consensus, Leadership};
+use crate::consensus::{Consensus, Leadership, Standing};
+use crate::leader::peers::admission::Obstacle;
 use crate::leader::peers::{self, Candidate};
 
 /// Interval at which the servers are polled.
@@ -104,6 +106,11 @@ pub struct Pilot {
     /// Held while an operator's removal is in progress.
     removal: tokio::sync::Mutex<()>,
     job: Job,
+    /// The living servers that the leader has not added, each with the reason.
+    pub(crate) outsiders: Mutex<Vec<(String, Obstacle)>>,
+    /// See [`admission::replaced`](peers::admission::replaced).
+    pub(crate) replaced: watch::Sender<Vec<String>>,
+    pub(crate) most_voters: AtomicUsize,
 }
 
 impl Pilot {
@@ -121,6 +128,9 @@ impl Pilot {
             state: Mutex::default(),
             removal: Default::default(),
             job,
+            outsiders: Mutex::default(),
+            replaced: watch::Sender::default(),
+            most_voters: AtomicUsize::new(0),
         }
     }
 
@@ -190,10 +200,12 @@ impl Pilot {
 
         // Read before the servers are asked, so that an up-to-date one has at least this entry.
         let own = {
+            let is_current = self.consensus.standing() == Standing::Current;
             let metrics = self.consensus.metrics();
             let metrics = metrics.borrow_watched();
             Report {
                 last_contact: Duration::ZERO,
+                is_current,
                 term: metrics.current_term,
                 last: metrics.last_log_index.unwrap_or(0),
             }
@@ -236,6 +248,7 @@ impl Pilot {
             .into_inner();
         let number = |name: &str| reply.raft.get(name)?.parse().ok();
         Some(Report {
+            is_current: !reply.is_behind,
             last_contact: Duration::from_micros(reply.last_contact_us),
             term: number("term")?,
             last: number("last_log_index")?,

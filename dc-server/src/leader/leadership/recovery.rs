@@ -23,6 +23,7 @@ impl Leader {
     pub(super) async fn recover(&self) {
         while self.startup.is_pending() && !self.has_other_servers() {
             if self.store.state().restored_at() > 0 {
+                self.consensus.set_awaits_restore(false);
                 self.startup.discard().await;
             } else if let Err(status) = Box::pin(self.restore_startup_snapshot()).await {
                 tracing::error!(
@@ -77,6 +78,7 @@ impl Leader {
                 tracing::warn!(
                     "the snapshot in the data directory is not restored, because other servers have started this datacenter already; to replace their data, run `causeway snapshot restore` without -data-dir"
                 );
+                self.consensus.set_awaits_restore(false);
                 self.startup.discard().await;
             }
             tokio::time::sleep(RETRY_DELAY).await;
