@@ -49,7 +49,7 @@ fn start(size: Size, branches: &[&'static str]) -> Company {
         company.open_branch(branch, &|_| {});
         seconds_until(|| company.has_replicas(branch).is_ok());
     }
-    company.await_verdict(true);
+    company.await_verdict("dc1", 0, "healthy");
     // The other links of a new branch follow its first.
     sleep(Duration::from_secs(5));
     company

@@ -126,6 +126,8 @@ interface Cause {
 
 interface Datacenter {
   name: string;
+  /** Its outage, in a few words. */
+  outage?: string;
   /** Whether it is the one that was asked. */
   local: boolean;
   /** Whether that is another than our own. */
@@ -327,4 +329,5 @@ interface Finding {
   Impact: string;
   Advice: string;
   Since: string | null;
+  Cause?: { Datacenter: string; Name: string } | null;
 }

@@ -10,6 +10,8 @@
     reason = "reads the clock, and draws the IDs of epochs"
 )]
 
+pub(crate) mod founding;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -149,6 +151,7 @@ pub struct Continuity {
     refused: Mutex<BTreeMap<String, RefusedReads>>,
     /// The reasons for which this datacenter's own replicas hold, by list.
     holds: Mutex<BTreeMap<String, String>>,
+    pub(crate) founding: Arc<founding::Remembered>,
 }
 
 impl Continuity {
@@ -159,6 +162,7 @@ impl Continuity {
             leadership: Mutex::default(),
             refused: Mutex::default(),
             holds: Mutex::default(),
+            founding: Arc::default(),
         }
     }
 
@@ -412,6 +416,13 @@ impl Continuity {
             Some(reason) => holds.insert(list.to_owned(), reason.to_owned()),
             None => holds.remove(list),
         };
+    }
+
+    /// The source of the first list of this datacenter that holds.
+    pub(crate) fn held_source(&self) -> Option<String> {
+        self.store
+            .state()
+            .source_of(self.holds.lock().keys().next()?)
     }
 
     /// Describes a hold that concerns this datacenter, and its repair.

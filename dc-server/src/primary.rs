@@ -42,7 +42,7 @@ use tokio::time::Instant;
 
 use crate::access::acl::primary::{primary, published};
 use crate::access::acl::{self, Acls};
-use crate::continuity::{Continuity, Environment};
+use crate::continuity::{Continuity, Environment, founding};
 use crate::feature;
 use crate::gateways::Gateways;
 use crate::replicate::config::replicator::ConfigReplica;
@@ -171,12 +171,28 @@ impl Primary {
         self.source().is_none() && self.continuity.is_new() && self.parts.gateways.exist()
     }
 
-    /// Whether this datacenter was the primary once, but its data is new and comes from no restore.
-    pub(crate) fn was_replaced_while_empty(&self) -> bool {
-        self.source().is_some()
-            && self.record().former.contains(&self.parts.datacenter)
+    /// Whether this secondary has lost its data, and nobody has restored or accepted it since.
+    pub(crate) fn started_empty(&self) -> bool {
+        let (own, state) = (&self.parts.datacenter, self.parts.store.state());
+        // No other datacenter has seen the data of the first primary as that of a secondary.
+        let was_replaced = self.parts.configured.is_none()
+            && self.record().former.contains(own)
             && self.continuity.is_new()
-            && self.parts.store.state().restored_at() == 0
+            && state.membership_index(own).is_none();
+        let is_evident = self.source().is_some()
+            && (was_replaced || self.continuity.founding.differs_from(&state));
+        (is_evident || state.is_loss_noted()) && !founding::is_settled(&state)
+    }
+
+    /// The standby that should follow the primary, as far as this datacenter knows one.
+    pub(crate) fn standby(&self) -> Option<String> {
+        let primary = self.record().datacenter;
+        let standbys = &self.acls()?.settings().standbys;
+        let others = standbys
+            .iter()
+            .map(|it| it.to_lowercase())
+            .filter(|it| *it != primary);
+        others.min_by_key(|it| *it != self.parts.datacenter)
     }
 
     /// Source and age of the replicated config entries; `None`: they are written here.

@@ -12,6 +12,7 @@
 mod hashes;
 mod links;
 mod lookups;
+mod members;
 mod replicas;
 mod services;
 
@@ -21,6 +22,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use causeway_proto::channel::{Channel, MAX_MESSAGE_BYTES};
+use causeway_proto::findings::Kind;
 use causeway_proto::rejection::Reason;
 use causeway_proto::verdict::verdicts_client::VerdictsClient;
 use causeway_proto::verdict::verdicts_server::Verdicts;
@@ -49,8 +51,36 @@ const PART_TIMEOUT: Duration = Duration::from_secs(7);
 /// Interval at which the work that does not wait for a question is considered.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Returns the findings on the process in which the server runs.
-pub type ProcessFindings = Box<dyn Fn() -> BoxFuture<'static, Vec<Finding>> + Send + Sync>;
+/// The largest difference of clocks that delays on a full line can feign.
+const MAX_CLOCK_SKEW_MS: u64 = 60_000;
+
+/// The process in which the server runs.
+pub struct Process {
+    /// Returns the findings on it.
+    pub findings: Box<dyn Fn() -> BoxFuture<'static, Vec<Finding>> + Send + Sync>,
+    /// Whether it is a gateway with the key of the CA.
+    pub has_ca_key: bool,
+}
+
+fn skewed_clock(name: &str, own: &str, skew_ms: u64) -> Option<Finding> {
+    let finding = || {
+        Finding::new(
+            Kind::Clock,
+            Severity::Warning,
+            name,
+            format!("the clocks of {name} and {own} differ"),
+        )
+        .because(format!(
+            "by {}",
+            duration::format(Duration::from_secs(skew_ms / 1000))
+        ))
+        .costs(
+            "Tokens, drains and certificates begin and end at the wrong time",
+            "Synchronise the clocks with NTP",
+        )
+    };
+    (skew_ms > MAX_CLOCK_SKEW_MS).then(finding)
+}
 
 fn now_ms() -> u64 {
     unix_ms(SystemTime::now())
@@ -107,7 +137,7 @@ pub struct Inspector {
     prefixes: ReplicatedPrefixes,
     lookups: Lookups,
     comparison: Comparison,
-    process: OnceLock<ProcessFindings>,
+    process: OnceLock<Process>,
     seen_in_part: FirstSeen,
     seen_in_report: FirstSeen,
 }
@@ -137,7 +167,7 @@ impl Inspector {
 
     /// Includes the findings on this process from now on. Until it is dropped, it also compares the
     /// servers' states and notes whether DNS is published.
-    pub async fn run(&self, process: ProcessFindings) {
+    pub async fn run(&self, process: Process) {
         self.process.get_or_init(|| process);
         let parts = &self.primary.parts;
         loop {
@@ -145,11 +175,34 @@ impl Inspector {
                 .await
                 .is_ok();
             if !is_asked {
-                self.lookups.finding(parts).await;
+                self.lookups.finding(&self.primary).await;
             }
+            self.note_loss().await;
             self.comparison
                 .run_if_due(&self.node, &self.consensus, &parts.store, is_asked)
                 .await;
+        }
+    }
+
+    /// Stores that this datacenter started empty, since the evidence does not outlast a promotion.
+    async fn note_loss(&self) {
+        let state = self.primary.parts.store.state();
+        // A datacenter that joins under an old name first has to learn of its readmission.
+        let is_linked = self.primary.config_source().is_some_and(|it| it.known);
+        let age = state
+            .founded_ms()
+            .map(|at| Duration::from_millis(now_ms().saturating_sub(at)));
+        if is_linked
+            && age > Some(2 * UPKEEP_INTERVAL)
+            && !state.is_loss_noted()
+            && self.primary.started_empty()
+        {
+            // Only the leader succeeds, and it tries again.
+            let _ = timeout(
+                QUESTION_TIMEOUT,
+                Box::pin(self.consensus.propose(&state.note_loss())),
+            )
+            .await;
         }
     }
 
@@ -170,14 +223,20 @@ impl Inspector {
         let (mut report, others, (links, datacenters)) = tokio::join!(
             Box::pin(self.part(request)),
             others,
-            Box::pin(links::findings(parts))
+            Box::pin(links::findings(&self.primary))
         );
+        let members = parts.gateways.members.borrow().clone();
+        let troubles = members::troubles(&members, &parts.datacenter, &datacenters);
         report.datacenters = datacenters;
+        report.is_standby = self.primary.standby().as_ref() == Some(&parts.datacenter);
 
         let mut outdated = None;
         for (name, answer) in others {
             match answer.map(Response::into_inner) {
                 Ok(part) => {
+                    let skew =
+                        skewed_clock(&name, &self.node, part.time_ms.abs_diff(report.time_ms));
+                    report.findings.extend(skew.filter(|_| part.time_ms > 0));
                     report.findings.extend(part.findings);
                     report.checks.extend(part.checks);
                     report.has_leader |= part.has_leader;
@@ -185,7 +244,7 @@ impl Inspector {
                 Err(status) if status.code() == Code::Unimplemented => {
                     let summary = format!("the server {name} runs release 0.3.0 or earlier");
                     report.findings.push(
-                        Finding::new("release", Severity::Unknown, &name, summary).costs(
+                        Finding::new(Kind::Release, Severity::Unknown, &name, summary).costs(
                             "Its configuration, certificates and state are not checked",
                             "Upgrade it",
                         ),
@@ -201,19 +260,17 @@ impl Inspector {
             if let Some(status) = outdated.filter(|_| self.consensus.live_leader().is_some()) {
                 return Err(status);
             }
-            report
-                .findings
-                .insert(0, Finding::no_leader(&parts.datacenter));
+            report.findings.insert(
+                0,
+                members::no_leader(
+                    &members,
+                    &parts.datacenter,
+                    peers(&self.consensus).len() + 1,
+                ),
+            );
         }
 
-        // A primary without its data has no policy for DNS either, and refuses a new one.
-        if self.primary.source().is_none() && report.findings.iter().any(|it| it.name == "hold") {
-            report
-                .findings
-                .retain(|it| it.name != "lookups" || it.severity() != Severity::Note);
-        }
-
-        report.findings.extend(links);
+        report.findings.extend(links.into_iter().chain(troubles));
         // Several servers and gateways may have found the same.
         let mut summaries = std::collections::BTreeSet::new();
         report
@@ -231,9 +288,9 @@ impl Inspector {
     async fn part(&self, request: ReportRequest) -> ReportReply {
         let process = async {
             match self.process.get() {
-                Some(findings) => timeout(QUESTION_TIMEOUT, findings()).await.unwrap_or_else(|_| {
+                Some(process) => timeout(QUESTION_TIMEOUT, (process.findings)()).await.unwrap_or_else(|_| {
 let summary = format!("the configuration of {} could not be checked in time", self.node);
-vec![Finding::new("configuration", Severity::Unknown, &self.node, summary).costs("A mistake in it goes unnoticed", "Run `causeway validate` there, and check the names of its recursors")]
+vec![Finding::new(Kind::Configuration, Severity::Unknown, &self.node, summary).costs("A mistake in it goes unnoticed", "Run `causeway validate` there, and check the names of its recursors")]
 }),
                 None => vec![unhealthy_server(&self.node).because("it is still starting")],
             }
@@ -241,9 +298,13 @@ vec![Finding::new("configuration", Severity::Unknown, &self.node, summary).costs
         let (part, process, lookups) = tokio::join!(
             Box::pin(self.leaders_part()),
             process,
-            Box::pin(self.lookups.finding(&self.primary.parts))
+            Box::pin(self.lookups.finding(&self.primary))
         );
         let mut part = part.unwrap_or_default();
+        part.time_ms = now_ms();
+        let has_ca_key = self.process.get().is_some_and(|it| it.has_ca_key);
+        part.findings
+            .extend(replicas::standby(&self.primary, has_ca_key));
         part.findings
             .splice(0..0, lookups.into_iter().chain(process));
         if !request.checks {
@@ -286,7 +347,7 @@ vec![Finding::new("configuration", Severity::Unknown, &self.node, summary).costs
             let left = duration::format(Duration::from_secs(drain.remaining_ms / 1000));
             findings.push(
                 Finding::new(
-                    "drain",
+                    Kind::Drain,
                     Severity::Planned,
                     &subject,
                     format!("{subject} is drained"),
@@ -335,7 +396,7 @@ fn outsider(name: &str, obstacle: Obstacle) -> Finding {
         ),
     };
     Finding::new(
-        "server",
+        Kind::Server,
         severity,
         name,
         format!("the server {name} {summary}"),
@@ -344,7 +405,7 @@ fn outsider(name: &str, obstacle: Obstacle) -> Finding {
 }
 
 fn unhealthy_server(name: &str) -> Finding {
-    Finding::new("server", Severity::Warning, name, format!("the server {name} is down or behind")).costs(
+    Finding::new(Kind::Server, Severity::Warning, name, format!("the server {name} is down or behind")).costs(
         "Its datacenter tolerates one server failure less",
         "Start it, or replace it if it is lost. `causeway operator autopilot state` shows the details",
     )

@@ -10,14 +10,50 @@ groups:
           severity: critical
         annotations:
           summary: 'Prometheus cannot scrape {{ $labels.instance }}.'
+      - alert: CausewayNoLeader
+        expr: 'max by (dc) (consul_server_isLeader) == 0'
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.dc }} has no leader and accepts no writes.'
+      - alert: CausewayServerUnhealthy
+        expr: 'consul_autopilot_healthy == 0'
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'A server of {{ $labels.dc }} is unhealthy. Run `causeway operator autopilot state`.'
+      - alert: CausewayDatacenterUnreachable
+        expr: 'max by (dc, datacenter) (causeway_gateway_site_linked) == 0'
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.dc }} cannot reach {{ $labels.datacenter }}. Run `causeway federation doctor {{ $labels.datacenter }}`.'
+      - alert: CausewayCertificateExpires
+        expr: 'causeway_certificate_seconds_left < 30 * 86400'
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: 'A certificate of {{ $labels.instance }} was not renewed, and expires within 30 days.'
+      - alert: CausewayCAExpires
+        expr: 'min by (dc) (causeway_authority_seconds_left) < 60 * 86400'
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The CA expires within 60 days. Run `causeway federation rotate authority`.'
+      # Servers of 0.4.0 have only the metric without subjects.
       - alert: CausewayFinding
-        expr: 'max by (dc, name, severity) (causeway_findings{severity=~"failure|warning|unknown"}) > 0'
+        expr: 'max by (dc, name, severity, subject) (causeway_finding{severity=~"failure|warning|unknown"}) > 0 or on (dc, name, severity) max by (dc, name, severity) (causeway_findings{severity=~"failure|warning|unknown"}) > 0'
         for: 1m
         labels:
           finding_severity: '{{ $labels.severity }}'
           severity: '{{ if eq $labels.severity "failure" }}critical{{ else }}warning{{ end }}'
         annotations:
-          summary: '{{ $labels.dc }} has the finding "{{ $labels.name }}". `causeway health` says what it means, and what to do.'
+          summary: '{{ $labels.dc }} has the finding "{{ $labels.name }}"{{ with $labels.subject }} on {{ . }}{{ end }}. `causeway health` says what it means, and what to do.'
       - alert: CausewayStaleAnswers
         expr: 'max by (dc, datacenter) (causeway_views_oldest_age_seconds) > 60'
         for: 1m

@@ -1,7 +1,11 @@
 //! Builds the findings of the health verdict, and marks the checks that fail by plan.
 
+mod kind;
+pub mod trouble;
+
 use std::collections::BTreeSet;
 
+pub use self::kind::Kind;
 use crate::catalog::Check;
 use crate::verdict::{Finding, ReportReply, Severity};
 
@@ -12,8 +16,6 @@ pub const ROLE_KEY: &str = "causeway-one-of";
 pub const MAINTENANCE: &str = "maintenance";
 /// The status of the checks of an instance whose role another one holds.
 pub const STANDBY: &str = "standby";
-/// The name of the finding on an unreachable datacenter.
-pub const LINK: &str = "link";
 
 impl Severity {
     /// Its name in the API and in the metric.
@@ -40,9 +42,9 @@ impl Severity {
 
 impl Finding {
     /// A finding without explanations.
-    pub fn new(name: &str, severity: Severity, subject: &str, summary: impl Into<String>) -> Self {
+    pub fn new(kind: Kind, severity: Severity, subject: &str, summary: impl Into<String>) -> Self {
         Self {
-            name: name.to_owned(),
+            name: kind.name().to_owned(),
             severity: severity.into(),
             subject: subject.to_owned(),
             summary: summary.into(),
@@ -67,6 +69,14 @@ impl Finding {
         }
     }
 
+    /// Names the datacenter in which the cause lies.
+    pub fn rooted_in(self, source: &str) -> Self {
+        Self {
+            source: source.to_owned(),
+            ..self
+        }
+    }
+
     /// Adds the Unix time in milliseconds since which it holds.
     pub fn since(self, since_ms: u64) -> Self {
         Self { since_ms, ..self }
@@ -75,7 +85,7 @@ impl Finding {
     /// The finding on a datacenter in which no leader answers.
     pub fn no_leader(datacenter: &str) -> Self {
         let summary = format!("the servers of {datacenter} have no leader or do not answer");
-        Self::new("servers", Severity::Failure, datacenter, summary).costs(
+        Self::new(Kind::Servers, Severity::Failure, datacenter, summary).costs(
             "Writes and current reads fail there, and its catalog no longer changes",
             "Start the missing servers, which `causeway operator raft list-peers -stale` lists there. If an agent finds none, check its \"retry_join\" and its firewall",
         )
@@ -84,13 +94,13 @@ impl Finding {
     /// The finding on a node whose certificates need an operator. `notice` says what to do.
     pub fn certificate(node: &str, notice: &str) -> Self {
         let summary = format!("the certificates of {node} need an operator");
-        Self::new("certificate", Severity::Failure, node, summary)
+        Self::new(Kind::Certificate, Severity::Failure, node, summary)
             .costs("Others refuse a node whose certificate has expired", notice)
     }
 
     /// The finding that stands for those which the caller may not see.
     pub fn hidden(detail: impl Into<String>) -> Self {
-        Self::new("hidden", Severity::Unknown, "", "a part of the verdict is hidden")
+        Self::new(Kind::Hidden, Severity::Unknown, "", "a part of the verdict is hidden")
             .because(detail)
             .costs(
                 "Failures may go unnoticed",

@@ -79,6 +79,8 @@ pub mod tag {
     pub const BEHIND: &str = "behind";
     /// Set by an agent that was away, until the catalog no longer has the old results of its checks.
     pub const UNCHECKED: &str = "unchecked";
+    /// Set by an agent that knows an [outcome](crate::findings::trouble::Outcome) to be wrong.
+    pub const TROUBLE: &str = "trouble";
 }
 
 /// One member.

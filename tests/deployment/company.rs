@@ -44,7 +44,7 @@ fn cut(company: &mut Company) {
     branches().for_each(|branch| company.deployment.cut(branch));
     company.catalog.move_service();
     await_stale_views(company);
-    company.await_verdict(false);
+    company.await_verdict("dc1", 2, "dc3 is unreachable");
     branches().for_each(|branch| company.deployment.heal(branch));
 }
 
@@ -73,12 +73,13 @@ fn kill(company: &mut Company, is_leader: bool) {
     wait("a change without it", TEST_TIMEOUT, || {
         company.has_port("dc3", port)
     });
-    victim.start();
 
     let mut response = String::new();
     connection.write_all(b"\r\n").unwrap();
     connection.read_to_string(&mut response).unwrap();
     assert!(response.ends_with("dc1-agent"), "{response}");
+    company.await_verdict("dc1", 2, &victim.name);
+    victim.start();
 }
 
 fn drain(company: &mut Company, begins: bool) {
@@ -91,6 +92,9 @@ fn drain(company: &mut Company, begins: bool) {
     wait(&line, TEST_TIMEOUT, || {
         company.deployment.server("dc1").shell(&line)
     });
+    if begins {
+        company.await_verdict("dc1", 0, "dc1 is drained");
+    }
     company.serving = serving;
 }
 
@@ -98,6 +102,7 @@ fn stall(company: &mut Company) {
     let servers = company.deployment.servers("dc1");
     servers.iter().for_each(|server| server.signal("STOP"));
     await_stale_views(company);
+    company.await_verdict("dc2", 2, "dc1 is unreachable");
     servers.iter().for_each(|server| server.signal("CONT"));
 }
 

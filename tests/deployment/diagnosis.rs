@@ -5,6 +5,9 @@ use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use regex::Regex;
 use serde_json::json;
 
+/// The states that the operators of dc2 see with their own token.
+const OWN_ONLY: [&str; 3] = ["hidden", "healthy", "hidden"];
+
 /// Waits until `causeway health` reports these states for dc1, dc2 and dc3, and returns its table.
 fn await_health<const N: usize>(machine: &Machine, token: &str, expected: [&str; N]) -> String {
     let output = wait(&format!("the states {expected:?}"), TEST_TIMEOUT, || {
@@ -19,7 +22,11 @@ fn await_health<const N: usize>(machine: &Machine, token: &str, expected: [&str;
     });
     assert_eq!(
         output.status.code(),
-        Some(if expected == ["healthy"; N] { 0 } else { 2 })
+        Some(if expected == ["healthy"; N] || expected[..] == OWN_ONLY {
+            0
+        } else {
+            2
+        })
     );
     println!("{}", printed(&output));
     printed(&output)
@@ -54,11 +61,8 @@ fn health_never_calls_a_hidden_or_unreachable_datacenter_healthy() {
         row.is_match(&table).then_some(()).ok_or(table)
     });
     await_health(agent, without_web, ["healthy", "healthy", "hidden"]);
-    await_health(
-        agent,
-        &deployment.token("dc2"),
-        ["hidden", "healthy", "hidden"],
-    );
+    let table = await_health(agent, &deployment.token("dc2"), OWN_ONLY);
+    assert_matches(&table, "this token sees only dc2");
     wait("one datacenter", TEST_TIMEOUT, || {
         let one = printed(&agent.cli_as(reader, &["health", "-datacenter", "dc3"]));
         (one.contains("failing") && !one.contains("dc2"))

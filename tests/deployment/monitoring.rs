@@ -187,7 +187,9 @@ fn the_dashboard_has_data_and_a_fault_fires_each_alert() {
     });
 
     // The view of dc2 takes a minute to become old enough, so its alert is awaited later.
-    prometheus.expect(&["link"], || deployment.server("dc2").kill());
+    prometheus.expect(&["link", "CausewayDatacenterUnreachable"], || {
+        deployment.server("dc2").kill()
+    });
     prometheus.expect(&["CausewayBackupMissing"], || {
         first.shell("rm backups/*").unwrap();
     });
@@ -218,24 +220,34 @@ fn the_dashboard_has_data_and_a_fault_fires_each_alert() {
                 .ok_or(log)
         });
     });
-    prometheus.expect(&["CausewayProcessDown", "server"], || third.kill());
-    prometheus.expect(&["certificate"], || {
-        // The gateway gets its certificate from a second CA, and both expire soon.
-        third
-            .shell(
-                "causeway tls ca create -days 20
+    prometheus.expect(
+        &["CausewayProcessDown", "server", "CausewayServerUnhealthy"],
+        || third.kill(),
+    );
+    prometheus.expect(
+        &[
+            "certificate",
+            "CausewayCertificateExpires",
+            "CausewayCAExpires",
+        ],
+        || {
+            // The gateway gets its certificate from a second CA, and both expire soon.
+            third
+                .shell(
+                    "causeway tls ca create -days 20
              causeway tls cert create -gateway -days 20
              cat consul-agent-ca.pem >> dc1/consul-agent-ca.pem
              mv dc1-gateway-consul-0*.pem dc1/",
-            )
-            .unwrap();
-        third.start();
-    });
+                )
+                .unwrap();
+            third.start();
+        },
+    );
     prometheus.await_data(
         r#"ALERTS{alertname="CausewayStaleAnswers", alertstate="firing", datacenter="dc2"}"#,
     );
     prometheus.fired.insert("CausewayStaleAnswers");
-    prometheus.expect(&["servers"], || {
+    prometheus.expect(&["servers", "CausewayNoLeader"], || {
         second.kill();
         third.kill();
     });
@@ -244,4 +256,19 @@ fn the_dashboard_has_data_and_a_fault_fires_each_alert() {
         .lines()
         .filter_map(|line| line.trim().strip_prefix("- alert: "));
     assert_eq!(prometheus.fired, all.collect());
+}
+
+#[test]
+#[ignore = "needs clients"]
+fn each_subject_has_its_own_alert() {
+    let mut promtool = std::process::Command::new(installed_in("monitoring/usr/bin", "promtool"));
+    promtool.args([
+        "test",
+        "rules",
+        concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/deployment/monitoring/alerts.test.yml"
+        ),
+    ]);
+    causeway_testkit::deployment::succeeded(&promtool.output().unwrap()).unwrap();
 }

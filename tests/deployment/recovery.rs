@@ -1,6 +1,7 @@
 //! A datacenter that comes back empty, old or wrong harms no other, and the runbooks of
 //! `docs/disasters.md` repair it.
 
+mod causes;
 mod pairs;
 mod world;
 
@@ -239,7 +240,7 @@ fn backups_after_a_promotion_do_not_hide_the_keys_of_an_empty_primary() {
     world.await_hold();
     until("a verdict without advice that would be refused", || {
         let shown = verdict(&world);
-        contains(&shown, "replication is on hold in dc1")?;
+        contains(&shown, "dc1 has lost data")?;
         assert!(!shown.contains("published by DNS in dc1"), "{shown}");
         Ok(())
     });
@@ -248,7 +249,7 @@ fn backups_after_a_promotion_do_not_hide_the_keys_of_an_empty_primary() {
     let shown = until("the promotion", || world.run("dc2", &promote));
     contains(&shown, "run `causeway snapshot restore` there").unwrap();
     world.primary = "dc2";
-    crate::verdict::await_finding(world.server("dc1"), &world.admin, "restore", "note");
+    crate::verdict::await_finding(world.server("dc1"), &world.admin, "restore", "failure");
     contains(&verdict(&world), NOT_RESTORED).unwrap();
 
     world.back_up("dc1");

@@ -1,6 +1,8 @@
 //! A real fault causes each finding of the health verdict. The command, the doctor, the web
 //! interface's data and the metric all report it, until the advised repair.
 
+mod outcomes;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -10,8 +12,10 @@ use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
 
 /// The findings whose faults take long to set up, and which other tests pass to [`await_finding`]:
-/// those of `membership`, `health`, `quorum` and `recovery`, and the one with an earlier release below.
-const CAUSED_ELSEWHERE: [&str; 5] = ["name", "gateways", "quorum", "restore", "release"];
+/// those of `membership`, `health`, `quorum`, `recovery` and `outcomes`, and the one with an earlier release below.
+const CAUSED_ELSEWHERE: [&str; 9] = [
+    "agent", "clock", "disk", "standby", "name", "gateways", "quorum", "restore", "release",
+];
 const READ_CATALOG: &str =
     r#"node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
 /// The value of a key that one server's disk alters.

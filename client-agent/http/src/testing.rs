@@ -960,7 +960,7 @@ pub(crate) fn context(servers: &Servers) -> (Context, Arc<FakeRegistry>) {
         tunnel: None,
         federation: None,
         info: Arc::new(info),
-        reload: Arc::new(|| Box::pin(async { Ok(()) })),
+        reload: Arc::new(|| Box::pin(async { Ok(None) })),
         leave: Arc::new(|| Box::pin(async { Ok(()) })),
         metrics: Some(Arc::new(Metrics::new(
             Arc::new(|| "# TYPE a gauge\na 1\n".to_owned()),

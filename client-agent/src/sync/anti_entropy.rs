@@ -130,9 +130,23 @@ struct Shared {
     /// Whether the log already says that registrations are reduced to what an earlier release
     /// knows.
     reduces: AtomicBool,
+    /// The last failure or refusal, until a comparison has passed without one.
+    obstacle: Mutex<Option<String>>,
+    obstacles: AtomicUsize,
 }
 
 impl Shared {
+    fn record_obstacle(&self, status: &Status) {
+        // The rest of a refusal may name a service, which not every reader of members may know.
+        let text = match Reason::from_status(status) {
+            Reason::Denied => status.message().split(':').next().unwrap_or_default(),
+            _ if is_final(status) => "a registration is refused",
+            _ => status.message(),
+        };
+        *self.obstacle.lock() = Some(text.to_owned());
+        self.obstacles.fetch_add(1, Ordering::Relaxed);
+    }
+
     fn again(&self) -> MutexGuard<'_, (ForcedUpdates, u64)> {
         self.again.lock()
     }
@@ -235,6 +249,11 @@ impl AntiEntropy {
         let _ = self.shared.views.set(views);
     }
 
+    /// The reason why the catalog lacks some of this agent's state.
+    pub fn obstacle(&self) -> Option<String> {
+        self.shared.obstacle.lock().clone()
+    }
+
     /// Compares with the catalog now, as after a restart.
     pub fn compare_now(&self) {
         self.shared.full.store(true, Ordering::SeqCst);
@@ -287,8 +306,12 @@ impl Task {
             self.shared
                 .progress
                 .send_if_modified(|p| known && std::mem::take(&mut p.alone));
+            let obstacles = self.shared.obstacles.load(Ordering::Relaxed);
             match self.round(&again).await {
                 Ok(compared) => {
+                    if compared && self.shared.obstacles.load(Ordering::Relaxed) == obstacles {
+                        *self.shared.obstacle.lock() = None;
+                    }
                     retry.succeeded();
                     // The round read the registry after `version`, so it sent at least that.
                     let progress = Progress {
@@ -304,6 +327,7 @@ impl Task {
                     }
                 }
                 Err(status) => {
+                    self.shared.record_obstacle(&status);
                     self.remote = None;
                     self.set_in_sync(false);
                     self.job
@@ -533,6 +557,7 @@ impl Task {
                         return Err(status);
                     }
                     Err(status) if is_final(&status) => {
+                        self.shared.record_obstacle(&status);
                         let needs = (Reason::from_status(&status) == Reason::Denied)
                             .then(|| needed(&action));
                         tracing::warn!(what = %describe(&action), error = status.message(), needs, "the catalog refused a registration; retrying at the next sync");

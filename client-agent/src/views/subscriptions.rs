@@ -709,6 +709,23 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
+impl Views {
+    /// The age of the oldest view of each datacenter.
+    pub fn ages(&self) -> Vec<(String, Duration)> {
+        let mut all = BTreeMap::new();
+        count_all_views(&self.0, Instant::now(), &mut all);
+        all.into_iter()
+            .map(|(name, (_, age))| (name, age))
+            .collect()
+    }
+}
+
+fn count_all_views(inner: &Inner, now: Instant, into: &mut BTreeMap<String, (u32, Duration)>) {
+    count_views(&inner.services, now, into);
+    count_views(&inner.nodes, now, into);
+    count_views(&inner.names, now, into);
+}
+
 /// Reports the number of views and the age of the oldest one, for each datacenter.
 async fn report_metrics(inner: Arc<Inner>) {
     let job = jobs::job(
@@ -728,9 +745,7 @@ async fn report_metrics(inner: Arc<Inner>) {
         by_datacenter
             .values_mut()
             .for_each(|seen| *seen = (0, Duration::ZERO));
-        count_views(&inner.services, now, &mut by_datacenter);
-        count_views(&inner.nodes, now, &mut by_datacenter);
-        count_views(&inner.names, now, &mut by_datacenter);
+        count_all_views(&inner, now, &mut by_datacenter);
         for (dc, (views, oldest)) in &by_datacenter {
             metrics::gauge!("causeway_views", "datacenter" => dc.clone()).set(f64::from(*views));
             metrics::gauge!("causeway_views_oldest_age_seconds", "datacenter" => dc.clone())

@@ -152,6 +152,7 @@ export function linkTone(dc) {
 export function tone(dc) {
   if (dc.hidden) return 'none';
   const link = linkTone(dc);
+  if (dc.outage) return 'bad';
   if (link === 'bad' || link === 'none') return link;
   if (dc.drains?.some((drain) => !drain.service)) return 'off';
   if (dc.catalog?.critical || dc.catalog?.warning || link === 'warn') return 'warn';

@@ -6,17 +6,31 @@ import { capital, count } from './federation.js';
 export const TONES = { failure: 'bad', warning: 'warn', unknown: 'none', planned: 'off', note: 'none' };
 const rank = (/** @type {Finding} */ finding) => Object.keys(TONES).indexOf(finding.Severity);
 
-/** One entry for what several datacenters report alike, the worst first. @param {Verdict[]} verdicts */
+/** One entry for each cause, however many datacenters report it, the worst first. @param {Verdict[]} verdicts */
 export function merged(verdicts) {
   /** @type {Map<string, Finding & {places: string[]}>} */
   const all = new Map();
   for (const { Datacenter: dc, Findings: findings } of verdicts) {
-    for (const finding of findings) {
+    for (const finding of findings.filter((one) => !one.Cause)) {
       const known = all.get(finding.Summary);
       all.set(finding.Summary, { ...(known ?? finding), places: [...new Set([...(known?.places ?? []), dc])] });
     }
   }
   return [...all.values()].sort((a, b) => rank(a) - rank(b));
+}
+
+/** The summaries of the findings that one explains. @param {Finding} finding @param {Verdict[]} verdicts */
+export const consequences = ({ Name, Subject }, verdicts) =>
+  verdicts.flatMap((verdict) => verdict.Findings).filter(({ Cause }) => Cause?.Name === Name && Cause.Datacenter === Subject).map(title);
+
+/** @type {{[name: string]: string}} */
+const OUTAGES = { servers: 'no leader', hold: 'on hold', restore: 'started empty' };
+
+/** The words for a datacenter that is linked, but at fault. @param {string} dc @param {Verdict[]} verdicts */
+export function outage(dc, verdicts) {
+  const findings = verdicts.find((verdict) => verdict.Datacenter === dc)?.Findings ?? [];
+  const name = findings.find((one) => !one.Cause && one.Severity === 'failure' && one.Name in OUTAGES)?.Name;
+  return name && OUTAGES[name];
 }
 
 /** A name at the beginning keeps its case. @param {Finding} finding */
@@ -37,7 +51,7 @@ export function sentence({ status, error, data }, all) {
     const more = others ? `, and ${count(others, 'more finding')}` : '';
     return { tone: TONES[worst.Severity], text: worst.Severity === 'planned' ? `Nothing is failing. ${title(worst)} as planned${more}.` : `${title(worst)}${more}.` };
   }
-  if (data.length < all.length) return { tone: 'none', text: `Nothing is failing in ${all[0].name} or on its links.` };
+  if (data.length < all.length || merged(data).some((finding) => finding.Name === 'hidden')) return { tone: 'none', text: `Nothing is failing in ${all[0].name} or on its links.` };
   const passing = all.reduce((sum, dc) => sum + (dc.catalog?.passing ?? 0), 0);
   // Without a gateway, nobody counts the instances.
   const facts = [all.length > 1 && `${all.length} datacenters are linked`, passing && `${count(passing, 'instance')} ${passing === 1 ? 'is' : 'are'} healthy`].filter(Boolean);

@@ -18,7 +18,7 @@ import { count, FEW, hasFailed, linkLine, linkTone, seesAll, tolerance } from '.
 import { worse } from '../model/health.js';
 import { links as linkChanges } from '../model/history.js';
 import { span } from '../model/time.js';
-import { judged, merged, sentence } from '../model/verdict.js';
+import { judged, merged, outage, sentence } from '../model/verdict.js';
 import { to } from '../route.js';
 import { html, useEffect, useMemo, useState } from '../ui.js';
 
@@ -43,7 +43,7 @@ export function Now() {
   const found = failing.causes.map((cause) => judged(cause, verdicts)).sort(worse);
   const all = counted.map(({ catalog, ...dc }) => {
     const standby = found.reduce((sum, cause) => sum + (cause.isStandby && cause.dc === dc.name ? cause.instances : 0), 0);
-    return { ...dc, catalog: catalog && { ...catalog, critical: Math.max(0, catalog.critical - standby) } };
+    return { ...dc, outage: outage(dc.name, verdicts), catalog: catalog && { ...catalog, critical: Math.max(0, catalog.critical - standby) } };
   });
   const asked = all.length <= FEW ? all.filter((dc) => dc.reachable) : all.slice(0, 1);
   const states = useReads(

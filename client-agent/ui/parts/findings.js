@@ -1,11 +1,14 @@
 /** The findings of the health verdict. */
 
-import { capital, list } from '../model/federation.js';
-import { merged, title, TONES } from '../model/verdict.js';
+import { capital, count, list } from '../model/federation.js';
+import { consequences, merged, title, TONES } from '../model/verdict.js';
 import { html } from '../ui.js';
 import { Sign, Since, useFirst } from './words.js';
 
 const withCode = (/** @type {string} */ text) => text.split('`').map((part, i) => (i % 2 ? html`<code>${part}</code>` : part));
+
+/** @param {{all: string[]}} props */
+const Consequences = ({ all }) => all.length > 0 && html`<details><summary>${count(all.length, 'consequence')}</summary>${all.map((text) => html`<p class="dim">${text}</p>`)}</details>`;
 
 /** Drains have a list of their own. @param {{verdicts: Verdict[], skew?: number}} props */
 export function Findings({ verdicts, skew }) {
@@ -15,5 +18,6 @@ export function Findings({ verdicts, skew }) {
     <ul class="causes">${findings.map((one) => html`<li key=${one.Summary}><${Sign} tone=${TONES[one.Severity]} word=${one.Severity} event=${one.Severity === 'note'} />
       <div><p><b>${title(one)}</b>${one.Detail && `: ${one.Detail}`}</p>
       ${one.Advice && html`<p>${one.Impact}. ${withCode(capital(one.Advice))}.</p>`}
-      <p class="dim">${one.Name} · ${list(one.places)}${one.Since && html` · for <${Since} at=${Date.parse(one.Since)} skew=${skew} />`}</p></div></li>`)}</ul>${more}`;
+      <${Consequences} all=${consequences(one, verdicts)} />
+        <p class="dim">${one.Name} · ${list(one.places)}${one.Since && html` · for <${Since} at=${Date.parse(one.Since)} skew=${skew} />`}</p></div></li>`)}</ul>${more}`;
 }

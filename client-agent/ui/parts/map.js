@@ -91,7 +91,7 @@ function Spot({ dc, place, few, brief }) {
   const middle = label === 'above' || label === 'below';
   const r = few ? 17 : middle ? 9 : 5.5;
   const words = linkLine(dc);
-  const failing = dc.catalog?.critical ? `${dc.catalog.critical} failing` : '';
+  const failing = dc.outage || (dc.catalog?.critical ? `${dc.catalog.critical} failing` : '');
   const drain = drainLine(dc.drains, Date.now());
   const side = label === 'right' ? r + 6 : -r - 6;
   const name = few ? dc.name : shortened(dc.name, place.room - r - 8);
@@ -101,14 +101,14 @@ function Spot({ dc, place, few, brief }) {
   const drained = drain && !middle && !cut ? [[drain, ''], ['drained', '']] : [];
   const said = [...drained, [words, failing], failing && !cut ? ['', failing] : [words, ''], [cut || dc.path, '']].find(([a, b]) => a.length + b.length <= room) ?? ['', ''];
   const link = html`<tspan class=${drained.includes(said) ? 'off' : linkTone(dc)}>${said[0]}</tspan>`;
-  const services = said[1] && html`<tspan class="warn" dx=${said[0] && 5}>${said[1]}</tspan>`;
+  const services = said[1] && html`<tspan class=${dc.outage ? 'bad' : 'warn'} dx=${said[0] && 5}>${said[1]}</tspan>`;
   // Beside each other in the middle of a small map, labels have room for the name alone.
   const text = middle
     ? html`<text class=${label} x=${x} y=${label === 'above' ? y - r - (brief ? 9 : 24) : y + r + 16}><tspan class="name">${name}</tspan>${!brief && drain && html`<tspan class="off" dx="6">${drain}</tspan>`}${!brief && html`<tspan x=${x} dy="15">${link}${services}</tspan>`}</text>`
     : html`<text class=${label} x=${x + side} y=${y + 4}><tspan class="name">${name}</tspan><tspan dx="6">${link}${services}</tspan></text>`;
   const spoken = [dc.name, words, drain, failing].filter(Boolean).join(', ');
   return html`<a href=${config.root + to.datacenter(dc.name)} aria-label=${spoken} class=${`spot ${state} ${dc.reachable ? '' : 'away'} ${dc.local ? 'here' : ''}`}>
-    <title>${spoken}. ${STATES[state]}</title>
+    <title>${spoken}. ${dc.outage ? 'failing' : STATES[state]}</title>
     <circle cx=${x} cy=${y} r=${r} />
     ${few && html`<path d=${SHAPES[state]} transform=${`translate(${x - 12} ${y - 12}) scale(1.5)`} />`}
     ${text}

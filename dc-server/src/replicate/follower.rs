@@ -34,7 +34,7 @@ use causeway_util::backoff;
 use parking_lot::Mutex;
 use tonic::Status;
 
-use crate::continuity::{Continuity, is_hold, read_header, write_header};
+use crate::continuity::{Continuity, founding, is_hold, read_header, write_header};
 use crate::gateways::{Gateways, query_delay};
 use crate::store::Store;
 use crate::store::history::{Position, Progress};
@@ -115,15 +115,21 @@ impl<'a> Follower<'a> {
     ) -> Self {
         let store = Arc::clone(continuity.store());
         let received = Arc::new(Mutex::new(store.state().progress(list, source, term)));
-        let shared = Arc::clone(&received);
+        let (shared, remembered) = (Arc::clone(&received), Arc::clone(&continuity.founding));
         let gateways = gateways.for_repeated_read().with(move |channel| {
             let (store, received) = (Arc::clone(&store), Arc::clone(&shared));
+            let remembered = Arc::clone(&remembered);
             Channel::from_fn(move |mut request: Request| {
+                if term.is_some() {
+                    founding::introduce(&store.state(), request.headers_mut());
+                }
+                let remembered = Arc::clone(&remembered);
                 write_header(request.headers_mut(), &stored(&store, &received.lock()));
                 let (channel, received) = (channel.clone(), Arc::clone(&received));
                 async move {
                     let response = channel.call(request).await?;
                     received.lock().position = read_header(response.headers());
+                    remembered.record(response.headers());
                     Ok(response)
                 }
             })

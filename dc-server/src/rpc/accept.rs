@@ -48,7 +48,7 @@ impl<L: Log> Service<L> {
         }
         self.log.current().await?;
         let holders = primary.continuity.holders();
-        if holders.is_empty() && !self.is_retry(call) {
+        if holders.is_empty() && !primary.started_empty() && !self.is_retry(call) {
             return Err(Reason::Refused.status(format!(
                 "no reachable replica of {} holds, so there is nothing to accept. If another datacenter has lost data, run the command there", self.datacenter
             )));

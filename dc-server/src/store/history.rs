@@ -21,6 +21,9 @@ pub(super) const HISTORY: &str = "history";
 pub(crate) const POSITIONS: &str = "positions/";
 /// Name of the identity that the gateways generate.
 pub(super) const IDENTITY: &str = "identity";
+/// Has the time at which the data of each secondary began.
+const FOUNDINGS: &str = "foundings/";
+const LOSS: &str = "started-empty";
 
 /// The past of a source. It has no epochs until the first replica reads.
 #[derive(Clone, PartialEq, Message)]
@@ -219,6 +222,40 @@ impl State {
     /// The Unix time in milliseconds at which a gateway first wrote to this data; 0: long ago.
     pub(crate) fn founded_ms(&self) -> Option<u64> {
         self.fact_entry(IDENTITY).map(|entry| entry.modify_time_ms)
+    }
+
+    /// The [`Self::founded_ms`] of a secondary, unless it was removed or readmitted since.
+    pub(crate) fn founding_of(&self, datacenter: &str) -> Option<u64> {
+        let name = format!("{FOUNDINGS}{datacenter}");
+        let is_valid =
+            Some(self.fact_entry(&name)?.modify_index) > self.membership_index(datacenter);
+        self.fact(&name).filter(|_| is_valid)
+    }
+
+    pub(crate) fn write_founding(&self, datacenter: &str, founded_ms: u64) -> Command {
+        self.write_fact(&format!("{FOUNDINGS}{datacenter}"), &founded_ms)
+    }
+
+    /// The index at which the gateways stored the last removal or readmission of a datacenter.
+    pub(crate) fn membership_index(&self, datacenter: &str) -> Option<u64> {
+        Some(
+            self.fact_entry(&format!("sites/{datacenter}"))?
+                .modify_index,
+        )
+    }
+
+    /// The source from which a list was last replicated.
+    pub(crate) fn source_of(&self, list: &str) -> Option<String> {
+        Some(self.fact::<Progress>(&format!("{POSITIONS}{list}"))?.source)
+    }
+
+    /// Whether the leader has noted that this data replaces lost data.
+    pub(crate) fn is_loss_noted(&self) -> bool {
+        self.fact_entry(LOSS).is_some()
+    }
+
+    pub(crate) fn note_loss(&self) -> Command {
+        self.write_fact(LOSS, &true)
     }
 
     /// The command that replaces the history, unless it changes first.

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use causeway_proto::findings::Kind;
 use causeway_proto::verdict::verdicts_client::VerdictsClient;
 use causeway_proto::verdict::{Finding, HashReply, HashRequest, Severity};
 use futures::future::join_all;
@@ -108,7 +109,7 @@ impl Comparison {
                     tracing::error!(detail, "the servers hold different data at the same index");
                 }
                 let finding = Finding::new(
-                    "state",
+                    Kind::State,
                     Severity::Failure,
                     own,
                     format!("the servers of {own} hold different data"),
@@ -122,7 +123,7 @@ impl Comparison {
             None => earlier.or_else(|| {
                 let summary = format!("the data of the servers of {own} could not be compared");
                 (missed >= MAX_MISSED_ROUNDS).then(|| {
-                    Finding::new("state", Severity::Unknown, own, summary).costs(
+                    Finding::new(Kind::State, Severity::Unknown, own, summary).costs(
                         "A difference would go unnoticed",
                         "Look for a server that is behind with `causeway operator autopilot state`",
                     )

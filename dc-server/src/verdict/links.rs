@@ -5,16 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use causeway_proto::channel::MAX_MESSAGE_BYTES;
 use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{DirectoryRequest, GatewayState};
-use causeway_proto::findings::LINK;
+use causeway_proto::findings::Kind;
 use causeway_proto::verdict::{Finding, Severity};
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use super::{QUESTION_TIMEOUT, now_ms};
-use crate::primary::Parts;
+use super::{QUESTION_TIMEOUT, now_ms, skewed_clock};
+use crate::primary::Primary;
 
 /// Also returns the names of all other datacenters.
-pub(super) async fn findings(parts: &Parts) -> (Vec<Finding>, Vec<String>) {
+pub(super) async fn findings(primary: &Primary) -> (Vec<Finding>, Vec<String>) {
+    let parts = &primary.parts;
     let own = &parts.datacenter;
     let ask = |channel| async move {
         let mut client = DirectoryClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
@@ -26,7 +27,7 @@ pub(super) async fn findings(parts: &Parts) -> (Vec<Finding>, Vec<String>) {
     if parts.gateways.exist() && replies.iter().all(Option::is_none) {
         findings.push(
             Finding::new(
-                "gateways",
+                Kind::Gateways,
                 Severity::Failure,
                 own,
                 format!("no gateway of {own} answers"),
@@ -59,7 +60,7 @@ pub(super) async fn findings(parts: &Parts) -> (Vec<Finding>, Vec<String>) {
                     .unwrap_or(("", &status.name_taken));
                 findings.push(
                     Finding::new(
-                        "name",
+                        Kind::Name,
                         Severity::Failure,
                         &name,
                         format!("a gateway that claims to be {name} is refused"),
@@ -71,6 +72,9 @@ pub(super) async fn findings(parts: &Parts) -> (Vec<Finding>, Vec<String>) {
                     ),
                 );
             }
+            findings.extend(
+                skewed_clock(&name, own, status.clock_skew_ms.unsigned_abs()).filter(|_| is_linked),
+            );
             if is_linked || status.local {
                 linked.insert(name);
             } else {
@@ -91,16 +95,56 @@ pub(super) async fn findings(parts: &Parts) -> (Vec<Finding>, Vec<String>) {
     }
 
     lost.retain(|name, _| !linked.contains(name));
+    linked.remove(own);
+    // Where no other datacenter is left, one fault has cut all links.
+    let common = primary
+        .source()
+        .filter(|it| linked.is_empty() && lost.contains_key(it))
+        .unwrap_or_default();
     findings.extend(lost.iter().map(|(name, at)| {
         let error = errors.get(name).map_or("", String::as_str);
-        Finding::new(LINK, Severity::Failure, name, format!("{name} is unreachable from {own}")).since(*at).because(error).costs(
-            "Requests and connections to it fail, and its names are answered from old data or not at all",
-            format!("Start its gateways, or find the obstacle with `causeway federation doctor`. If it is gone for good, run `causeway federation remove {name}`"),
-        )
+        unreachable(primary, name, linked.is_empty() && lost.len() > 1)
+            .since(*at)
+            .because(error)
+            .rooted_in(&common)
     }));
-    linked.remove(own);
     (
         findings,
         linked.into_iter().chain(lost.into_keys()).collect(),
     )
+}
+
+fn unreachable(primary: &Primary, name: &str, is_cut_off: bool) -> Finding {
+    let own = &primary.parts.datacenter;
+    let finding = Finding::new(
+        Kind::Link,
+        Severity::Failure,
+        name,
+        format!("{name} is unreachable from {own}"),
+    );
+    let first = format!(
+        "Start it, or find the obstacle with `causeway federation doctor {name}`. If it is lost,"
+    );
+    if primary.source().as_deref() != Some(name) {
+        return finding.costs(
+"Requests and connections to it fail, and its names are answered from old data or not at all",
+format!("{first} run `causeway federation remove {name}`"),
+);
+    }
+    if is_cut_off && primary.standby().as_ref() != Some(own) {
+        return finding.costs(format!("{own} reaches no other datacenter, and answers their names from old data"),
+format!("Check the line of {own} with `causeway federation doctor {name}`, and run `causeway health` in another datacenter"));
+    }
+    let repair = match primary.standby() {
+        Some(standby) => {
+            format!("run `causeway federation promote -force {standby}` in the standby {standby}")
+        }
+        None => format!(
+            "promote its standby. Without one, run `causeway federation promote -force {own}` in {own}"
+        ),
+    };
+    finding.costs(
+"It is the primary, so no rule or global token can be written, and its names are answered from old data",
+format!("{first} {repair}, with the management token"),
+)
 }

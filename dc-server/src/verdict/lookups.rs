@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use causeway_proto::access::{Access, Authorizer};
+use causeway_proto::findings::Kind;
 use causeway_proto::rejection::Reason;
 use causeway_proto::verdict::{Finding, Severity};
 use causeway_util::files;
@@ -13,7 +14,7 @@ use tokio::time::timeout;
 
 use super::QUESTION_TIMEOUT;
 use crate::access::acl::Credential;
-use crate::primary::Parts;
+use crate::primary::Primary;
 use crate::store::State;
 
 /// The file in the data directory. It has the names of a node and of a service, a line each.
@@ -34,11 +35,12 @@ impl Lookups {
         }
     }
 
-    pub(super) async fn finding(&self, parts: &Parts) -> Option<Finding> {
+    pub(super) async fn finding(&self, primary: &Primary) -> Option<Finding> {
+        let parts = &primary.parts;
         let acls = parts.acls.as_ref()?;
         let (own, node) = (&parts.datacenter, &self.node);
         let finding = |severity, summary: String, advice: &str| {
-            Finding::new("lookups", severity, own, summary)
+            Finding::new(Kind::Lookups, severity, own, summary)
                 .costs("DNS finds no service with this token", advice)
         };
         let lost = |advice: &str| {
@@ -62,11 +64,14 @@ impl Lookups {
             }
             _ => {
                 let summary = format!("the DNS token of {node} could not be checked");
-                return Some(finding(
-                    Severity::Unknown,
-                    summary,
-                    "Restore the link to the primary",
-                ));
+                return Some(
+                    finding(
+                        Severity::Unknown,
+                        summary,
+                        "Restore the link to the primary",
+                    )
+                    .rooted_in(&primary.source().unwrap_or_default()),
+                );
             }
         };
         let rights = &identity.authorizer;

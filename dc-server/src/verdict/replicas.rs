@@ -2,8 +2,10 @@
 
 use std::time::Instant;
 
+use causeway_proto::access::ANONYMOUS;
 use causeway_proto::acl::ReplicationReply;
 use causeway_proto::config::Source;
+use causeway_proto::findings::Kind;
 use causeway_proto::jobs;
 use causeway_proto::status::Replication;
 use causeway_proto::verdict::{Finding, Severity};
@@ -32,7 +34,7 @@ pub(super) fn findings(primary: &Primary, prefixes: &ReplicatedPrefixes) -> Vec<
         let impact =
             "A token that is deleted in one part of the federation keeps working in the other";
         explained(
-            "primary",
+            Kind::Primary,
             "the datacenters follow different primaries".to_owned(),
             impact,
             text,
@@ -41,24 +43,27 @@ pub(super) fn findings(primary: &Primary, prefixes: &ReplicatedPrefixes) -> Vec<
     findings.extend(primary.continuity.problem().map(|text| {
         let impact =
             "The replicas keep serving what they have, but no change or revocation reaches them";
-        explained(
-            "hold",
-            format!("replication is on hold in {own}"),
-            impact,
-            text,
-        )
-    }));
+let holders = primary.continuity.holders();
+if holders.is_empty() {
+let source = primary.continuity.held_source().or_else(|| primary.source());
+return explained(Kind::Hold, format!("replication is on hold in {own}"), impact, text).rooted_in(&source.unwrap_or_default());
+}
+let finding = explained(Kind::Hold, format!("{own} has lost data"), impact, text);
+match primary.standby().filter(|_| holders.iter().any(|it| it.progress.term.is_some())) {
+Some(standby) => finding.costs(impact, format!("Run `causeway federation promote -force {standby}` in the standby {standby}, with the management token. docs/disasters.md has other repairs")),
+None => finding,
+}
+}));
 
-    if primary.was_replaced_while_empty() {
-        let summary = format!("the former primary {own} started empty, and has not been restored");
-        findings.push(Finding::new("restore", Severity::Note, own, summary).costs(
-            "It lacks the keys, catalog entries and local tokens that it had, because a promotion does not move them",
-            format!("To get them back, run `causeway snapshot restore` in {own}"),
-        ));
+    if primary.started_empty() {
+        let summary = format!("{own} started empty, and has not been restored");
+        findings.push(Finding::new(Kind::Restore, Severity::Failure, own, summary).costs(
+"It lacks its keys, catalog entries and local tokens, so its services may be unable to register",
+format!("Run `causeway snapshot restore` with its last good snapshot in {own}. To go on without, run `causeway federation accept -accept-loss` there"),
+));
     }
 
     let acls = parts.acls.as_ref().map(|acls| acls.replication());
-    let is_token_refused = acls.as_ref().is_some_and(|it| it.refused);
     findings.extend(acls.filter(|it| it.enabled).map(|it| tokens(own, &it)));
     if let Some(source) = primary.config_source() {
         findings.push(config_entries(own, &source));
@@ -68,7 +73,7 @@ pub(super) fn findings(primary: &Primary, prefixes: &ReplicatedPrefixes) -> Vec<
         if source.known && progress.position.is_none() {
             findings.push(
                 Finding::new(
-                    "release",
+                    Kind::Release,
                     Severity::Note,
                     from,
                     format!("the replicas in {own} are not protected"),
@@ -88,24 +93,29 @@ pub(super) fn findings(primary: &Primary, prefixes: &ReplicatedPrefixes) -> Vec<
             .iter()
             .map(|prefix| keys(own, prefix)),
     );
-
-    // A hold explains why its replicas are behind, and has the repair. Only a refused token has
-    // advice of its own.
-    if !is_token_refused && findings.iter().any(|it| it.name == "hold") {
-        let failing = findings
-            .iter_mut()
-            .filter(|it| it.name.ends_with("-replication") && !it.advice.is_empty());
-        for finding in failing {
-            finding.detail.clear();
-            "End the hold first".clone_into(&mut finding.advice);
-        }
-    }
     findings
+}
+
+/// Finds a standby that a promotion would leave without the secrets of the tokens.
+pub(super) fn standby(primary: &Primary, has_ca_key: bool) -> Option<Finding> {
+    let (own, source) = (&primary.parts.datacenter, primary.source()?);
+    let acls = primary.acls()?;
+    // Release 0.3.0 gave a standby only the key.
+    let is_standby = acls.is_standby(own) || (has_ca_key && acls.settings().standbys.is_empty());
+    let state = primary.parts.store.state();
+    let tokens = state
+        .acl_tokens()
+        .filter(|it| is_standby && !it.local && it.accessor_id != ANONYMOUS);
+    let has_secrets = tokens.map(|it| !it.secret_id.is_empty()).max()?;
+    (!has_secrets).then(|| Finding::new(Kind::Standby, Severity::Warning, own, format!("the standby {own} lacks the secrets of the tokens")).costs(
+"After a promotion by force, they could be neither read nor rotated",
+format!("List {source} and {own} in \"acl.standby_datacenters\" on the servers of both, and restart them one at a time"),
+))
 }
 
 /// The state of one replica.
 struct Replica<'a> {
-    name: &'a str,
+    name: Kind,
     what: &'a str,
     source: &'a str,
     /// The time since it was last current; `None`: it has not been under this leader.
@@ -119,7 +129,7 @@ impl Replica<'_> {
     fn finding(&self, own: &str, advice: &str) -> Finding {
         let Self {
             name, what, source, ..
-        } = self;
+        } = *self;
         let (severity, verb) = match self.lag_ms {
             Some(..MAX_LAG_MS) if !self.is_refused => {
                 return Finding::new(
@@ -167,19 +177,22 @@ fn tokens(own: &str, reply: &ReplicationReply) -> Finding {
         reply.lag_ms
     };
     let replica = Replica {
-        name: "acl-replication",
+        name: Kind::AclReplication,
         what: "tokens and policies",
         source,
         lag_ms: reply.running.then_some(lag_ms),
         error: &reply.error,
         is_refused: reply.refused,
     };
-    replica.finding(own, &advice)
+    // A refused token needs its own repair, whatever else is wrong with the source.
+    replica
+        .finding(own, &advice)
+        .rooted_in(if reply.refused { own } else { source })
 }
 
 fn config_entries(own: &str, source: &Source) -> Finding {
     let replica = Replica {
-        name: "config-replication",
+        name: Kind::ConfigReplication,
         what: "config entries",
         source: &source.datacenter,
         lag_ms: source.known.then_some(source.age_ms),
@@ -198,7 +211,7 @@ fn queries(own: &str, source: &str) -> Option<Finding> {
         .last_error
         .filter(|(failed, _)| job.last_run.is_none_or(|ran| *failed < ran))?;
     let replica = Replica {
-        name: job.name,
+        name: Kind::QueryReplication,
         what: "prepared queries",
         source,
         lag_ms: job.last_run.and_then(|ago| ago.as_millis().try_into().ok()),
@@ -215,7 +228,7 @@ fn queries(own: &str, source: &str) -> Option<Finding> {
 fn keys(own: &str, prefix: &Replication) -> Finding {
     let what = format!("the keys below {:?}", prefix.target);
     let replica = Replica {
-        name: "kv-replication",
+        name: Kind::KvReplication,
         what: &what,
         source: &prefix.from,
         lag_ms: match prefix.state.as_str() {

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use causeway_proto::catalog::Check;
-use causeway_proto::findings::{MAINTENANCE, ROLE_KEY, STANDBY, mark_maintenance};
+use causeway_proto::findings::{Kind, MAINTENANCE, ROLE_KEY, STANDBY, mark_maintenance};
 use causeway_proto::health::ServiceHealthRequest;
 use causeway_proto::health::health_client::HealthClient;
 use causeway_proto::meta::Meta;
@@ -73,7 +73,7 @@ pub(super) async fn findings(parts: &Parts, state: &State) -> (Vec<Finding>, Vec
             }
         }
         let finding = Finding::new(
-            "node",
+            Kind::Node,
             Severity::Warning,
             node,
             format!("the node {node} is failing in {own}"),
@@ -119,7 +119,7 @@ pub(super) async fn findings(parts: &Parts, state: &State) -> (Vec<Finding>, Vec
             "{} more services and nodes are affected in {own}",
             rest.len()
         );
-        Finding::new("service", worst.severity(), own, summary)
+        Finding::new(Kind::Service, worst.severity(), own, summary)
             .costs("They have fewer healthy instances, or none", SEE_CHECKS)
     }));
     (findings, checks)
@@ -136,31 +136,31 @@ fn of_service(own: &str, service: &str, is_up: bool, check: &Check) -> Finding {
         .and_then(|rest| rest.strip_suffix("-health"));
     let (name, summary, impact, advice) = match (quorum, service, is_up) {
         (Some(quorum), _, false) => (
-            "quorum",
+            Kind::Quorum,
             format!("the quorum {quorum} has no leader in {own}"),
             "Programs there can neither take nor keep a lock",
             "Start its members, and restore the links between their datacenters",
         ),
         (Some(quorum), _, true) => (
-            "quorum",
+            Kind::Quorum,
             format!("the certificates of the quorum {quorum} expire soon in {own}"),
             "The quorum stops when they expire",
             "Follow \"Renew the certificates\" in docs/quorum.md",
         ),
         (None, "causeway-sync", _) => (
-            "kubernetes",
+            Kind::Kubernetes,
             format!("Services of Kubernetes are stale or missing in {own}"),
             "Lookups may return pods that are gone, and miss new ones",
             SEE_CHECKS,
         ),
         (None, _, false) => (
-            "service",
+            Kind::Service,
             format!("{service} is down in {own}"),
             "It has no healthy instance there",
             SEE_CHECKS,
         ),
         (None, _, true) => (
-            "service",
+            Kind::Service,
             format!("{service} is degraded in {own}"),
             "Some of its instances fail or warn",
             SEE_CHECKS,
@@ -178,7 +178,7 @@ async fn role(parts: &Parts, state: &State, service: &str, among: &str) -> Findi
     let own = parts.datacenter.as_str();
     let finding = |severity, summary: String| Finding {
         service: service.to_owned(),
-        ..Finding::new("role", severity, service, summary)
+        ..Finding::new(Kind::Role, severity, service, summary)
     };
     let held = |holder: &str| {
         finding(
@@ -262,7 +262,7 @@ fn unwatched_quorums(own: &str, state: &State) -> Vec<Finding> {
         let summary = format!("the quorum {quorum} is not checked in {own}");
         is_unwatched.then(|| Finding {
             service: service.to_string(),
-            ..Finding::new("quorum", Severity::Unknown, service, summary).costs(
+            ..Finding::new(Kind::Quorum, Severity::Unknown, service, summary).costs(
                 "The loss of its leader and the expiry of its certificates go unnoticed",
                 "Add the check that \"Operate it\" in docs/quorum.md describes",
             )

@@ -1,14 +1,15 @@
 //! `health`: prints the health verdict of all datacenters.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::time::SystemTime;
 
-use causeway_api::documents::verdict::{UNLISTED, Verdict};
+use causeway_api::documents::verdict::{Finding, UNLISTED, Verdict};
 use causeway_proto::findings::{MAINTENANCE, STANDBY};
 use causeway_util::{clock, time};
 use serde_json::json;
 
+use super::args::printable::cell;
 use super::args::{Command, FORMAT, Input, Rest, columns, fail, print_out};
 use super::client::{self, ApiError};
 use super::federation::links::age;
@@ -22,7 +23,7 @@ pub static COMMAND: Command = Command {
     more: "Each datacenter is healthy, failing (it has a failure or a warning), unavailable (it is unreachable or has no leader),\n\
            or hidden (something could not be checked). Drains, maintenance and notes are listed, but are not failures. -datacenter\n\
            selects one datacenter. With ACLs, the token needs operator:read, node:read and service:read in every datacenter. The exit\n\
-           code is 2 unless every datacenter is healthy.",
+           code is 2 unless every datacenter is healthy. For a token that sees only its own datacenter, that one and its links count.",
     flags: &[FORMAT],
     http: true,
     run,
@@ -65,7 +66,16 @@ fn run(input: &Input) -> ExitCode {
         } else {
             describe(&reports, clock::unix_ms(SystemTime::now()))
         });
-        let is_healthy = reports.iter().all(|report| report.state == "healthy");
+        let is_out_of_scope = |it: &Verdict| {
+            it.state == "hidden"
+                && it
+                    .findings
+                    .first()
+                    .is_some_and(|worst| worst.severity == "note")
+        };
+        let is_healthy = reports
+            .iter()
+            .all(|it| it.state == "healthy" || is_out_of_scope(it));
         Ok(ExitCode::from(if is_healthy { 0 } else { 2 }))
     })
 }
@@ -104,8 +114,10 @@ fn describe(reports: &[Verdict], now_ms: u64) -> String {
         "Details",
     ])];
     let mut explained = BTreeSet::new();
+    // The lines below each row of the findings.
+    let mut below = vec![Vec::new()];
     for report in reports {
-        for finding in &report.findings {
+        for finding in report.findings.iter().filter(|it| it.cause.is_none()) {
             findings.push(row(&[
                 &report.datacenter,
                 &finding.severity,
@@ -113,14 +125,12 @@ fn describe(reports: &[Verdict], now_ms: u64) -> String {
                 &finding.name,
                 &finding.text(),
             ]));
+            let mut lines = Vec::from_iter(consequences(reports, finding));
             if !finding.advice.is_empty() && explained.insert((&finding.impact, &finding.advice)) {
-                for text in [
-                    format!("{}.", finding.impact),
-                    format!("-> {}.", finding.advice),
-                ] {
-                    findings.push([vec![String::new(); 4], vec![text]].concat());
-                }
+                lines.insert(0, format!("{}.", finding.impact));
+                lines.push(format!("-> {}.", finding.advice));
             }
+            below.push(lines);
         }
         for check in &report.checks {
             checks.push(row(&[
@@ -143,16 +153,65 @@ fn describe(reports: &[Verdict], now_ms: u64) -> String {
                     .count();
                 (count > 0).then(|| format!("{count} {status}"))
             });
-        let details: Vec<String> = counts.chain(report.incomplete.clone()).collect();
+        let worst = report
+            .findings
+            .iter()
+            .filter(|it| it.severity != "note")
+            .min_by_key(|it| it.cause.is_some());
+        let reason =
+            match worst.filter(|_| ["failing", "unavailable"].contains(&report.state.as_str())) {
+                Some(Finding {
+                    cause: Some(cause), ..
+                }) => Some(format!("because of {}", cause.datacenter)),
+                Some(finding) => Some(finding.summary.clone()),
+                None => report.incomplete.clone(),
+            };
+        let details: Vec<String> = counts.chain(reason).collect();
         datacenters.push(row(&[
             &report.datacenter,
             &report.state,
             &details.join(", "),
         ]));
     }
-    let tables = [checks, findings, datacenters];
-    let tables = tables.iter().filter(|rows| rows.len() > 1);
-    Vec::from_iter(tables.map(|rows| columns(rows))).join("\n")
+    let mut explained = String::new();
+    for (row, lines) in columns(&findings).lines().zip(below) {
+        explained.extend([row, "\n"]);
+        explained.extend(lines.iter().map(|line| format!("  {}\n", cell(line))));
+    }
+    let mut tables = vec![columns(&checks), explained, columns(&datacenters)];
+    tables.retain(|table| table.lines().count() > 1);
+    tables.join("\n")
+}
+
+/// Names the findings that this one explains, and their datacenters.
+fn consequences(reports: &[Verdict], outage: &Finding) -> Option<String> {
+    let mut places: BTreeMap<Vec<&str>, Vec<&str>> = BTreeMap::new();
+    for report in reports {
+        let follows = |it: &&Finding| {
+            it.cause.as_ref().is_some_and(|cause| {
+                cause.name == outage.name && cause.datacenter == outage.subject
+            })
+        };
+        let names = report
+            .findings
+            .iter()
+            .filter(follows)
+            .map(|it| it.name.as_str());
+        // Replicas fail together, so one word stands for them.
+        let names = BTreeSet::from_iter(names.filter_map(|name| name.rsplit('-').next()));
+        if !names.is_empty() {
+            places
+                .entry(Vec::from_iter(names))
+                .or_default()
+                .push(&report.datacenter);
+        }
+    }
+    let parts = Vec::from_iter(
+        places
+            .iter()
+            .map(|(names, at)| format!("{} in {}", names.join(", "), at.join(", "))),
+    );
+    (!parts.is_empty()).then(|| format!("It also causes these findings: {}.", parts.join("; ")))
 }
 
 fn shorten(output: &str) -> String {

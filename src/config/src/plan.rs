@@ -232,6 +232,7 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
     let definitions = definitions::read(s)?;
     let (config_entries, mut warnings) = definitions::config_entries(s)?;
     warnings.extend(definitions.warnings.iter().cloned());
+    let exports = exports::exports(s, &datacenter)?;
     let (join, not_joined) = gossip::join(s)?;
     warnings.extend(
         not_joined
@@ -239,6 +240,7 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
             .chain(encryption.warnings)
             .chain(script_checks_warning(s))
             .chain(standby_warning(s, server))
+            .chain(exports::replication_warning(s, &exports))
             .chain(bootstrap_warning(s, server)),
     );
     for warning in warnings {
@@ -248,7 +250,7 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
     Ok(Plan {
         primary_datacenter,
         config_entries,
-        exports: exports::exports(s, &datacenter)?,
+        exports,
         imports: exports::imports(s, &datacenter)?,
         listeners: listeners::listeners(s, &datacenter)?,
         kv_replication: exports::kv_replication(s, &datacenter)?,

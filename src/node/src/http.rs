@@ -134,7 +134,7 @@ pub(super) struct Parts {
     pub(super) metrics: Option<Arc<Metrics>>,
     pub(super) metrics_read: Arc<tokio::sync::Notify>,
     pub(super) tap: crate::log::Tap,
-    pub(super) reload: Action,
+    pub(super) reload: Action<Option<String>>,
     pub(super) leave: Action,
     /// Notice of expiring certificates.
     pub(super) notice: Notice,

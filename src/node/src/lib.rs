@@ -49,6 +49,7 @@ mod shared;
 mod start;
 mod systemd;
 mod telemetry;
+mod trouble;
 mod tunnel;
 mod verdict;
 mod watches;

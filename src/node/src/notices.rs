@@ -51,12 +51,14 @@ pub(super) async fn end_unchecked(sync: Arc<AntiEntropy>, gossip: Gossip) {
             sleep(SYNC_POLL_INTERVAL).await;
         }
     };
-    let is_current_server =
-        |it: &Member| it.is_alive() && it.is_server() && !it.tags.contains_key(tag::BEHIND);
     let _ = gossip
         .members()
         .wait_for(|all| all.iter().any(is_current_server))
         .await;
     let _ = timeout(MAX_UNCHECKED_TIME, synced).await;
     gossip.remove_tag(tag::UNCHECKED);
+}
+
+pub(super) fn is_current_server(member: &Member) -> bool {
+    member.is_alive() && member.is_server() && !member.tags.contains_key(tag::BEHIND)
 }

@@ -13,8 +13,8 @@ use causeway_agent::metrics::names::MetricNames;
 use causeway_agent::servers::Servers;
 use causeway_agent::watches::Watches;
 use causeway_config::options::{ConfigError, table as t};
-use causeway_config::plan::Plan;
 use causeway_config::plan::sources::Sources;
+use causeway_config::plan::{Plan, exports};
 use causeway_gateway::Gateway;
 use causeway_http::call::backend::Action;
 use causeway_server::access::exports::enforcer::Exports;
@@ -44,6 +44,23 @@ pub(super) enum ReloadError {
     LogLevel(#[from] crate::log::LevelError),
     #[error(transparent)]
     Registration(#[from] agent::RegistrationError),
+}
+
+impl ReloadError {
+    /// The file and the key, for readers who may not see the values in it.
+    pub(super) fn place(&self) -> String {
+        let Self::Config(ConfigError { origin, what }) = self else {
+            return String::new();
+        };
+        let key = what
+            .trim_start_matches("unknown ")
+            .strip_prefix("key \"")
+            .and_then(|rest| rest.split_once('"'));
+        key.map_or_else(
+            || origin.clone(),
+            |(key, _)| format!("{origin}, key {key:?}"),
+        )
+    }
 }
 
 /// The size and the modification time of each configuration file.
@@ -78,8 +95,8 @@ pub(super) struct Reloader {
 
 impl Reloader {
     /// Reads the configuration and applies the reloadable settings. The error names the file or
-    /// key.
-    pub(super) async fn reload(&self) -> Result<(), ReloadError> {
+    /// key. Returns a warning about the new settings.
+    pub(super) async fn reload(&self) -> Result<Option<String>, ReloadError> {
         let result = Box::pin(self.load(true)).await;
         // It may have met a fault in a file that the configuration only names.
         *self.valid_files.lock().await = None;
@@ -98,7 +115,7 @@ impl Reloader {
         Ok(())
     }
 
-    async fn load(&self, applies: bool) -> Result<(), ReloadError> {
+    async fn load(&self, applies: bool) -> Result<Option<String>, ReloadError> {
         let _turn = self.turn.lock().await;
         let shared = &*self.shared;
         let agent = &*self.agent;
@@ -141,7 +158,7 @@ impl Reloader {
 
         if !applies {
             check::without_zones(&plan)?;
-            return Ok(());
+            return Ok(None);
         }
 
         // From here on only I/O errors can occur.
@@ -216,8 +233,12 @@ impl Reloader {
         // Updates the notice on certificates.
         shared.to_do.send_modify(|_| ());
         self.reloaded.send_replace(());
+        let warning = exports::replication_warning(&plan.settings, &plan.exports);
+        if let Some(warning) = &warning {
+            tracing::warn!(%warning, "check the configuration");
+        }
         tracing::info!("configuration reloaded");
-        Ok(())
+        Ok(warning)
     }
 
     /// Logs changed keys that need a restart.
@@ -249,7 +270,7 @@ impl Reloader {
 }
 
 /// Handler for reloads over HTTP.
-pub(super) fn action(reloader: Arc<Reloader>) -> Action {
+pub(super) fn action(reloader: Arc<Reloader>) -> Action<Option<String>> {
     Arc::new(move || {
         let reloader = reloader.clone();
         Box::pin(async move { reloader.reload().await.map_err(|e| e.to_string()) })

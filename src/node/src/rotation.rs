@@ -376,7 +376,11 @@ impl SettingsBackend for Rotation {
             self.rewrite(move |text| replaced(text, &secrets))
                 .await
                 .map_err(SettingsError::new)?;
-            self.reloader.reload().await.map_err(SettingsError::new)
+            self.reloader
+                .reload()
+                .await
+                .map(drop)
+                .map_err(SettingsError::new)
         })
     }
 

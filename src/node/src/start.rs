@@ -198,6 +198,7 @@ pub(super) async fn start(
         _ => servers.channel(),
     };
     let notice = renewal::start(&shared, &channel);
+    crate::trouble::start(&shared, agent.clone(), notice.clone(), gossip.clone());
     if plan.is_address_detected {
         let follow = address::follow(
             plan.clone(),

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_http::call::backend::Notice;
+use causeway_proto::findings::Kind;
 use causeway_proto::verdict::{Finding, ReportRequest, Severity};
-use causeway_server::verdict::{Inspector, ProcessFindings};
+use causeway_server::verdict::{Inspector, Process};
 use tokio::sync::Notify;
 
 use super::reload::Reloader;
@@ -16,6 +17,9 @@ use super::reload::Reloader;
 const MIN_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval of updates if metrics are pushed, so that nobody asks for them.
 const PUSH_UPDATE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The most series of `causeway_finding`. Further subjects share one.
+const MAX_SUBJECTS: usize = 2048;
 
 /// `metrics_read` is notified when a client reads the metrics.
 pub(super) fn start(
@@ -27,15 +31,19 @@ pub(super) fn start(
 ) {
     // The reloader holds a channel to the server, which holds the inspector.
     let weak = Arc::downgrade(reloader);
-    let process: ProcessFindings = Box::new(move || {
-        let (reloader, notice) = (weak.upgrade(), notice.clone());
-        Box::pin(async move {
-            match reloader {
-                Some(reloader) => of_process(&reloader, &notice).await,
-                None => Vec::new(),
-            }
-        })
-    });
+    let gateway = reloader.shared.plan.gateway.as_ref();
+    let process = Process {
+        has_ca_key: gateway.is_some_and(|it| it.ca_key.is_some()),
+        findings: Box::new(move || {
+            let (reloader, notice) = (weak.upgrade(), notice.clone());
+            Box::pin(async move {
+                match reloader {
+                    Some(reloader) => of_process(&reloader, &notice).await,
+                    None => Vec::new(),
+                }
+            })
+        }),
+    };
     reloader.shared.spawn(async move {
         tokio::join!(
             Box::pin(inspector.run(process)),
@@ -48,15 +56,15 @@ async fn of_process(reloader: &Reloader, notice: &Notice) -> Vec<Finding> {
     let node = &reloader.shared.plan.node_name;
     let configuration = reloader.validate().await.err().map(|error| {
         Finding::new(
-            "configuration",
+            Kind::Configuration,
             Severity::Failure,
             node,
             format!("the configuration of {node} is invalid"),
         )
-        .because(error.to_string())
+        .because(error.place())
         .costs(
             "The server runs with its earlier settings, and would not start again",
-            "Correct the file, and run `causeway reload` there",
+            "`causeway reload` there prints the error. Correct the file, and repeat the command",
         )
     });
     let certificate = notice
@@ -69,6 +77,7 @@ async fn of_process(reloader: &Reloader, notice: &Notice) -> Vec<Finding> {
 async fn keep_metric(inspector: &Inspector, metrics_read: &Notify, is_pushed: bool) {
     // A gauge cannot be deleted, so one whose findings have ended is set to 0.
     let mut counts: BTreeMap<(String, &'static str), u32> = BTreeMap::new();
+    let mut subjects: BTreeMap<(String, &'static str, String), u32> = BTreeMap::new();
     loop {
         tokio::select! {
             () = metrics_read.notified() => {}
@@ -76,13 +85,28 @@ async fn keep_metric(inspector: &Inspector, metrics_read: &Notify, is_pushed: bo
         }
         let findings = match inspector.whole(ReportRequest::default()).await {
             Ok(report) => report.findings,
-            Err(_) => vec![Finding::new("release", Severity::Unknown, "", "")],
+            Err(_) => vec![Finding::new(Kind::Release, Severity::Unknown, "", "")],
         };
-        counts.values_mut().for_each(|count| *count = 0);
+        counts
+            .values_mut()
+            .chain(subjects.values_mut())
+            .for_each(|count| *count = 0);
         for finding in findings.iter().filter(|it| it.severity() != Severity::Pass) {
             *counts
                 .entry((finding.name.clone(), finding.severity().word()))
                 .or_default() += 1;
+            let mut key = (
+                finding.name.clone(),
+                finding.severity().word(),
+                finding.subject.clone(),
+            );
+            if subjects.len() >= MAX_SUBJECTS && !subjects.contains_key(&key) {
+                "(others)".clone_into(&mut key.2);
+            }
+            *subjects.entry(key).or_default() += 1;
+        }
+        for ((name, severity, subject), count) in &subjects {
+            metrics::gauge!("causeway_finding", "name" => name.clone(), "severity" => *severity, "subject" => subject.clone()).set(*count);
         }
         for ((name, severity), count) in &counts {
             metrics::gauge!("causeway_findings", "name" => name.clone(), "severity" => *severity)

@@ -41,6 +41,18 @@ pub struct Finding {
     pub advice: String,
     /// The time at which it began, or was first noticed.
     pub since: Option<String>,
+    /// The finding that explains it; `None`: it needs a repair of its own.
+    pub cause: Option<Cause>,
+}
+
+/// Refers to the outage of a datacenter.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct Cause {
+    /// The subject of that finding.
+    pub datacenter: String,
+    /// The name of that finding.
+    pub name: String,
 }
 
 impl Finding {

@@ -328,7 +328,7 @@ pub struct TokenBackend {
 }
 
 /// An operation of the agent. The error's text is for the user.
-pub type Action = Arc<dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+pub type Action<T = ()> = Arc<dyn Fn() -> BoxFuture<'static, Result<T, String>> + Send + Sync>;
 /// Least severe level of the log lines that are followed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LogLevel {
@@ -373,7 +373,7 @@ pub struct Context {
     /// Identity and configuration of the agent.
     pub info: Arc<Info>,
     /// Reloads the configuration.
-    pub reload: Action,
+    pub reload: Action<Option<String>>,
     /// Leaves the datacenter gracefully and stops the agent. Must return before the process ends,
     /// so that the client gets its response.
     pub leave: Action,

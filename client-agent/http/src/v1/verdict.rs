@@ -1,6 +1,7 @@
 //! `/v1/health/verdict`: collects the findings that the servers of each datacenter compute, and adds
 //! one for each datacenter that gives none.
 
+mod causes;
 mod checks_only;
 
 use std::collections::BTreeMap;
@@ -8,9 +9,10 @@ use std::time::Duration;
 
 use causeway_agent::acl::AclError;
 use causeway_api::documents::verdict::{self as document, FailingCheck, UNLISTED, Verdict};
+use causeway_proto::access::DENIED;
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::catalog::{Check, DatacentersRequest};
-use causeway_proto::findings::{LINK, MAINTENANCE, STANDBY};
+use causeway_proto::findings::{Kind, MAINTENANCE, STANDBY};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
 use causeway_proto::verdict::verdicts_client::VerdictsClient;
@@ -21,6 +23,7 @@ use http::StatusCode;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Code;
 
+use self::causes::Outages;
 use crate::call::{Call, MAX_RESPONSE_BYTES, call_once, timed_out};
 use crate::message::failure::Failure;
 use crate::message::params::CALL_TIMEOUT;
@@ -49,13 +52,45 @@ pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
     {
         return Err(failure.clone());
     }
+    let mut reports = BTreeMap::from_iter(answers.into_iter().map(|(name, answer)| {
+        let report = or_finding(&name, answer);
+        (name, report)
+    }));
+    note_scope(&call.ctx.info.datacenter, &mut reports);
+    let outages = Outages::of(&reports);
     let mut verdicts = Vec::from_iter(
-        answers
+        reports
             .into_iter()
-            .map(|(name, answer)| verdict(name, answer)),
+            .map(|(name, report)| verdict(name, report, &outages)),
     );
     verdicts.sort_by_key(|it| it.datacenter == UNLISTED);
     call.json(&verdicts)
+}
+
+/// Recognises the token of one datacenter's operators, from which all others are hidden by design.
+fn note_scope(own: &str, reports: &mut BTreeMap<String, ReportReply>) {
+    let is_denied = |it: &Finding| {
+        it.is(Kind::Hidden) && it.detail.contains(DENIED) && !it.detail.contains("export")
+    };
+    let fits = |(name, report): (&String, &ReportReply)| match name == own {
+        true => !report.findings.iter().any(|it| it.is(Kind::Hidden)),
+        false => !report.has_leader || report.findings.iter().any(is_denied),
+    };
+    if reports.contains_key(own) && reports.iter().all(fits) {
+        let note = Finding::new(
+            Kind::Hidden,
+            Severity::Note,
+            "",
+            format!("this token sees only {own}"),
+        )
+        .costs(
+            "Failures inside the other datacenters are not shown",
+            "To see them, use a global token with operator:read, node:read and service:read",
+        );
+        let all = reports.values_mut().flat_map(|it| &mut it.findings);
+        all.filter(|it| it.is(Kind::Hidden))
+            .for_each(|it| it.clone_from(&note));
+    }
 }
 
 /// Asks one datacenter with the caller's token.
@@ -85,14 +120,14 @@ pub(super) async fn ask(call: &Call<'_>, name: &str, request: ReportRequest) -> 
         _ if status.code() == Code::Unimplemented => {
             let summary =
                 format!("{name}, or a node on the way there, runs release 0.3.0 or earlier");
-            Finding::new("release", Severity::Unknown, name, summary).costs(
+            Finding::new(Kind::Release, Severity::Unknown, name, summary).costs(
                 "Only its leader and its health checks are known. Replicas in or of such a release are not protected from a source that comes back empty",
                 "Upgrade the servers and gateways",
             )
         }
         // Only the gateway of a Consul datacenter refuses the method.
         Reason::Refused => Finding::new(
-            "release",
+            Kind::Release,
             Severity::Note,
             name,
             format!("{name} runs Consul"),
@@ -126,7 +161,7 @@ async fn of_this_agent(call: &Call<'_>) -> Option<Finding> {
     let node = &call.ctx.info.node_name;
     matches!(resolved, Err(AclError::NotFound)).then(|| {
         Finding::new(
-            "lookups",
+            Kind::Lookups,
             Severity::Failure,
             node,
             format!("no name resolves on {node}"),
@@ -166,7 +201,7 @@ async fn of_all(call: &Call<'_>, request: ReportRequest) -> BTreeMap<String, Ans
     for link in here
         .iter()
         .flat_map(|it| &it.findings)
-        .filter(|it| it.name == LINK)
+        .filter(|it| it.is(Kind::Link))
     {
         let report = ReportReply {
             findings: vec![link.clone()],
@@ -196,21 +231,37 @@ async fn of_all(call: &Call<'_>, request: ReportRequest) -> BTreeMap<String, Ans
         answers.insert(name, answer);
     }
 
+    // Only a standby knows that it is the one to promote.
+    let of_standbys = answers
+        .values()
+        .flatten()
+        .filter(|it| it.is_standby)
+        .flat_map(|it| &it.findings);
+    let repairs = BTreeMap::from_iter(
+        of_standbys
+            .filter(|it| it.is(Kind::Link))
+            .map(|it| (it.subject.clone(), it.advice.clone())),
+    );
     for (name, answer) in &mut answers {
         let Ok(report) = answer else { continue };
+        for link in report.findings.iter_mut().filter(|it| it.is(Kind::Link)) {
+            if let Some(advice) = repairs.get(&link.subject) {
+                link.advice.clone_from(advice);
+            }
+        }
         // An unreachable datacenter is one finding, however many others miss it.
         report.findings.retain(|it| {
-            it.name != LINK || it.subject == *name || !unreachable.contains(&it.subject)
+            !it.is(Kind::Link) || it.subject == *name || !unreachable.contains(&it.subject)
         });
         // The servers report a split themselves, but not primaries that never had a common past.
         let is_apart =
             !primary.is_empty() && !report.primary.is_empty() && report.primary != primary;
-        if is_apart && report.findings.iter().all(|it| it.name != "primary") {
+        if is_apart && report.findings.iter().all(|it| !it.is(Kind::Primary)) {
             let summary = format!(
                 "{name} has the primary {}, and {own} has {primary}",
                 report.primary
             );
-            report.findings.push(Finding::new("primary", Severity::Note, name, summary).costs(
+            report.findings.push(Finding::new(Kind::Primary, Severity::Note, name, summary).costs(
                 "They share neither tokens nor config entries",
                 "If they should, repair what `causeway federation primary` reports. If it reports nothing, correct \"primary_datacenter\"",
             ));
@@ -243,7 +294,7 @@ pub(super) fn or_finding(name: &str, answer: Answer) -> ReportReply {
             },
             _ if is_hidden => Finding::hidden(failure.text),
             UNLISTED => Finding::new(
-                "gateways",
+                Kind::Gateways,
                 Severity::Unknown,
                 "",
                 "the other datacenters are not known",
@@ -270,8 +321,7 @@ pub(super) fn or_finding(name: &str, answer: Answer) -> ReportReply {
     })
 }
 
-fn verdict(name: String, answer: Answer) -> Verdict {
-    let mut report = or_finding(&name, answer);
+fn verdict(name: String, mut report: ReportReply, outages: &Outages) -> Verdict {
     report.findings.retain(|it| it.severity() != Severity::Pass);
     report.findings.sort_by_key(|it| it.severity().rank());
     report.checks.sort_by_key(|it| {
@@ -284,17 +334,22 @@ fn verdict(name: String, answer: Answer) -> Verdict {
         _ if !report.has_leader => "unavailable",
         Some(Severity::Failure | Severity::Warning) => "failing",
         Some(Severity::Unknown) => "hidden",
+        _ if report.findings.iter().any(|it| it.is(Kind::Hidden)) => "hidden",
         _ => "healthy",
     };
     let gap = report
         .findings
         .iter()
-        .find(|it| !report.has_leader || it.severity() == Severity::Unknown);
+        .find(|it| !report.has_leader || it.severity() == Severity::Unknown || it.is(Kind::Hidden));
+    let explained = |it| document::Finding {
+        cause: outages.cause(&name, &it),
+        ..finding(it)
+    };
     Verdict {
-        datacenter: name,
+        datacenter: name.clone(),
         state: state.to_owned(),
         incomplete: gap.map(|it| finding(it.clone()).text()),
-        findings: report.findings.into_iter().map(finding).collect(),
+        findings: report.findings.into_iter().map(explained).collect(),
         checks: report.checks.into_iter().map(check).collect(),
     }
 }
@@ -313,6 +368,7 @@ pub(super) fn finding(finding: Finding) -> document::Finding {
         impact: finding.impact,
         advice: finding.advice,
         since: date(finding.since_ms),
+        cause: None,
     }
 }
 

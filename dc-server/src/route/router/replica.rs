@@ -7,9 +7,9 @@ use tonic::Status;
 
 use super::Router;
 use super::call::{Attempt, Call, timed_out};
-use crate::continuity::read_header;
+use crate::continuity::{founding, read_header};
 use crate::route::decide::Proof;
-use crate::store::history::Progress;
+use crate::store::history::{Position, Progress};
 
 impl Router {
     /// Answers another datacenter's read, and checks the position that a replica sends with it.
@@ -54,8 +54,22 @@ impl Router {
         let answer = self
             .continuity
             .answer(&from, call.method.path, &progress, has_epoch, read);
-        Ok(Box::pin(answer)
-            .await?
-            .map_or(Attempt::Retry, Attempt::Answer))
+        let Some(mut response) = Box::pin(answer).await? else {
+            return Ok(Attempt::Retry);
+        };
+        // Only a list that the caller may read has a position.
+        if read_header::<Position>(response.headers()).is_some() {
+            let command = founding::witness(
+                &self.store.state(),
+                &from,
+                &call.parts.headers,
+                response.headers_mut(),
+            );
+            if let Some(command) = command {
+                // After a failure, the next read writes it.
+                let _ = timeout_at(call.deadline, Box::pin(self.consensus.propose(&command))).await;
+            }
+        }
+        Ok(Attempt::Answer(response))
     }
 }

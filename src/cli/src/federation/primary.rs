@@ -270,6 +270,15 @@ fn accept(input: &Input) -> ExitCode {
             }
             answer => answer?,
         };
+        if accepted.losses.is_empty() && accepted.not_compared.is_empty() {
+            if is_refused {
+                return Ok(fail(
+                    "Nothing was changed. No replica would lose anything. To go on without the data that this datacenter has lost, add -accept-loss.",
+                ));
+            }
+            print_out("This datacenter goes on with the data that it has.\n");
+            return Ok(ExitCode::SUCCESS);
+        }
         let losses = accepted_losses(&accepted.losses);
         if is_refused {
             return Ok(fail(&format!(
@@ -302,7 +311,7 @@ fn promote(input: &Input, path: &str, to: &str, if_partial: ExitCode) -> ExitCod
         if is_refused {
             return Ok(fail(&format!(
                 "Nothing was changed. These datacenters differ from {to}, and its promotion would undo the differences:\n{}\
-                 Promote the datacenter with the latest copy instead, or add -accept-loss.",
+                 If {to} has the latest copy, as after a rollback of the others, add -accept-loss. Otherwise, promote the datacenter that has it.",
                 writes(&moved.losses)
             )));
         }

@@ -362,6 +362,29 @@ pub fn servers_only(s: &Settings, server: bool) -> Result<(), ConfigError> {
     }
 }
 
+/// Warns a primary whose exports let no datacenter replicate its tokens or its config entries.
+pub fn replication_warning(s: &Settings, policy: &Policy) -> Option<String> {
+    let primary = s.optional_string(&t::PRIMARY_DATACENTER)?;
+    let rules = policy
+        .rules
+        .as_ref()
+        .filter(|_| primary.eq_ignore_ascii_case(&s.string(&t::DATACENTER)))?;
+    let reads = || rules.iter().filter(|rule| rule.read);
+    let has_tokens =
+        !s.bool(&t::ACL_ENABLED) || reads().any(|rule| rule.methods.contains(&Family::Acl));
+    let has_entries =
+        reads().any(|rule| rule.methods.is_empty() || rule.methods.contains(&Family::Config));
+    let missing = match (has_tokens, has_entries) {
+        (true, true) => return None,
+        (false, true) => r#""acl""#,
+        (true, false) => r#""config""#,
+        (false, false) => r#""acl", "config""#,
+    };
+    Some(format!(
+        "the \"exports\" of this primary stop replication, so changes and revocations reach no other datacenter; add a block for them with methods = [{missing}]"
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,7 +3,7 @@
 //! 1. Every way of asking equals a consistent read at the source, and every watcher has heard of it.
 //! 2. No reader got an answer without instances for a service that it knew.
 //! 3. The bytes on each line return to their earlier rate.
-//! 4. The verdict is green again. A fault that makes answers wrong also waits for it to be red.
+//! 4. The verdict is green again. Each fault first waits for it to name the cause.
 
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
@@ -48,7 +48,7 @@ impl Company {
         self.await_answers();
         self.await_replicas();
         self.await_quiet_lines();
-        self.await_verdict(true);
+        self.await_verdict("dc1", 0, "healthy");
         let empty = self.readers.0.lock().empty.clone();
         assert!(
             empty.is_empty(),
@@ -197,15 +197,22 @@ impl Company {
         }
     }
 
-    /// Waits until `causeway health` in dc1 passes, or reports a failure.
-    pub fn await_verdict(&self, is_green: bool) {
-        let (agent, token) = (self.deployment.agent("dc1"), self.deployment.token("dc1"));
-        let code = if is_green { 0 } else { 2 };
-        wait(&format!("health to exit with {code}"), TEST_TIMEOUT, || {
-            let output = agent.cli_as(&token, &["health"]);
-            (output.status.code() == Some(code))
-                .then_some(())
-                .ok_or_else(|| printed(&output))
-        });
+    /// Waits until `causeway health` in a datacenter exits with this code, and says these words.
+    pub fn await_verdict(&self, datacenter: &str, code: i32, words: &str) {
+        let (agent, token) = (
+            self.deployment.agent(datacenter),
+            self.deployment.token("dc1"),
+        );
+        wait(
+            &format!("health to exit with {code} and say {words:?}"),
+            TEST_TIMEOUT,
+            || {
+                let output = agent.cli_as(&token, &["health"]);
+                let text = printed(&output);
+                (output.status.code() == Some(code) && text.contains(words))
+                    .then_some(())
+                    .ok_or(text)
+            },
+        );
     }
 }

@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use crate::call::Call;
 use crate::message::failure::Failure;
-use crate::message::reply::Reply;
+use crate::message::reply::{NOTICE, Reply};
 
 /// Timeout for statistics from the servers. Without them, `agent/self` shows only the agent's own.
 const STATS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -287,8 +287,8 @@ pub(crate) fn version(call: &Call<'_>) -> Result<Reply, Failure> {
 
 pub(crate) async fn reload(call: &Call<'_>) -> Result<Reply, Failure> {
     super::token(call)?;
-    (call.ctx.reload)().await.map_err(Failure::internal)?;
-    Ok(Reply::empty())
+    let warning = (call.ctx.reload)().await.map_err(Failure::internal)?;
+    Ok(warning.map_or_else(Reply::empty, |text| Reply::empty().header(NOTICE, &text)))
 }
 
 pub(crate) async fn leave(call: &Call<'_>) -> Result<Reply, Failure> {

@@ -1,7 +1,7 @@
 //! Presents the findings of the health verdict as checks of `doctor`.
 
 use causeway_proto::federation::{GatewayState, GatewayStatus};
-use causeway_proto::findings::LINK;
+use causeway_proto::findings::Kind;
 use causeway_proto::verdict::{ReportRequest, Severity};
 use futures::future::join_all;
 
@@ -17,14 +17,14 @@ pub(super) async fn of(call: &Call<'_>, name: &str, selected: Option<&str>) -> V
     let answer = Box::pin(verdict::ask(call, name, ReportRequest::default())).await;
     let mut findings = verdict::or_finding(name, answer).findings;
     findings.retain(|it| {
-        it.name != LINK || selected.is_none_or(|name| name.eq_ignore_ascii_case(&it.subject))
+        !it.is(Kind::Link) || selected.is_none_or(|name| name.eq_ignore_ascii_case(&it.subject))
     });
     let checks = findings.into_iter().map(|finding| {
-        let result = match (finding.severity(), finding.name.as_str()) {
+        let result = match (finding.severity(), finding.kind()) {
             (Severity::Pass, _) => "PASS",
             (Severity::Note | Severity::Planned, _) => "NOTE",
             // The exit code of the doctor does not depend on users' programs.
-            (Severity::Failure, "service" | "role") => "WARN",
+            (Severity::Failure, Some(Kind::Service | Kind::Role)) => "WARN",
             (Severity::Failure, _) => "FAIL",
             (Severity::Warning | Severity::Unknown, _) => "WARN",
         };
@@ -63,7 +63,10 @@ pub(super) async fn of_others(
     }
     let mut findings = join_all(asked).await.concat();
     // A datacenter's own token is enough for the doctor, although it shows nothing of the others.
-    for finding in findings.iter_mut().filter(|it| it.check == "hidden") {
+    for finding in findings
+        .iter_mut()
+        .filter(|it| it.check == Kind::Hidden.name())
+    {
         finding.verdict = "SKIP";
     }
     findings

@@ -3,7 +3,7 @@
 
 use causeway_proto::catalog::ListServicesRequest;
 use causeway_proto::catalog::catalog_client::CatalogClient;
-use causeway_proto::findings::{MAINTENANCE, mark_maintenance};
+use causeway_proto::findings::{Kind, MAINTENANCE, mark_maintenance};
 use causeway_proto::health::ChecksInStateRequest;
 use causeway_proto::health::health_client::HealthClient;
 use causeway_proto::meta::{Consistency, Meta};
@@ -58,7 +58,7 @@ pub(super) async fn report(
         .findings
         .extend(failing.map(|it| it.status_time_ms).min().map(|since| {
             Finding::new(
-                "service",
+                Kind::Service,
                 Severity::Failure,
                 name,
                 format!("health checks fail in {name}"),

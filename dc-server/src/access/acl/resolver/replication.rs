@@ -185,7 +185,10 @@ impl Acls {
             |status| status.message().to_owned(),
             |round| round.lacks.clone(),
         );
-        copied.refused = result.is_err_and(|status| Reason::from_status(status) == Reason::Denied);
+        copied.refused = result.is_err_and(|status| {
+            Reason::from_status(status) == Reason::Denied
+                && !causeway_proto::rejection::is_not_exported(status)
+        });
         if let Some(at) = copied.equal {
             metrics::gauge!("causeway_acl_replication_lag_seconds").set(at.elapsed().as_secs_f64());
         }

@@ -1,0 +1,102 @@
+//! Finds the outages that explain other findings, across datacenters. Pure.
+
+use std::collections::BTreeMap;
+
+use causeway_api::documents::verdict::Cause;
+use causeway_proto::findings::Kind;
+use causeway_proto::verdict::{Finding, ReportReply};
+
+/// The most basic outage, by the datacenter at fault and the one that lists it.
+pub(super) struct Outages(BTreeMap<[String; 2], Finding>);
+
+impl Outages {
+    pub(super) fn of(reports: &BTreeMap<String, ReportReply>) -> Self {
+        let mut outages = BTreeMap::new();
+        for (name, report) in reports {
+            let mut all = Vec::from_iter(
+                report
+                    .findings
+                    .iter()
+                    .filter(|it| it.outage_rank().is_some()),
+            );
+            all.sort_by_key(|it| (it.outage_rank(), it.origin(name) != it.subject));
+            for finding in all {
+                let key = |at: &str| [at, name].map(str::to_owned);
+                let root = outages
+                    .entry(key(finding.origin(name)))
+                    .or_insert_with(|| finding.clone())
+                    .clone();
+                // A datacenter may be unreachable because its hub is.
+                if finding.is(Kind::Link) {
+                    outages.entry(key(&finding.subject)).or_insert(root);
+                }
+            }
+        }
+        Self(outages)
+    }
+
+    /// The cause of a finding that `reporter` lists. A link that a third datacenter misses explains nothing.
+    pub(super) fn cause(&self, reporter: &str, finding: &Finding) -> Option<Cause> {
+        let origin = finding.origin(reporter);
+        let mut known = [origin, reporter]
+            .into_iter()
+            .filter_map(|lister| self.0.get(&[origin, lister].map(str::to_owned)));
+        let outage = known.find(|outage| finding.follows_from(outage))?;
+        // The outage may itself have a cause in a third datacenter.
+        let basic = outage.origin(origin);
+        let outage = self
+            .0
+            .get(&[basic, basic].map(str::to_owned))
+            .filter(|it| outage.is(Kind::Link) && it.is(Kind::Link))
+            .unwrap_or(outage);
+        (finding != outage).then(|| Cause {
+            datacenter: outage.subject.clone(),
+            name: outage.name.clone(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use causeway_proto::findings::Kind::{AclReplication, Link, Server, Servers, Service};
+    use causeway_proto::verdict::Severity;
+
+    use super::*;
+
+    /// The names of the causes of findings, each given by its reporter, kind and subject.
+    fn causes(all: &[(&str, Kind, &str)]) -> Vec<String> {
+        let finding = |(name, kind, subject): &(&str, Kind, &str)| {
+            Finding::new(*kind, Severity::Failure, subject, *name)
+        };
+        let mut reports: BTreeMap<String, ReportReply> = BTreeMap::new();
+        for one in all {
+            reports
+                .entry(one.0.to_owned())
+                .or_default()
+                .findings
+                .push(finding(one));
+        }
+        let outages = Outages::of(&reports);
+        all.iter()
+            .map(|it| outages.cause(it.0, &finding(it)).unwrap_or_default().name)
+            .collect()
+    }
+
+    #[test]
+    fn an_outage_explains_only_what_depends_on_it() {
+        let majority = [
+            ("a", Servers, "a"),
+            ("a", Server, "s1"),
+            ("a", Service, "web"),
+            ("b", AclReplication, "a"),
+            ("b", Server, "s2"),
+        ];
+        assert_eq!(causes(&majority), ["", "servers", "", "servers", ""]);
+        let one_link = [
+            ("b", Link, "a"),
+            ("b", AclReplication, "a"),
+            ("c", AclReplication, "a"),
+        ];
+        assert_eq!(causes(&one_link), ["", "link", ""]);
+    }
+}

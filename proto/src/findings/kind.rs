@@ -1,0 +1,112 @@
+//! The kinds of findings, and which of them explain others.
+
+use crate::verdict::{Finding, Severity};
+
+macro_rules! kinds {
+    ($($kind:ident = $name:literal,)*) => {
+        /// The kind of a finding. `docs/monitoring.md` has the meaning of each.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub enum Kind {
+            $(#[doc = concat!("`", $name, "`")] $kind,)*
+        }
+
+        impl Kind {
+            /// Its name in the API and in metrics.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$kind => $name,)*
+                }
+            }
+        }
+
+        impl Finding {
+            /// Its kind; `None`: only a later release knows it.
+            pub fn kind(&self) -> Option<Kind> {
+                match self.name.as_str() {
+                    $($name => Some(Kind::$kind),)*
+                    _ => None,
+                }
+            }
+        }
+    };
+}
+
+kinds! {
+    AclReplication = "acl-replication",
+    Agent = "agent",
+    Certificate = "certificate",
+    Clock = "clock",
+    ConfigReplication = "config-replication",
+    Configuration = "configuration",
+    Disk = "disk",
+    Drain = "drain",
+    Gateways = "gateways",
+    Hidden = "hidden",
+    Hold = "hold",
+    Kubernetes = "kubernetes",
+    KvReplication = "kv-replication",
+    Link = "link",
+    Lookups = "lookups",
+    Name = "name",
+    Node = "node",
+    Primary = "primary",
+    QueryReplication = "query-replication",
+    Quorum = "quorum",
+    Release = "release",
+    Restore = "restore",
+    Role = "role",
+    Server = "server",
+    Servers = "servers",
+    Service = "service",
+    Standby = "standby",
+    State = "state",
+}
+
+impl Finding {
+    /// Whether it is of this kind.
+    pub fn is(&self, kind: Kind) -> bool {
+        self.name == kind.name()
+    }
+
+    /// The datacenter in which its cause lies, if `reporter` reported it.
+    pub fn origin<'a>(&'a self, reporter: &'a str) -> &'a str {
+        match self.kind() {
+            _ if !self.source.is_empty() => &self.source,
+            Some(
+                Kind::Link
+                | Kind::AclReplication
+                | Kind::ConfigReplication
+                | Kind::QueryReplication
+                | Kind::KvReplication,
+            ) => &self.subject,
+            _ => reporter,
+        }
+    }
+
+    /// Its place among the outages that concern a whole datacenter, with the most basic first; `None`: it is no such outage.
+    pub fn outage_rank(&self) -> Option<usize> {
+        let outages = [Kind::Link, Kind::Servers, Kind::Hold, Kind::Restore];
+        outages
+            .iter()
+            .position(|kind| self.is(*kind) && self.severity() == Severity::Failure)
+    }
+
+    /// Whether an outage of its [origin](Self::origin) explains it.
+    pub fn follows_from(&self, outage: &Self) -> bool {
+        match self.kind() {
+            Some(Kind::Link) => outage.is(Kind::Link),
+            Some(Kind::Agent) => self.severity() == Severity::Failure,
+            Some(Kind::Server) => outage.is(Kind::Servers),
+            Some(
+                Kind::AclReplication
+                | Kind::ConfigReplication
+                | Kind::QueryReplication
+                | Kind::KvReplication
+                | Kind::Hold
+                | Kind::Restore
+                | Kind::Lookups,
+            ) => true,
+            _ => false,
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! Reports by gossip that an outcome of this agent has been wrong for some time.
+//!
+//! A healthy agent sends nothing. Neither does any agent while no server is current, which the verdict knows anyway. In a
+//! large pool, agents wait for different times, and stay silent once enough others have reported the same.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use causeway_gossip::Gossip;
+use causeway_http::call::backend::Notice;
+use causeway_proto::findings::trouble::{MAX_REPORTERS, Outcome};
+use causeway_proto::member::tag;
+
+use crate::agent::Agent;
+use crate::notices::is_current_server;
+use crate::shared::Shared;
+
+const REVIEW_INTERVAL: Duration = Duration::from_secs(3);
+/// The reviews in a row that must find the same outcome. Elections and restarts pass sooner.
+const REVIEWS_BEFORE_REPORT: usize = 5;
+/// If all agents of a pool have the same trouble, about this many become due in each interval.
+const AGENTS_PER_REVIEW: usize = 64;
+const MAX_VIEW_AGE: Duration = Duration::from_secs(10);
+/// A disk is nearly full if it has less than this, and less than a twentieth of its size.
+const MIN_FREE_BYTES: u64 = 1 << 30;
+
+/// Decides when to report. Pure.
+#[derive(Default)]
+struct Patience {
+    outcome: Option<Outcome>,
+    reviews: usize,
+    needed: usize,
+    /// A random number, which sets this agent's turn.
+    lot: usize,
+}
+
+impl Patience {
+    /// `reporters`: the number of members that report this outcome already.
+    fn is_due(&mut self, outcome: Option<Outcome>, members: usize, reporters: usize) -> bool {
+        let is_same = std::mem::replace(&mut self.outcome, outcome) == outcome;
+        self.reviews = if is_same && reporters < MAX_REPORTERS {
+            self.reviews + 1
+        } else {
+            0
+        };
+        self.needed = REVIEWS_BEFORE_REPORT + self.lot % (1 + members / AGENTS_PER_REVIEW);
+        outcome.is_some() && self.reviews >= self.needed
+    }
+}
+
+pub(super) fn start(shared: &Shared, agent: Arc<Agent>, notice: Notice, gossip: Gossip) {
+    let (own, data_dir) = (shared.plan.datacenter.clone(), shared.plan.data_dir.clone());
+    // The verdict asks servers and gateways about their certificates.
+    let is_asked = shared.plan.server || shared.plan.gateway.is_some();
+    let mut patience = Patience {
+        lot: rand::random::<u16>().into(),
+        ..Patience::default()
+    };
+    shared.spawn(async move {
+        let mut reported: Option<(Outcome, String)> = None;
+        for review in 0_usize.. {
+            tokio::time::sleep(REVIEW_INTERVAL).await;
+            let expires = !is_asked && notice.load().is_some();
+            let is_full = is_nearly_full(data_dir.clone()).await;
+            let found = troubles(&agent, &own, expires, is_full);
+            // The words of an error vary, and each change would go to all members.
+            let holds = |old: &(Outcome, String)| {
+                found
+                    .iter()
+                    .any(|new| new == old || (new.0 == old.0 && new.0 != Outcome::Stale))
+            };
+            if reported.take_if(|old| !holds(old)).is_some() {
+                gossip.remove_tag(tag::TROUBLE);
+            }
+            let shown = reported.as_ref().map(|(outcome, _)| *outcome);
+            // Only a comparison with the catalog shows that a refusal has ended.
+            let is_about_to_report = patience.outcome == Some(Outcome::Unsynced)
+                && patience.reviews + 2 == patience.needed;
+            if is_about_to_report
+                || (shown == Some(Outcome::Unsynced) && review % REVIEWS_BEFORE_REPORT == 0)
+            {
+                agent.sync.compare_now();
+            }
+
+            let members = gossip.members().borrow().clone();
+            let is_news = |new: &(Outcome, String)| {
+                shown != Some(new.0) || (new.0 == Outcome::Stale && reported.as_ref() != Some(new))
+            };
+            let worst = found
+                .into_iter()
+                .next()
+                .filter(|new| is_news(new) && members.iter().any(is_current_server));
+            let outcome = worst.as_ref().map(|(outcome, _)| *outcome);
+            let reporters = worst.as_ref().map_or(0, |(own, reason)| {
+                members
+                    .iter()
+                    .filter_map(Outcome::of)
+                    .filter(|theirs| {
+                        theirs.0 == *own && (*own != Outcome::Stale || theirs.1 == reason)
+                    })
+                    .count()
+            });
+            if patience.is_due(outcome, members.len(), reporters)
+                && let Some((outcome, reason)) = worst
+            {
+                gossip.set_tag(tag::TROUBLE, &outcome.tag(&reason));
+                reported = Some((outcome, reason));
+            }
+        }
+    });
+}
+
+/// The wrong outcomes with their reasons, the most urgent first.
+fn troubles(agent: &Agent, own: &str, expires: bool, is_full: bool) -> Vec<(Outcome, String)> {
+    let mut old = agent.views.ages();
+    old.retain(|(_, age)| *age > MAX_VIEW_AGE);
+    // A datacenter that was lost long ago must not hide anything else.
+    old.sort_by_key(|(_, age)| *age);
+    let stale = old.into_iter().map(|(name, _)| (Outcome::Stale, name));
+    let (local, remote): (Vec<_>, Vec<_>) = stale.partition(|(_, name)| name == own);
+
+    let mut all = Vec::from_iter(
+        agent
+            .sync
+            .obstacle()
+            .map(|reason| (Outcome::Unsynced, reason)),
+    );
+    all.extend(local);
+    all.extend(expires.then(|| (Outcome::Certificate, String::new())));
+    all.extend(is_full.then(|| (Outcome::Disk, String::new())));
+    all.extend(causeway_agent::limits::recent().map(|limit| (Outcome::Limit, limit.to_owned())));
+    all.extend(remote);
+    all
+}
+
+async fn is_nearly_full(directory: Option<PathBuf>) -> bool {
+    let disk = tokio::task::spawn_blocking(|| rustix::fs::statvfs(directory?).ok());
+    disk.await.ok().flatten().is_some_and(|disk| {
+        disk.f_bavail.saturating_mul(20) < disk.f_blocks
+            && disk.f_bavail.saturating_mul(disk.f_frsize) < MIN_FREE_BYTES
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::StdRng;
+    use rand::{RngExt, SeedableRng};
+
+    use super::*;
+
+    #[test]
+    fn few_of_ten_thousand_agents_report_a_common_fault_and_one_alone_always_does() {
+        let mut rng = StdRng::seed_from_u64(1);
+        for (affected, expected) in [(1, 1..2), (10_000, MAX_REPORTERS..200)] {
+            let agent = |_| Patience {
+                lot: rng.random::<u16>().into(),
+                ..Patience::default()
+            };
+            let mut silent = Vec::from_iter((0..affected).map(agent));
+            // Gossip takes one review to spread a report.
+            let mut known = 0;
+            for _ in 0..200 {
+                let sent = affected - silent.len();
+                silent.retain_mut(|it| !it.is_due(Some(Outcome::Unsynced), 10_000, known));
+                known = sent;
+            }
+            assert!(expected.contains(&known), "{known} of {affected}");
+        }
+    }
+}

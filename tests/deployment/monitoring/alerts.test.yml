@@ -1,0 +1,34 @@
+# Input for `promtool test rules`, with the delays that the rules really have.
+rule_files: [../../../docs/monitoring/alerts.yml]
+tests:
+  - name: a second lost datacenter raises alerts of its own
+    interval: 1m
+    input_series:
+      - { series: 'causeway_gateway_site_linked{dc="dc1", datacenter="dc2"}', values: '0+0x10' }
+      - { series: 'causeway_gateway_site_linked{dc="dc1", datacenter="dc3"}', values: 1x4 0+0x5 }
+      - { series: 'causeway_findings{dc="dc1", name="link", severity="failure"}', values: 1x4 2x5 }
+      - { series: 'causeway_finding{dc="dc1", name="link", severity="failure", subject="dc2"}', values: 1x10 }
+      - { series: 'causeway_finding{dc="dc1", name="link", severity="failure", subject="dc3"}', values: 0+0x4 1x5 }
+    promql_expr_test:
+      - expr: &firing count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - { labels: '{alertname="CausewayDatacenterUnreachable"}', value: 1 }
+          - { labels: '{alertname="CausewayFinding"}', value: 1 }
+      - expr: *firing
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{alertname="CausewayDatacenterUnreachable"}', value: 2 }
+          - { labels: '{alertname="CausewayFinding"}', value: 2 }
+  - name: a client's certificate and a server of 0.4.0 raise alerts
+    interval: 1m
+    input_series:
+      - { series: 'causeway_certificate_seconds_left{dc="dc1", instance="client"}', values: 864000x70 }
+      - { series: 'causeway_findings{dc="dc1", name="hold", severity="failure"}', values: 1x70 }
+      - { series: 'causeway_findings{dc="dc1", name="drain", severity="planned"}', values: 1x70 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 65m
+        exp_samples:
+          - { labels: '{alertname="CausewayCertificateExpires"}', value: 1 }
+          - { labels: '{alertname="CausewayFinding"}', value: 1 }

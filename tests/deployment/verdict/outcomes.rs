@@ -1,0 +1,116 @@
+//! The verdict knows what only single machines can see, and shows none of their secrets.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
+use causeway_testkit::deployment::{Deployment, Options, printed};
+use causeway_testkit::harness::{TEST_TIMEOUT, causeway, wait};
+use serde_json::json;
+
+use super::{await_finding, await_green};
+use crate::health::SmallDisk;
+
+fn start(name: &str) -> Deployment {
+    let deployment = Deployment::on_loopback(name, &[1, 1]);
+    let [first, second] = ["dc1", "dc2"].map(|name| deployment.server(name).address);
+    deployment.create(
+        &format!("causeway federation create -standby dc2 dc1={first}:8443 dc2={second}:8443"),
+        &Options::default(),
+    );
+    deployment.start_agents(&Options::default());
+    await_green(&deployment);
+    deployment
+}
+
+fn await_words(deployment: &Deployment, words: &str) -> String {
+    wait(words, TEST_TIMEOUT, || {
+        let text = printed(&deployment.server("dc1").cli(&["health"]));
+        if text.contains(words) {
+            Ok(text)
+        } else {
+            Err(text)
+        }
+    })
+}
+
+#[test]
+fn an_agent_that_the_catalog_refuses_is_named_and_stays_in_dns() {
+    let deployment = start("refused-agent");
+    let (server, agent) = (deployment.server("dc2"), deployment.agent("dc2"));
+    agent.write_config(
+        "wrong.json",
+        &json!({"acl": {"tokens": {"agent": "5f1d7c52-0b1e-4a7e-9d55-3f7a1c9e8b20"}}}),
+    );
+    agent.signal("HUP");
+    await_finding(server, &deployment.token("dc1"), "agent", "failure");
+    await_words(&deployment, "the state of dc2-agent: ACL not found");
+    wait("its service", TEST_TIMEOUT, || {
+        server.resolve("web.service.consul")
+    });
+
+    fs::remove_file(agent.config_dir.join("wrong.json")).unwrap();
+    agent.signal("HUP");
+    await_green(&deployment);
+}
+
+#[test]
+fn mistakes_in_the_files_of_the_primary_are_named_without_their_values() {
+    let deployment = start("wrong-files");
+    let server = deployment.server("dc1");
+    server.write_config(
+        "wrong.json",
+        &json!({"retry_join": "provider=aws secret_access_key=hunter2"}),
+    );
+    let text = await_words(&deployment, r#"wrong.json, key "retry_join""#);
+    assert!(!text.contains("hunter2"), "{text}");
+
+    server.write_config(
+        "wrong.json",
+        &json!({"exports": {"to": "*", "services": ["web"]}}),
+    );
+    for command in [&["validate", "dc1"][..], &["reload"]] {
+        let text = printed(&server.cli(command));
+        assert!(text.contains(r#"methods = ["acl"]"#), "{text}");
+    }
+    await_words(&deployment, r#"methods = ["acl"]"#);
+    fs::remove_file(server.config_dir.join("wrong.json")).unwrap();
+
+    // Release 0.3.0 generated a standby in this way.
+    let standby = deployment.server("dc2");
+    for server in [server, standby] {
+        server.kill();
+        server.edit_config("server.json", |config| {
+            config["acl"]["standby_datacenters"] = json!([])
+        });
+        server.start();
+    }
+    await_finding(standby, &deployment.token("dc1"), "standby", "warning");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_full_disk_and_a_wrong_clock_are_warned_of() {
+    let deployment = start("disk-and-clock");
+    let (server, root) = (deployment.server("dc1"), deployment.token("dc1"));
+    let data = deployment.agent("dc1").config_dir.join("data");
+    let disk = SmallDisk::mount(&data);
+    fs::write(data.join("ballast"), vec![1; 1 << 20]).unwrap_err();
+    await_finding(server, &root, "disk", "warning");
+    drop(disk);
+    await_green(&deployment);
+
+    let ahead = deployment.server("dc2");
+    let script = ahead.home.join("ahead");
+    let faketime =
+        "LD_PRELOAD='/usr/$LIB/faketime/libfaketimeMT.so.1' FAKETIME=+3m DONT_FAKE_MONOTONIC=1";
+    fs::write(
+        &script,
+        format!("#!/bin/sh\n{faketime} exec {:?} \"$@\"\n", causeway()),
+    )
+    .unwrap();
+    fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+    ahead.kill();
+    ahead.install(script);
+    ahead.start();
+    await_finding(server, &root, "clock", "warning");
+}
