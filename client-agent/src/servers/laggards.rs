@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use causeway_proto::channel::{Channel, Request, Response, TransportError};
@@ -39,6 +40,7 @@ pub(super) type ServerKey = Option<SocketAddr>;
 pub(super) struct Laggards {
     /// The node name of the server in this process.
     pub(super) own_name: OnceLock<String>,
+    is_stranded: AtomicBool,
     avoided: RwLock<BTreeSet<ServerKey>>,
     /// Each token ends the views and the waiting reads at a server.
     departures: RwLock<BTreeMap<ServerKey, CancellationToken>>,
@@ -48,6 +50,18 @@ impl Laggards {
     /// Whether the other servers are to be asked first.
     pub(super) fn is_avoided(&self, server: ServerKey) -> bool {
         self.avoided.read().contains(&server)
+    }
+
+    /// Whether this process reaches no current server, although another gateway is one. Other datacenters should then ask there.
+    pub(super) fn is_stranded(&self) -> bool {
+        self.is_stranded.load(Ordering::Relaxed)
+    }
+
+    fn set_stranded(&self, is_stranded: bool) {
+        if !self.is_stranded.swap(is_stranded, Ordering::Relaxed) && is_stranded {
+            let departures = std::mem::take(&mut *self.departures.write());
+            departures.values().for_each(CancellationToken::cancel);
+        }
     }
 
     /// Makes a call that may last, and ends it when the server is left.
@@ -100,12 +114,23 @@ impl Laggards {
                         .iter()
                         .any(|it| it.is_server() && it.rpc_addr() == *key)
             });
+            let is_current_gateway = |it: &Member| {
+                it.is_alive()
+                    && it.is_server()
+                    && it.tags.contains_key(tag::GATEWAY)
+                    && !it.tags.contains_key(tag::BEHIND)
+            };
+            let has_deputy =
+                behind.contains(&None) && members.borrow().iter().any(is_current_gateway);
+            self.set_stranded(has_deputy && self.is_stranded());
             let review = async {
                 loop {
                     sleep(MOVE_SPREAD.mul_f64(rand::random())).await;
                     let mut others = servers();
                     others.retain(|(key, _)| !behind.contains(key));
-                    if is_any_current(others).await {
+                    let reaches_one = is_any_current(others).await;
+                    self.set_stranded(has_deputy && !reaches_one);
+                    if reaches_one {
                         self.leave(&behind);
                         sleep(REVIEW_INTERVAL).await;
                     } else {

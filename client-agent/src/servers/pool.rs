@@ -364,6 +364,15 @@ impl Inner {
         let mut tried = Vec::with_capacity(MAX_ATTEMPTS);
         let mut last = Err(TransportError::unsent(NO_SERVERS));
         loop {
+            if self.laggards.is_stranded()
+                && doubt.is_none()
+                && running.is_empty()
+                && template.parts.headers.contains_key(meta::FROM)
+            {
+                return Ok(Reason::Draining
+                    .status("No cluster leader is reachable from this gateway")
+                    .into_http());
+            }
             // A server may have been left while an attempt waited, and ours is listed twice.
             if !tried.is_empty() {
                 candidates

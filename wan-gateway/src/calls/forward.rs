@@ -402,6 +402,10 @@ async fn first_response(
                         // The same call is in flight on another link, and may succeed there.
                         continue;
                     }
+                    let may_work_elsewhere = Reason::from_status(&refusal) == Reason::Draining;
+                    if may_work_elsewhere && repeatable && routes.load().pick(target, &tried).is_some() {
+                        continue;
+                    }
                     // The write was also sent on a link that broke, so its outcome is unknown.
                     return if before > 1 { Err(uncertain_outcome(&refusal)) } else { Ok(answer) };
                 }
