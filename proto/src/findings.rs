@@ -1,5 +1,6 @@
 //! Builds the findings of the health verdict, and marks the checks that fail by plan.
 
+mod doctor;
 mod kind;
 pub mod trouble;
 
@@ -65,6 +66,19 @@ impl Finding {
         Self {
             impact: impact.into(),
             advice: advice.into(),
+            ..self
+        }
+    }
+
+    /// Adds the next step.
+    pub fn advises(self, advice: impl Into<String>) -> Self {
+        self.costs("", advice)
+    }
+
+    /// Names the datacenter in which the doctor found it.
+    pub fn found_at(self, datacenter: &str) -> Self {
+        Self {
+            at: datacenter.to_owned(),
             ..self
         }
     }

@@ -4,7 +4,7 @@ use crate::verdict::{Finding, Severity};
 
 macro_rules! kinds {
     ($($kind:ident = $name:literal,)*) => {
-        /// The kind of a finding. `docs/monitoring.md` has the meaning of each.
+        /// The kind of a finding. `docs/monitoring.md` has the meaning of those in the verdict.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Kind {
             $(#[doc = concat!("`", $name, "`")] $kind,)*
@@ -17,12 +17,10 @@ macro_rules! kinds {
                     $(Self::$kind => $name,)*
                 }
             }
-        }
 
-        impl Finding {
-            /// Its kind; `None`: only a later release knows it.
-            pub fn kind(&self) -> Option<Kind> {
-                match self.name.as_str() {
+            /// The kind with this name; `None`: only a later release knows it.
+            pub fn named(name: &str) -> Option<Self> {
+                match name {
                     $($name => Some(Kind::$kind),)*
                     _ => None,
                 }
@@ -60,9 +58,31 @@ kinds! {
     Service = "service",
     Standby = "standby",
     State = "state",
+
+    // Only the doctor reports these.
+    Connections = "connections",
+    Datacenters = "datacenters",
+    FarEnd = "far end",
+    Line = "line",
+    Membership = "membership",
+    Mtu = "mtu",
+    Names = "names",
+    Proxy = "proxy",
+    Renewal = "renewal",
+    Request = "request",
+    SingleCaKey = "single-ca-key",
+    SingleGateway = "single-gateway",
+    SingleHub = "single-hub",
+    Tcp = "tcp",
+    Udp = "udp",
 }
 
 impl Finding {
+    /// Its kind; `None`: only a later release knows it.
+    pub fn kind(&self) -> Option<Kind> {
+        Kind::named(&self.name)
+    }
+
     /// Whether it is of this kind.
     pub fn is(&self, kind: Kind) -> bool {
         self.name == kind.name()

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use causeway_api::documents::federation::{
-    DatacenterStatus, FederationStatus, Finding, JoinToken, MembershipChange,
+    DatacenterStatus, DoctorRow, FederationStatus, JoinToken, MembershipChange,
 };
 use causeway_config::plan::sources::Sources;
 use causeway_gateway::federation::join::JoinError;
@@ -703,6 +703,7 @@ fn doctor(input: &Input) -> ExitCode {
         return match plan
             .map_err(|e| e.to_string())
             .and_then(|plan| causeway_node::examine_peers(&plan).map_err(|e| e.to_string()))
+            .map(|found| Vec::from_iter(found.into_iter().map(DoctorRow::from)))
         {
             Ok(found) => {
                 report(input, &json!(found)).unwrap_or_else(|error| fail(&error.to_string()))
@@ -732,7 +733,7 @@ fn doctor(input: &Input) -> ExitCode {
 
 /// Prints findings; the exit code says whether a check failed.
 fn report(input: &Input, found: &Value) -> Result<ExitCode, ApiError> {
-    let all: Vec<Finding> = document(found)?;
+    let all: Vec<DoctorRow> = document(found)?;
     if wants_json(input) {
         print_json(found);
     } else {
@@ -746,9 +747,9 @@ fn report(input: &Input, found: &Value) -> Result<ExitCode, ApiError> {
 }
 
 /// Formats findings, grouped by the datacenter that made them.
-fn checkup(all: &[Finding]) -> String {
+fn checkup(all: &[DoctorRow]) -> String {
     let is_request =
-        |finding: &&Finding| finding.check == causeway_gateway::diagnostics::doctor::REQUEST;
+        |finding: &&DoctorRow| finding.check == causeway_proto::findings::Kind::Request.name();
     let (mut requests, all): (Vec<_>, Vec<_>) = all.iter().partition(is_request);
     let mut ends: Vec<&str> = Vec::new();
     for finding in &all {

@@ -9,7 +9,6 @@ use causeway_certs::authority::Authority;
 use causeway_certs::material::{LoadError, Material};
 use causeway_config::options::{ConfigError, closest_match};
 use causeway_config::plan::{GatewayPlan, GatewayProxy, Plan};
-use causeway_gateway::diagnostics::doctor;
 use causeway_gateway::federation::join;
 use causeway_gateway::federation::join::{CreateError, Purpose};
 use causeway_gateway::federation::membership::{GatewayError, Readmission};
@@ -18,8 +17,7 @@ use causeway_gateway::{
 };
 use causeway_gossip::Gossip;
 use causeway_http::call::backend::{
-    BackendError, CreatedToken, FederationBackend, Finding, ReadmissionResult, TokenPurpose,
-    TokenRequest,
+    BackendError, CreatedToken, FederationBackend, ReadmissionResult, TokenPurpose, TokenRequest,
 };
 use causeway_proto::access::Tokens;
 use causeway_proto::channel::{Channel, Request};
@@ -27,6 +25,7 @@ use causeway_proto::federation::DirectoryReply;
 use causeway_proto::member::tag;
 use causeway_proto::meta::Meta;
 use causeway_proto::peer::{Peer, Role};
+use causeway_proto::verdict::Finding;
 use causeway_rpc::dial::Dialer;
 use futures::future::BoxFuture;
 
@@ -183,27 +182,7 @@ pub fn examine_peers(plan: &Plan) -> Result<Vec<Finding>, ExamineError> {
     let found = runtime.block_on(Gateway::examine_peers(config(plan, gateway_plan), material));
     // A lookup of a name may still be waiting for the resolver.
     runtime.shutdown_background();
-    Ok(found?.into_iter().map(finding).collect())
-}
-
-/// A finding as the HTTP API has it.
-fn finding(found: doctor::Finding) -> Finding {
-    let doctor::Finding {
-        at,
-        verdict,
-        check,
-        subject,
-        found,
-        advice,
-    } = found;
-    Finding {
-        at,
-        verdict: verdict.as_str(),
-        check: check.to_owned(),
-        subject,
-        found,
-        advice,
-    }
+    Ok(found?)
 }
 
 /// RPC that replaces secrets in the configuration of a node.
@@ -444,12 +423,10 @@ impl FederationBackend for GatewayAdapter {
         datacenter: Option<String>,
     ) -> BoxFuture<'_, Result<Vec<Finding>, BackendError>> {
         Box::pin(async move {
-            let findings = self
-                .0
+            self.0
                 .doctor(datacenter)
                 .await
-                .map_err(|error| BackendError::NotFound(error.to_string()))?;
-            Ok(findings.into_iter().map(finding).collect())
+                .map_err(|error| BackendError::NotFound(error.to_string()))
         })
     }
 }

@@ -12,6 +12,8 @@ use std::time::{Duration, SystemTime};
 
 use causeway_certs::verify;
 use causeway_proto::federation::v1::{GatewayState, GatewayStatus, LinkStatus};
+use causeway_proto::findings::Kind;
+use causeway_proto::verdict::{Finding, Severity};
 use causeway_util::duration;
 use rustls_pki_types::UnixTime;
 
@@ -19,89 +21,10 @@ use crate::link::State;
 use crate::transport::fault::{DialError, Fault};
 use crate::transport::{TransportKind, address};
 
-/// Result of a check.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CheckResult {
-    /// No problem.
-    Pass,
-    /// A problem to be solved.
-    Fail,
-    /// Not checked, or irrelevant.
-    Skip,
-}
-
-impl CheckResult {
-    /// `PASS`, `FAIL` or `SKIP`.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Pass => "PASS",
-            Self::Fail => "FAIL",
-            Self::Skip => "SKIP",
-        }
-    }
-}
-
-/// The finding whose text is a request to the network team.
-pub const REQUEST: &str = "request";
-
-/// Names of all checks.
-pub(crate) const CHECKS: [&str; 13] = [
-    REQUEST,
-    "line",
-    "link",
-    "names",
-    "name",
-    "membership",
-    "udp",
-    "tcp",
-    "proxy",
-    "mtu",
-    "certificate",
-    "clock",
-    "far end",
-];
-
-/// Result of one check.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Finding {
-    /// Datacenter where the check ran; empty: this one.
-    pub at: String,
-    /// Result.
-    pub verdict: CheckResult,
-    /// The check: `line`, `link`, `names`, `name`, `membership`, `udp`, `tcp`, `proxy`, `mtu`,
-    /// `certificate`, `clock`, `far end` or [`REQUEST`].
-    pub check: &'static str,
-    /// Checked datacenter or address.
-    pub subject: String,
-    /// What was found.
-    pub found: String,
-    /// Advice; empty if nothing needs to be done.
-    pub advice: String,
-}
-
 /// The checks were requested for a datacenter that this gateway does not know.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("unknown datacenter {0}: `causeway federation list` shows the known ones")]
 pub struct UnknownDatacenter(pub String);
-
-impl Finding {
-    fn new(
-        verdict: CheckResult,
-        check: &'static str,
-        subject: &str,
-        found: String,
-        advice: &str,
-    ) -> Self {
-        Self {
-            at: String::new(),
-            verdict,
-            check,
-            subject: subject.to_owned(),
-            found,
-            advice: advice.to_owned(),
-        }
-    }
-}
 
 /// Clock difference from which the check fails; certificates tolerate an hour.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);
@@ -123,11 +46,10 @@ fn measured_skew_ms(status: &GatewayStatus) -> Option<i64> {
 fn clock(subject: &str, skew_ms: Option<i64>) -> Finding {
     let Some(skew) = skew_ms else {
         return Finding::new(
-            CheckResult::Skip,
-            "clock",
+            Kind::Clock,
+            Severity::Unknown,
             subject,
-            "no link to measure it on".to_owned(),
-            "",
+            "no link to measure it on",
         );
     };
     let text = format!(
@@ -136,13 +58,9 @@ fn clock(subject: &str, skew_ms: Option<i64>) -> Finding {
         if skew < 0 { "behind" } else { "ahead of" }
     );
     if Duration::from_millis(skew.unsigned_abs()) < MAX_CLOCK_SKEW {
-        Finding::new(CheckResult::Pass, "clock", subject, text, "")
+        Finding::new(Kind::Clock, Severity::Pass, subject, text)
     } else {
-        Finding::new(
-            CheckResult::Fail,
-            "clock",
-            subject,
-            text,
+        Finding::new(Kind::Clock, Severity::Failure, subject, text).advises(
             "set the clocks of both datacenters by NTP: past an hour certificates are refused",
         )
     }
@@ -159,14 +77,14 @@ fn certificate(
     let days = left.map(|l| l.as_secs() / 86_400);
     let (verdict, found, advice) = match days {
         _ if !names.iter().any(|n| n == expected) => (
-            CheckResult::Fail,
+            Severity::Failure,
             format!("speaks for [{}] and not for {expected}", names.join(", ")),
             format!(
                 "issue one with `causeway tls cert create -gateway -dc {subject}`, or join anew"
             ),
         ),
         None => (
-            CheckResult::Fail,
+            Severity::Failure,
             "it has expired".to_owned(),
             format!(
                 "issue a new one with `causeway tls cert create -gateway -dc {subject}`, and put it in its place; the running gateway loads it automatically"
@@ -174,9 +92,9 @@ fn certificate(
         ),
         Some(days) => {
             let result = if notice.is_some() {
-                CheckResult::Fail
+                Severity::Failure
             } else {
-                CheckResult::Pass
+                Severity::Pass
             };
             (
                 result,
@@ -185,7 +103,7 @@ fn certificate(
             )
         }
     };
-    Finding::new(verdict, "certificate", subject, found, &advice)
+    Finding::new(Kind::Certificate, verdict, subject, found).advises(advice)
 }
 
 fn host_and_port(text: &str) -> (String, u16) {
@@ -313,7 +231,7 @@ impl Address {
     }
 
     /// Finding on such a dial.
-    fn skipped(&self, check: &'static str, error: &DialError) -> Finding {
+    fn skipped(&self, check: Kind, error: &DialError) -> Finding {
         let datacenter = self.datacenter.as_deref().unwrap_or_default();
         let found = if self.is_on_demand {
             format!(
@@ -326,7 +244,7 @@ impl Address {
         } else {
             format!("{error}; a private address, not needed while {datacenter} is linked")
         };
-        Finding::new(CheckResult::Skip, check, &self.text, found, "")
+        Finding::new(check, Severity::Unknown, &self.text, found)
     }
 
     /// Advice on a failed dial.
@@ -448,16 +366,16 @@ fn link(
     let record = status.record.as_ref()?;
     let dc = record.datacenter.as_str();
     let finding = |verdict, found: String, advice: &str| {
-        Some(Finding::new(verdict, "link", dc, found, advice))
+        Some(Finding::new(Kind::Link, verdict, dc, found).advises(advice))
     };
     match status.state() {
         GatewayState::Linked => {
-            return finding(CheckResult::Pass, format!("up, by {}", status.path), "");
+            return finding(Severity::Pass, format!("up, by {}", status.path), "");
         }
         GatewayState::Left => {
             let advice = "to bring the datacenter back, start one of its gateways";
             return finding(
-                CheckResult::Skip,
+                Severity::Unknown,
                 "its gateways left the federation gracefully".to_owned(),
                 advice,
             );
@@ -483,7 +401,7 @@ fn link(
         let advice = format!(
             "look in {dc}: does its gateway run, and what does `causeway federation doctor {own}` say there?"
         );
-        return finding(CheckResult::Fail, found, &advice);
+        return finding(Severity::Failure, found, &advice);
     }
 
     let is_silent = |result: &Result<(), Fault>| {
@@ -506,7 +424,7 @@ fn link(
                 "this machine's network works. Look in {dc} first: does its gateway run, and is its network up? If so, see the failed checks below"
             )
         };
-        return finding(CheckResult::Fail, found, &advice);
+        return finding(Severity::Failure, found, &advice);
     }
 
     let advice = if results.contains(&Ok(())) {
@@ -520,7 +438,7 @@ fn link(
     } else {
         "see the failed checks below".to_owned()
     };
-    finding(CheckResult::Fail, format!("none for {since}"), &advice)
+    finding(Severity::Failure, format!("none for {since}"), &advice)
 }
 
 /// Checks our own network connection: fails if no dial succeeds, which no single firewall rule
@@ -539,7 +457,7 @@ fn uplink(dialled: &[DialResult], linked: &BTreeSet<String>) -> Option<Finding> 
         dialled.len()
     );
     let advice = "check this machine's own network first: cable, interface, default route (`ip route`); then check its firewall";
-    Some(Finding::new(CheckResult::Fail, "line", "-", found, advice))
+    Some(Finding::new(Kind::Line, Severity::Failure, "-", found).advises(advice))
 }
 
 /// Advice at the end of a conflict between two datacenters of one name.
@@ -558,7 +476,7 @@ fn name_taken(datacenter: &str, text: &str) -> Finding {
         other => other,
     };
     let found = found.trim_end_matches([' ', '.']).to_owned();
-    Finding::new(CheckResult::Fail, "name", datacenter, found, advice)
+    Finding::new(Kind::Name, Severity::Failure, datacenter, found).advises(advice)
 }
 
 /// Reports a removed datacenter. Since that was intended, it is a failure only if the datacenter
@@ -569,11 +487,11 @@ fn removed(datacenter: &str, is_requested: bool) -> Finding {
     );
     let found = "it was removed from the federation: its certificates are refused".to_owned();
     let verdict = if is_requested {
-        CheckResult::Fail
+        Severity::Failure
     } else {
-        CheckResult::Skip
+        Severity::Unknown
     };
-    Finding::new(verdict, "membership", datacenter, found, &advice)
+    Finding::new(Kind::Membership, verdict, datacenter, found).advises(advice)
 }
 
 /// Reports a datacenter that dials us with a certificate that we reject.
@@ -583,25 +501,20 @@ fn refused_caller(datacenter: &str, reason: &DialError) -> Finding {
         ..Address::default()
     };
     let found = format!("its gateway dials this one, and {}", reason.text);
-    Finding::new(
-        CheckResult::Fail,
-        "certificate",
-        datacenter,
-        found,
-        &address.advice("TCP", reason.fault),
-    )
+    Finding::new(Kind::Certificate, Severity::Failure, datacenter, found)
+        .advises(address.advice("TCP", reason.fault))
 }
 
 /// Reports a datacenter whose gateways have different servers: two clusters use its name.
 fn split(datacenter: &str, clusters: &str) -> Finding {
     let advice = "two clusters use one name, and requests reach either: stop the one that is not wanted, and have it join under another name";
     Finding::new(
-        CheckResult::Fail,
-        "name",
+        Kind::Name,
+        Severity::Failure,
         datacenter,
         format!("its gateways name different servers: {clusters}"),
-        advice,
     )
+    .advises(advice)
 }
 
 /// Evaluates a dial over UDP: its duration or error.
@@ -609,7 +522,7 @@ fn udp(address: &Address, dialled: &Result<Duration, DialError>) -> Finding {
     match dialled {
         Ok(rtt) => {
             let found = format!("a QUIC handshake in {} ms", rtt.as_millis());
-            Finding::new(CheckResult::Pass, "udp", &address.text, found, "")
+            Finding::new(Kind::Udp, Severity::Pass, &address.text, found)
         }
         Err(error)
             if address.dials_us
@@ -619,9 +532,9 @@ fn udp(address: &Address, dialled: &Result<Duration, DialError>) -> Finding {
                 ) =>
         {
             let found = format!("{error}; not needed while its gateway dials this one");
-            Finding::new(CheckResult::Skip, "udp", &address.text, found, "")
+            Finding::new(Kind::Udp, Severity::Unknown, &address.text, found)
         }
-        Err(error) if address.is_out_of_reach(error.fault) => address.skipped("udp", error),
+        Err(error) if address.is_out_of_reach(error.fault) => address.skipped(Kind::Udp, error),
         Err(error)
             if address.has_tcp
                 && !address.is_requested
@@ -629,23 +542,17 @@ fn udp(address: &Address, dialled: &Result<Duration, DialError>) -> Finding {
         {
             let found = format!("{error}; not needed while TCP passes");
             let advice = address.network_advice("UDP", error.fault);
-            Finding::new(CheckResult::Skip, "udp", &address.text, found, &advice)
+            Finding::new(Kind::Udp, Severity::Unknown, &address.text, found).advises(advice)
         }
         Err(error) => {
             let check = match error.fault {
-                fault if fault.concerns_certificate() => "certificate",
-                Fault::NameTaken => "name",
-                Fault::Removed => "membership",
-                _ => "udp",
+                fault if fault.concerns_certificate() => Kind::Certificate,
+                Fault::NameTaken => Kind::Name,
+                Fault::Removed => Kind::Membership,
+                _ => Kind::Udp,
             };
             let advice = address.advice("UDP", error.fault);
-            Finding::new(
-                CheckResult::Fail,
-                check,
-                &address.text,
-                error.to_string(),
-                &advice,
-            )
+            Finding::new(check, Severity::Failure, &address.text, error.to_string()).advises(advice)
         }
     }
 }
@@ -660,11 +567,10 @@ fn is_same(udp: Fault, tcp: Fault) -> bool {
 /// reported for UDP.
 fn tcp_refused(address: &Address) -> Finding {
     Finding::new(
-        CheckResult::Pass,
-        "tcp",
+        Kind::Tcp,
+        Severity::Pass,
         &address.text,
-        "connected; refused as over UDP".to_owned(),
-        "",
+        "connected; refused as over UDP",
     )
 }
 
@@ -673,7 +579,7 @@ fn tcp(address: &Address, dialled: &Result<Duration, DialError>, udp_passes: boo
     match dialled {
         Ok(rtt) => {
             let found = format!("connected, TLS done in {} ms", rtt.as_millis());
-            Finding::new(CheckResult::Pass, "tcp", &address.text, found, "")
+            Finding::new(Kind::Tcp, Severity::Pass, &address.text, found)
         }
         Err(error) => {
             let certificate = matches!(
@@ -682,23 +588,23 @@ fn tcp(address: &Address, dialled: &Result<Duration, DialError>, udp_passes: boo
             );
             if udp_passes && !certificate {
                 let found = format!("{error}; not needed while UDP passes");
-                return Finding::new(CheckResult::Skip, "tcp", &address.text, found, "");
+                return Finding::new(Kind::Tcp, Severity::Unknown, &address.text, found);
             }
             if address.is_out_of_reach(error.fault) {
-                return address.skipped("tcp", error);
+                return address.skipped(Kind::Tcp, error);
             }
             if address.has_tcp && !address.is_requested && !certificate {
                 let found = format!("{error}; not needed while its gateway dials this one");
-                return Finding::new(CheckResult::Skip, "tcp", &address.text, found, "");
+                return Finding::new(Kind::Tcp, Severity::Unknown, &address.text, found);
             }
             let advice = address.advice("TCP", error.fault);
             Finding::new(
-                CheckResult::Fail,
-                "tcp",
+                Kind::Tcp,
+                Severity::Failure,
                 &address.text,
                 error.to_string(),
-                &advice,
             )
+            .advises(advice)
         }
     }
 }
@@ -715,7 +621,7 @@ fn proxy(
     match dialled {
         Ok(rtt) => {
             let found = format!("through {proxy}, TLS done in {} ms", rtt.as_millis());
-            Finding::new(CheckResult::Pass, "proxy", &address.text, found, "")
+            Finding::new(Kind::Proxy, Severity::Pass, &address.text, found)
         }
         Err(error) => {
             let advice = match error.fault {
@@ -739,11 +645,11 @@ fn proxy(
             let is_of_proxy = matches!(error.fault, Fault::ProxyLogin | Fault::ProxyScheme);
             let needed = needed && (is_of_proxy || !address.is_optional() && !address.is_on_demand);
             let result = if needed {
-                CheckResult::Fail
+                Severity::Failure
             } else {
-                CheckResult::Skip
+                Severity::Unknown
             };
-            Finding::new(result, "proxy", &address.text, error.to_string(), &advice)
+            Finding::new(Kind::Proxy, result, &address.text, error.to_string()).advises(advice)
         }
     }
 }
@@ -751,21 +657,20 @@ fn proxy(
 fn mtu(address: &str, bytes: u16) -> Finding {
     if bytes >= MIN_MTU {
         return Finding::new(
-            CheckResult::Pass,
-            "mtu",
+            Kind::Mtu,
+            Severity::Pass,
             address,
             format!("packets of {bytes} bytes pass"),
-            "",
         );
     }
     let advice = "let packets of 1280 bytes pass on the way, or ICMP type 3 code 4";
     Finding::new(
-        CheckResult::Fail,
-        "mtu",
+        Kind::Mtu,
+        Severity::Failure,
         address,
         format!("only packets of {bytes} bytes pass"),
-        advice,
     )
+    .advises(advice)
 }
 
 #[cfg(test)]

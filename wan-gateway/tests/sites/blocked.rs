@@ -306,13 +306,13 @@ async fn either_end_can_turn_quic_off() {
         on(&one, "dc2", "tcp").await;
         answered(&two, "dc1").await;
         let found = one.gateway().doctor(None).await.unwrap();
-        let udp = found.iter().find(|it| it.check == "udp").unwrap();
+        let udp = found.iter().find(|it| it.name == "udp").unwrap();
         let reason = if at_hub {
             "no answer"
         } else {
             "gateway.transports"
         };
-        assert!(udp.found.contains(reason), "{udp:?}");
+        assert!(udp.summary.contains(reason), "{udp:?}");
     }
 }
 

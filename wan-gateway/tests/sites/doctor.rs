@@ -8,10 +8,11 @@ use causeway_certs::authority::Authority;
 use causeway_certs::certificates::{Issued, Kind, Subject};
 use causeway_certs::material::{Files, Material};
 use causeway_gateway::Proxy;
-use causeway_gateway::diagnostics::doctor::CheckResult;
 use causeway_gateway_testkit::rogue::{Rogue, both_transports};
 use causeway_gateway_testkit::support::*;
 use causeway_gateway_testkit::wan::Wan;
+use causeway_proto::findings::Kind;
+use causeway_proto::verdict::Severity;
 use causeway_util::clock::unix_ms;
 use prost::Message;
 use quinn::crypto::rustls::QuicServerConfig;
@@ -34,9 +35,11 @@ async fn advised(datacenter: &TestDatacenter, about: Option<&str>) -> Vec<String
         .doctor(about.map(str::to_owned))
         .await
         .unwrap();
-    let failed = found.into_iter().filter(|f| f.verdict == CheckResult::Fail);
+    let failed = found
+        .into_iter()
+        .filter(|f| f.severity() == Severity::Failure);
     failed
-        .map(|f| format!("{} {}: {} -> {}", f.check, f.subject, f.found, f.advice))
+        .map(|f| format!("{} {}: {} -> {}", f.name, f.subject, f.summary, f.advice))
         .collect()
 }
 
@@ -263,7 +266,7 @@ async fn a_proxy_that_wants_ntlm_is_named() {
     let found = b.gateway().doctor(None).await.unwrap();
     let mut named = found
         .iter()
-        .filter(|f| f.check == "proxy" && f.verdict == CheckResult::Fail);
+        .filter(|f| f.name == "proxy" && f.severity() == Severity::Failure);
     assert!(
         named.any(|f| f.advice.contains("speaks NTLM")),
         "{found:#?}"
@@ -291,13 +294,13 @@ async fn a_gateway_of_our_own_datacenter_among_the_peers_is_no_fault() {
     let about = |check: &str| {
         found
             .iter()
-            .find(|f| f.subject == at && f.check == check)
-            .map(|f| f.verdict)
+            .find(|f| f.subject == at && f.name == check)
+            .map(|f| f.severity())
     };
-    assert_eq!(about("udp"), Some(CheckResult::Pass), "{found:#?}");
+    assert_eq!(about("udp"), Some(Severity::Pass), "{found:#?}");
     // Over TCP the other end may close the connection before the gateway has read the answer.
     assert!(
-        matches!(about("tcp"), Some(CheckResult::Pass | CheckResult::Skip)),
+        matches!(about("tcp"), Some(Severity::Pass | Severity::Unknown)),
         "{found:#?}"
     );
 }

@@ -87,9 +87,14 @@ async fn two_datacenters_do_not_answer_to_one_name() {
     let found = second.gateway().doctor(None).await.unwrap();
     let mut named = found
         .iter()
-        .filter(|f| f.check == "name" && f.verdict.as_str() == "FAIL");
+        .filter(|f| f.name == "name" && f.severity().result() == "FAIL");
     let words = "give one of the two datacenters another name, or stop it";
-    assert!(named.any(|f| f.found.ends_with("answers to the name dc2 there") && f.advice.contains(words)), "{found:?}");
+    assert!(
+        named
+            .any(|f| f.summary.ends_with("answers to the name dc2 there")
+                && f.advice.contains(words)),
+        "{found:?}"
+    );
 
     // The first cluster stays linked.
     eventually("the first is linked", || first.path("dc1") == "quic").await;

@@ -9,12 +9,13 @@ use std::time::{Duration, Instant, SystemTime};
 use causeway_certs::authority::Authority;
 use causeway_certs::certificates::{Kind, Subject};
 use causeway_certs::material::{Files, Material};
-use causeway_gateway::diagnostics::doctor::CheckResult;
 use causeway_gateway::federation::membership::{Readmission, RemoveError};
 use causeway_gateway::{Dependencies, Extras, Gateway, SharedState};
 use causeway_gateway_testkit::support::*;
 use causeway_proto::federation::v1::{GatewayState, GatewayStatus};
+use causeway_proto::findings::Kind;
 use causeway_proto::member::Members;
+use causeway_proto::verdict::Severity;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -606,22 +607,22 @@ async fn both_ends_say_what_is_in_the_way() {
         assert!(
             there
                 .iter()
-                .any(|f| f.check == "certificate" && f.verdict == CheckResult::Pass),
+                .any(|f| f.name == "certificate" && f.severity() == Severity::Pass),
             "{found:#?}"
         );
         assert!(
-            !found.iter().any(|f| f.verdict == CheckResult::Fail),
+            !found.iter().any(|f| f.severity() == Severity::Failure),
             "{found:#?}"
         );
         let udp = found
             .iter()
-            .find(|f| f.check == "udp" && f.verdict == CheckResult::Pass)
+            .find(|f| f.name == "udp" && f.severity() == Severity::Pass)
             .unwrap();
         assert_eq!(udp.at, "b", "only b can dial");
         assert!(
             found
                 .iter()
-                .any(|f| f.check == "tcp" && f.verdict == CheckResult::Pass && f.at == "b"),
+                .any(|f| f.name == "tcp" && f.severity() == Severity::Pass && f.at == "b"),
             "{found:#?}"
         );
     }
@@ -633,20 +634,20 @@ async fn both_ends_say_what_is_in_the_way() {
     let found = b.gateway().doctor(Some("a".to_owned())).await.unwrap();
     let failed: Vec<_> = found
         .iter()
-        .filter(|f| f.verdict == CheckResult::Fail)
+        .filter(|f| f.severity() == Severity::Failure)
         .collect();
     let at = a_addr.to_string();
     let advice = "no gateway listens there: start it in a";
     assert!(
         failed
             .iter()
-            .any(|f| f.check == "udp" && f.subject == at && f.advice.contains(advice)),
+            .any(|f| f.name == "udp" && f.subject == at && f.advice.contains(advice)),
         "{found:#?}"
     );
     assert!(
         found
             .iter()
-            .any(|f| f.at == "a" && f.verdict == CheckResult::Skip && f.check == "far end"),
+            .any(|f| f.at == "a" && f.severity() == Severity::Unknown && f.name == "far end"),
         "{found:#?}"
     );
 }
@@ -674,7 +675,7 @@ async fn the_doctor_says_who_was_removed_at_both_ends() {
             let found = gateway.doctor(Some(other.to_owned())).await.unwrap();
             let mut removed = found
                 .iter()
-                .filter(|f| f.check == "membership" && f.verdict == CheckResult::Fail);
+                .filter(|f| f.name == "membership" && f.severity() == Severity::Failure);
             if removed.any(|f| f.advice.contains(words)) {
                 break;
             }
@@ -710,7 +711,7 @@ async fn readmitted(is_dialled: bool) {
     becomes("a", &a.gateway, "c", None).await;
     let found = a.gateway.doctor(None).await.unwrap();
     assert!(
-        !found.iter().any(|f| f.verdict == CheckResult::Fail),
+        !found.iter().any(|f| f.severity() == Severity::Failure),
         "a removal is no fault: {found:#?}"
     );
 
@@ -735,10 +736,10 @@ async fn readmitted(is_dialled: bool) {
                 .unwrap_or_default();
             let mut failed = found
                 .iter()
-                .filter(|f| f.check == "certificate" && f.verdict == CheckResult::Fail);
+                .filter(|f| f.name == "certificate" && f.severity() == Severity::Failure);
             let words = "`causeway federation token create -renew -datacenter c`";
             if failed
-                .any(|f| f.found.contains("before c was readmitted") && f.advice.contains(words))
+                .any(|f| f.summary.contains("before c was readmitted") && f.advice.contains(words))
             {
                 assert!(
                     !found.iter().any(|f| f.advice.contains("clock")),
@@ -747,7 +748,7 @@ async fn readmitted(is_dialled: bool) {
                 assert_eq!(
                     found
                         .iter()
-                        .filter(|f| f.found.contains("readmitted"))
+                        .filter(|f| f.summary.contains("readmitted"))
                         .count(),
                     1,
                     "{found:#?}"

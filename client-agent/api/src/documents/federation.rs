@@ -289,9 +289,9 @@ impl From<Option<LinkTraffic>> for Traffic {
 }
 
 /// The result of one check: an entry of `/v1/federation/doctor`.
-#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Finding {
+pub struct DoctorRow {
     /// The datacenter that ran the check.
     pub at: String,
     /// `PASS`, `NOTE`, `WARN`, `FAIL` or `SKIP`.
@@ -304,4 +304,17 @@ pub struct Finding {
     pub found: String,
     /// What to do; empty if nothing needs to be done.
     pub advice: String,
+}
+
+impl From<causeway_proto::verdict::Finding> for DoctorRow {
+    fn from(finding: causeway_proto::verdict::Finding) -> Self {
+        Self {
+            verdict: finding.severity().result().to_owned(),
+            at: finding.at,
+            check: finding.name,
+            subject: finding.subject,
+            found: finding.summary,
+            advice: finding.advice,
+        }
+    }
 }

@@ -22,6 +22,7 @@ use causeway_proto::federation::DirectoryReply;
 use causeway_proto::in_process::InProcess;
 use causeway_proto::member::Members;
 use causeway_proto::rejection::Reason;
+use causeway_proto::verdict::Finding;
 use causeway_tunnel::Tunnel;
 use futures::future::BoxFuture;
 use http::HeaderValue;
@@ -203,24 +204,6 @@ pub struct ReadmissionResult {
     pub everywhere: bool,
     /// Certificates issued before this time (Unix seconds) are refused; `None`: all are accepted.
     pub issued_after: Option<u64>,
-}
-
-/// Result of one check of `doctor`, with advice.
-#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Finding {
-    /// The datacenter that ran the check.
-    pub at: String,
-    /// `PASS`, `NOTE`, `WARN`, `FAIL` or `SKIP`.
-    pub verdict: &'static str,
-    /// What was checked: `names`, `udp`, `tcp`, `proxy`, `mtu`, `certificate`, `clock`.
-    pub check: String,
-    /// The datacenter or address that was checked.
-    pub subject: String,
-    /// What was found.
-    pub found: String,
-    /// What to do; empty: nothing.
-    pub advice: String,
 }
 
 /// The gateway of this process.

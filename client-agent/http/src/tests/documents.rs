@@ -4,12 +4,10 @@ use std::collections::BTreeMap;
 
 use causeway_api::documents::agent::{AgentSelf, FiredEvent, Member};
 use causeway_api::documents::catalog::Check;
-use causeway_api::documents::federation;
 use causeway_proto::member::{MemberStatus, tag};
 use serde::de::DeserializeOwned;
 
 use super::Agent;
-use crate::call::backend::Finding;
 
 async fn read<T: DeserializeOwned>(agent: &Agent, method: &str, path: &str) -> T {
     serde_json::from_value(agent.request(method, path, "").await.json()).unwrap()
@@ -49,31 +47,4 @@ async fn checks_of_the_agent_are_read_back() {
         .await;
     let checks: BTreeMap<String, Check> = read(&agent, "GET", "/v1/agent/checks").await;
     assert_eq!(checks["disk"].check_id, "disk");
-}
-
-#[test]
-fn findings_are_read_back() {
-    let [at, check, subject, found, advice] =
-        ["dc1", "udp", "dc2", "no reply", "open the port"].map(str::to_owned);
-    let expected = federation::Finding {
-        at: at.clone(),
-        verdict: "FAIL".to_owned(),
-        check: check.clone(),
-        subject: subject.clone(),
-        found: found.clone(),
-        advice: advice.clone(),
-    };
-    let written = serde_json::to_value(Finding {
-        at,
-        verdict: "FAIL",
-        check,
-        subject,
-        found,
-        advice,
-    })
-    .unwrap();
-    assert_eq!(
-        serde_json::from_value::<federation::Finding>(written).unwrap(),
-        expected
-    );
 }

@@ -11,8 +11,8 @@ use std::time::Duration;
 use causeway_api::decode;
 use causeway_api::decode::Fields;
 use causeway_api::documents::federation::{
-    CandidatePath, CatalogSummary, DatacenterStatus, Gateway, JoinToken, MembershipChange, Peering,
-    PeeringRemote,
+    CandidatePath, CatalogSummary, DatacenterStatus, DoctorRow, Gateway, JoinToken,
+    MembershipChange, Peering, PeeringRemote,
 };
 use causeway_api::render::Seq;
 use causeway_proto::access::Secret;
@@ -22,12 +22,14 @@ use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{
     Candidate, DirectoryReply, DirectoryRequest, ExamineRequest, GatewayState, GatewayStatus,
 };
+use causeway_proto::findings::Kind;
 use causeway_proto::meta::{Consistency, Meta};
+use causeway_proto::verdict::{Finding, Severity};
 use causeway_util::{duration, uuid};
 use http::Method;
 use serde_json::Value;
 
-use crate::call::backend::{FederationBackend, Finding, TokenPurpose, TokenRequest};
+use crate::call::backend::{FederationBackend, TokenPurpose, TokenRequest};
 use crate::call::{Call, call_once};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
@@ -301,11 +303,11 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
         Box::pin(findings::of(call, own, selected.as_deref())),
         Box::pin(federation)
     );
-    let is_explained = here.iter().any(|it| match it.check.as_str() {
+    let is_explained = here.iter().any(|it| match it.kind() {
         // The servers would have forwarded the request to a gateway.
-        "servers" | "gateways" => call.ctx.federation.is_none(),
+        Some(Kind::Servers | Kind::Gateways) => call.ctx.federation.is_none(),
         // The gateway no longer has an address of the selected datacenter.
-        "link" => selected.is_some(),
+        Some(Kind::Link) => selected.is_some(),
         _ => false,
     });
     let mut findings = match looked {
@@ -317,22 +319,21 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
     // The verdict covers the certificates of servers and gateways only.
     let is_found = findings
         .iter()
-        .any(|it| it.check == "certificate" && it.subject == call.ctx.info.node_name);
+        .any(|it| it.is(Kind::Certificate) && it.subject == call.ctx.info.node_name);
     let notice = call.ctx.notice.load_full();
     if let Some(notice) = notice.as_ref().and_then(|notice| notice.to_str().ok())
         && !is_found
     {
-        findings.push(Finding {
-            at: call.ctx.info.datacenter.clone(),
-            verdict: "FAIL",
-            check: "certificate".to_owned(),
-            subject: call.ctx.info.node_name.clone(),
-            found: "this node needs an operator".to_owned(),
-            advice: notice.to_owned(),
-        });
+        let finding = Finding::new(
+            Kind::Certificate,
+            Severity::Failure,
+            &call.ctx.info.node_name,
+            "this node needs an operator",
+        );
+        findings.push(finding.advises(notice).found_at(own));
     }
 
-    call.json(&Seq(findings.iter()))
+    call.json(&Vec::from_iter(findings.into_iter().map(DoctorRow::from)))
 }
 
 /// Has a gateway of this datacenter run its checks.
@@ -350,19 +351,7 @@ async fn examine(call: &Call<'_>, datacenter: String) -> Result<Vec<Finding>, Fa
     if !reply.unknown.is_empty() {
         return Err(Failure::not_found(reply.unknown));
     }
-    let to_document = |f: causeway_proto::federation::Finding| Finding {
-        at: f.at,
-        verdict: match f.result.as_str() {
-            "PASS" => "PASS",
-            "FAIL" => "FAIL",
-            _ => "SKIP",
-        },
-        check: f.check,
-        subject: f.subject,
-        found: f.found,
-        advice: f.advice,
-    };
-    Ok(reply.findings.into_iter().map(to_document).collect())
+    Ok(reply.findings.into_iter().map(Finding::from).collect())
 }
 
 fn peer(status: &GatewayStatus) -> Option<Peering> {

@@ -14,7 +14,7 @@ use causeway_api::config_entry::config_entry;
 use causeway_api::documents::acl::PrimaryStatus;
 use causeway_api::documents::catalog::{ServiceHealth, ServiceTally};
 use causeway_api::documents::exports::Exports;
-use causeway_api::documents::federation::{DatacenterStatus, Finding};
+use causeway_api::documents::federation::{DatacenterStatus, DoctorRow};
 use causeway_api::documents::operator;
 use causeway_proto::config::Drain;
 use causeway_proto::imports::matches_any;
@@ -197,8 +197,9 @@ fn roles(api: &Api, lost: &str) -> Vec<String> {
     let primary = api.read::<PrimaryStatus>("/v1/federation/primary");
     let is_primary =
         primary.map(|status| status.datacenters.iter().any(|view| view.primary == lost));
-    let findings = api.read::<Vec<Finding>>("/v1/federation/doctor/");
-    let is_holder = |finding: &Finding| finding.check == "single-ca-key" && finding.subject == lost;
+    let findings = api.read::<Vec<DoctorRow>>("/v1/federation/doctor/");
+    let is_holder =
+        |finding: &DoctorRow| finding.check == "single-ca-key" && finding.subject == lost;
     let has_key = findings.map(|findings| findings.iter().any(is_holder));
 
     let roles = [

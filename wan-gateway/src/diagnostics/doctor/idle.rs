@@ -1,8 +1,10 @@
 //! Checks that are skipped for a datacenter to which links are opened on demand.
 
 use causeway_proto::federation::v1::{GatewayState, GatewayStatus, LinkStatus};
+use causeway_proto::findings::Kind;
+use causeway_proto::verdict::{Finding, Severity};
 
-use super::{CheckResult, Finding, has_link};
+use super::has_link;
 use crate::link::{FederationSize, State};
 use crate::transport::TransportKind;
 
@@ -26,11 +28,10 @@ pub(super) fn not_compared(status: &GatewayStatus) -> Option<Finding> {
     let found = "no link is open: not checked whether two clusters use its name, or whether one of its gateways was retired";
     is_skipped.then(|| {
         Finding::new(
-            CheckResult::Skip,
-            "name",
+            Kind::Name,
+            Severity::Unknown,
             &record.datacenter,
             found.to_owned(),
-            "",
         )
     })
 }
@@ -53,15 +54,15 @@ mod tests {
             state: GatewayState::Linked.into(),
             ..GatewayStatus::default()
         };
-        assert_eq!(not_compared(&idle).unwrap().verdict, CheckResult::Skip);
-        for (size, expected) in [(20, CheckResult::Fail), (21, CheckResult::Skip)] {
+        assert_eq!(not_compared(&idle).unwrap().severity(), Severity::Unknown);
+        for (size, expected) in [(20, Severity::Failure), (21, Severity::Unknown)] {
             let address = Address {
                 is_on_demand: is_on_demand(&idle, &vec![idle.clone(); size]),
                 ..Address::default()
             };
             let silent = Err(DialError::new(Fault::Silent, "why"));
-            assert_eq!(udp(&address, &silent).verdict, expected);
-            assert_eq!(tcp(&address, &silent, false).verdict, expected);
+            assert_eq!(udp(&address, &silent).severity(), expected);
+            assert_eq!(tcp(&address, &silent, false).severity(), expected);
         }
     }
 }

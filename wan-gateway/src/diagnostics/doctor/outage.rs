@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use causeway_proto::federation::v1::{GatewayState, PathChange};
+use causeway_proto::verdict::Finding;
 use causeway_util::time;
 
-use super::Finding;
 use crate::transport::happy_eyeballs::is_private;
 
 /// After a cut, the gateway briefly switches to standby links that are just as dead. The last
@@ -77,7 +77,7 @@ impl Outage {
             path = format!("{path} with {}", addresses.join(" or "));
         }
         let since = time::format((self.since_ms / 1000).saturating_mul(1_000_000_000));
-        finding.found += &format!("; the last working path was {path}, down since {since}");
+        finding.summary += &format!("; the last working path was {path}, down since {since}");
         if let Some(relay) = self.relay().filter(|relay| !linked.contains(*relay)) {
             finding.advice =
                 format!("restore the link to {relay} first, because {relay} relayed this link");

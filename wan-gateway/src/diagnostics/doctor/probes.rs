@@ -13,12 +13,14 @@ use std::time::{Duration, SystemTime};
 
 use causeway_certs::material::Material;
 use causeway_proto::federation::v1::{GatewayState, GatewayStatus, PathChange};
+use causeway_proto::findings::Kind;
+use causeway_proto::verdict::{Finding, Severity};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
 use super::outage::Outage;
-use super::{Address, CheckResult, DialResult, Finding, UnknownDatacenter, idle};
+use super::{Address, DialResult, UnknownDatacenter, idle};
 use crate::config::Config;
 use crate::directory::Anomalies;
 use crate::link::State;
@@ -133,7 +135,7 @@ impl Doctor {
             }
             if addresses.len() == before {
                 let text = "no advertised address (outbound only)".to_owned();
-                found.push(Finding::new(CheckResult::Skip, "udp", dc, text, ""));
+                found.push(Finding::new(Kind::Udp, Severity::Unknown, dc, text));
             }
         }
 
@@ -179,8 +181,8 @@ impl Doctor {
             let Some(gateway) = gateway else { continue };
             found
                 .iter_mut()
-                .filter(|finding| finding.check != super::REQUEST)
-                .for_each(|finding| finding.found.push_str(&format!(" (for {gateway})")));
+                .filter(|finding| !finding.is(Kind::Request))
+                .for_each(|finding| finding.summary.push_str(&format!(" (for {gateway})")));
         }
 
         // General findings come first.
@@ -228,7 +230,7 @@ impl Doctor {
                 address.text
             );
             let advice = "check one datacenter at a time: causeway federation doctor DATACENTER";
-            Finding::new(CheckResult::Skip, "udp", subject, text, advice)
+            Finding::new(Kind::Udp, Severity::Unknown, subject, text).advises(advice)
         }));
         found.extend(omitted.finding());
         for finding in &mut found {
@@ -247,7 +249,7 @@ impl Doctor {
     ) -> Vec<Finding> {
         let mut ranked = Vec::new();
         for mut finding in findings {
-            let has_failed = finding.verdict == CheckResult::Fail;
+            let has_failed = finding.severity() == Severity::Failure;
             let outage = Outage::find(history, &finding.subject).filter(|_| has_failed);
             if let Some(outage) = &outage {
                 let addresses = self.peer_addresses.get(&finding.subject);

@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 
 use causeway_proto::federation::v1::{GatewayState, GatewayStatus};
+use causeway_proto::findings::Kind;
+use causeway_proto::verdict::{Finding, Severity};
 
-use super::{CheckResult, Finding, has_link};
+use super::has_link;
 
 /// More datacenters would take minutes, and bury the failures under thousands of lines.
 const MAX_DATACENTERS: usize = 32;
@@ -54,13 +56,7 @@ impl Omitted {
         );
         let subject = format!("{} more", self.names.len());
         let advice = format!("check one by name: causeway federation doctor {example}");
-        Some(Finding::new(
-            CheckResult::Skip,
-            "datacenters",
-            &subject,
-            found,
-            &advice,
-        ))
+        Some(Finding::new(Kind::Datacenters, Severity::Unknown, &subject, found).advises(advice))
     }
 }
 
@@ -90,7 +86,7 @@ mod tests {
         assert!(omitted.contains("dc0") && !omitted.contains("dc960"));
         let finding = omitted.finding().unwrap();
         assert_eq!(finding.subject, "968 more");
-        assert!(finding.found.ends_with("among the rest: 8"));
+        assert!(finding.summary.ends_with("among the rest: 8"));
         assert!(Omitted::of(&all, Some("dc0")).finding().is_none());
         assert!(Omitted::of(&all[..32], None).finding().is_none());
     }

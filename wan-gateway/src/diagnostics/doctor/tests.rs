@@ -34,14 +34,14 @@ fn an_old_peer_and_an_address_of_our_own_are_told_from_a_firewall_and_a_stopped_
 
 #[test]
 fn verdicts() {
-    use CheckResult::{Fail, Pass, Skip};
-    assert_eq!(clock("dc2", None).verdict, Skip);
-    assert_eq!(clock("dc2", Some(-1500)).verdict, Pass);
-    assert_eq!(clock("dc2", Some(-600_000)).verdict, Fail);
+    use Severity::{Failure as Fail, Pass, Unknown as Skip};
+    assert_eq!(clock("dc2", None).severity(), Skip);
+    assert_eq!(clock("dc2", Some(-1500)).severity(), Pass);
+    assert_eq!(clock("dc2", Some(-600_000)).severity(), Fail);
     let names = ["gateway.dc1.consul".to_owned()];
     let day = Duration::from_secs(86_400);
     assert_eq!(
-        certificate("dc1", &names, "gateway.dc1.consul", Some(day * 300), None).verdict,
+        certificate("dc1", &names, "gateway.dc1.consul", Some(day * 300), None).severity(),
         Pass
     );
     assert_eq!(
@@ -56,11 +56,11 @@ fn verdicts() {
         "issue one"
     );
     assert_eq!(
-        certificate("dc1", &names, "gateway.dc1.consul", None, None).verdict,
+        certificate("dc1", &names, "gateway.dc1.consul", None, None).severity(),
         Fail
     );
     assert_eq!(
-        certificate("dc1", &names, "gateway.dc2.consul", Some(day * 300), None).verdict,
+        certificate("dc1", &names, "gateway.dc2.consul", Some(day * 300), None).severity(),
         Fail
     );
     let at = |text: &str| Address {
@@ -69,8 +69,8 @@ fn verdicts() {
         ..Address::default()
     };
     let failed = |fault| Err(DialError::new(fault, "why"));
-    assert_eq!(udp(&at("a:1"), &Ok(day)).verdict, Pass);
-    assert_eq!(udp(&at("a:1"), &failed(Fault::Silent)).check, "udp");
+    assert_eq!(udp(&at("a:1"), &Ok(day)).severity(), Pass);
+    assert_eq!(udp(&at("a:1"), &failed(Fault::Silent)).name, "udp");
     let far = Address {
         from: "10.1.0.2".into(),
         ..at("198.51.100.2:443")
@@ -81,18 +81,21 @@ fn verdicts() {
         "{advice_text}"
     );
     assert_eq!(
-        udp(&at("a:1"), &failed(Fault::Certificate)).check,
+        udp(&at("a:1"), &failed(Fault::Certificate)).name,
         "certificate"
     );
-    assert_eq!(tcp(&at("a:1"), &failed(Fault::Refused), true).verdict, Skip);
     assert_eq!(
-        tcp(&at("a:1"), &failed(Fault::Refused), false).verdict,
+        tcp(&at("a:1"), &failed(Fault::Refused), true).severity(),
+        Skip
+    );
+    assert_eq!(
+        tcp(&at("a:1"), &failed(Fault::Refused), false).severity(),
         Fail
     );
-    assert_eq!(tcp(&at("a:1"), &Ok(day), false).verdict, Pass);
+    assert_eq!(tcp(&at("a:1"), &Ok(day), false).severity(), Pass);
     let opened = tcp(&at("a:1"), &failed(Fault::Authority), true);
     assert!(
-        opened.verdict == Fail && opened.advice.contains("exempt this address"),
+        opened.severity() == Fail && opened.advice.contains("exempt this address"),
         "{opened:?}"
     );
     assert!(
@@ -106,11 +109,11 @@ fn verdicts() {
             .contains("NTLM")
     );
     assert_eq!(
-        proxy(&at("a:1"), "p:1", &failed(Fault::Refused), false).verdict,
+        proxy(&at("a:1"), "p:1", &failed(Fault::Refused), false).severity(),
         Skip
     );
     assert_eq!(
-        (mtu("a:1", 1200).verdict, mtu("a:1", 1199).verdict),
+        (mtu("a:1", 1200).severity(), mtu("a:1", 1199).severity()),
         (Pass, Fail)
     );
     // Each failure includes advice.
@@ -119,7 +122,7 @@ fn verdicts() {
         udp(&at("a"), &failed(Fault::Other)),
         mtu("a", 0),
     ] {
-        assert!(finding.verdict == Fail && !finding.advice.is_empty());
+        assert!(finding.severity() == Fail && !finding.advice.is_empty());
     }
 }
 
@@ -182,8 +185,8 @@ fn two_authorities_are_distinguished_from_inspection() {
 #[test]
 fn an_intended_removal_is_no_fault_unless_it_is_asked_for() {
     assert_eq!(
-        [removed("dc3", false), removed("dc3", true)].map(|f| f.verdict),
-        [CheckResult::Skip, CheckResult::Fail]
+        [removed("dc3", false), removed("dc3", true)].map(|f| f.severity()),
+        [Severity::Unknown, Severity::Failure]
     );
 }
 
@@ -239,16 +242,16 @@ fn a_silent_address_is_not_always_the_firewall() {
     };
     let over_tcp = Err(DialError::new(Fault::NoRoute, "no route"));
     let verdicts = |address: &Address| {
-        [udp(address, &no_route), tcp(address, &over_tcp, false)].map(|f| f.verdict)
+        [udp(address, &no_route), tcp(address, &over_tcp, false)].map(|f| f.severity())
     };
-    assert_eq!(verdicts(&optional), [CheckResult::Skip; 2]);
-    assert_eq!(verdicts(&elsewhere), [CheckResult::Fail; 2]);
+    assert_eq!(verdicts(&optional), [Severity::Unknown; 2]);
+    assert_eq!(verdicts(&elsewhere), [Severity::Failure; 2]);
     assert_eq!(
         verdicts(&Address {
             is_linked: false,
             ..optional
         }),
-        [CheckResult::Fail; 2]
+        [Severity::Failure; 2]
     );
     // An address that was linked is correct.
     let proven = Address {
@@ -318,7 +321,7 @@ fn a_silent_address_is_not_always_the_firewall() {
     }
     // So does a link to another datacenter.
     assert_eq!(uplink(&dark, &BTreeSet::from(["dc3".to_owned()])), None);
-    assert!(split("dc2", "g1 (s1), g2 (s9)").found.contains("g2 (s9)"));
+    assert!(split("dc2", "g1 (s1), g2 (s9)").summary.contains("g2 (s9)"));
 }
 
 /// Most datacenters are behind firewalls that block incoming packets.
@@ -349,10 +352,10 @@ fn a_gateway_that_dials_us_need_not_be_reachable() {
         dials_us: true,
         ..Address::default()
     };
-    let judge = |fault| udp(&address, &Err(DialError::new(fault, "why"))).verdict;
+    let judge = |fault| udp(&address, &Err(DialError::new(fault, "why"))).severity();
     assert_eq!(
         [judge(Fault::Silent), judge(Fault::Removed)],
-        [CheckResult::Skip, CheckResult::Fail]
+        [Severity::Unknown, Severity::Failure]
     );
 }
 
@@ -387,8 +390,8 @@ fn a_datacenter_without_a_link_never_passes() {
             let found = link("dc1", status, &results, linked).unwrap();
             format!(
                 "{} {} -> {}",
-                found.verdict.as_str(),
-                found.found,
+                found.severity().result(),
+                found.summary,
                 found.advice
             )
         };

@@ -1,6 +1,8 @@
 //! Encodes findings for another datacenter.
 
-use super::{CheckResult, Finding};
+use causeway_proto::findings::Kind;
+use causeway_proto::verdict::{Finding, Severity};
+
 use crate::link::connection::message::{Report, ReportedFinding};
 
 /// Most findings in a report.
@@ -8,7 +10,13 @@ const MAX_FINDINGS: usize = 256;
 /// Longest text in a report, in characters.
 const MAX_TEXT_CHARS: usize = 300;
 /// Checks whose results are sent to another datacenter.
-const REPORTED_CHECKS: [&str; 5] = ["udp", "tcp", "mtu", "certificate", "clock"];
+const REPORTED_CHECKS: [Kind; 5] = [
+    Kind::Udp,
+    Kind::Tcp,
+    Kind::Mtu,
+    Kind::Certificate,
+    Kind::Clock,
+];
 
 /// The other gateway refused to run the checks, for this reason.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -27,14 +35,14 @@ impl Report {
     /// Includes results only: details might reveal our own network.
     pub(crate) fn of(nonce: u64, found: Vec<Finding>) -> Self {
         let to_wire = |f: Finding| ReportedFinding {
-            verdict: f.verdict.as_str().to_owned(),
-            check: f.check.to_owned(),
+            verdict: f.severity().result().to_owned(),
+            check: f.name,
             subject: f.subject,
             ..ReportedFinding::default()
         };
         let findings = found
             .into_iter()
-            .filter(|f| REPORTED_CHECKS.contains(&f.check))
+            .filter(|f| REPORTED_CHECKS.iter().any(|kind| f.is(*kind)))
             .take(MAX_FINDINGS)
             .map(to_wire);
         Self {
@@ -59,22 +67,17 @@ impl Report {
         }
 
         let to_finding = |t: ReportedFinding| {
-            let verdict = [CheckResult::Pass, CheckResult::Fail, CheckResult::Skip]
-                .into_iter()
-                .find(|v| v.as_str() == t.verdict)?;
-            let check = super::CHECKS.into_iter().find(|c| *c == t.check)?;
+            let verdict = Severity::of_result(&t.verdict)?;
+            let kind = Kind::named(&t.check)?;
             let mut advice = sanitize(&t.advice);
-            if verdict == CheckResult::Fail && advice.is_empty() {
+            if verdict == Severity::Failure && advice.is_empty() {
                 advice = format!("`causeway federation doctor` in {at} says why");
             }
-            Some(Finding {
-                at: at.to_owned(),
-                verdict,
-                check,
-                subject: sanitize(&t.subject),
-                found: sanitize(&t.found),
-                advice,
-            })
+            Some(
+                Finding::new(kind, verdict, &sanitize(&t.subject), sanitize(&t.found))
+                    .advises(advice)
+                    .found_at(at),
+            )
         };
         Ok(self
             .findings
@@ -94,25 +97,24 @@ mod tests {
     #[test]
     fn a_report_holds_results_and_no_details() {
         let finding = Finding::new(
-            CheckResult::Fail,
-            "udp",
+            Kind::Udp,
+            Severity::Failure,
             "a:1",
-            "10.0.0.7: connection refused".to_owned(),
-            "ask them",
-        );
+            "10.0.0.7: connection refused",
+        )
+        .advises("ask them");
         let own = Finding::new(
-            CheckResult::Pass,
-            "proxy",
+            Kind::Proxy,
+            Severity::Pass,
             "proxy.internal:3128",
-            "connected".to_owned(),
-            "",
+            "connected",
         );
         let report = Report::of(7, vec![finding.clone(), own]);
         let mut report = Report::decode(report.encode_to_vec().as_slice()).unwrap();
         let advice = "`causeway federation doctor` in dc2 says why".to_owned();
         let received = Finding {
             at: "dc2".into(),
-            found: String::new(),
+            summary: String::new(),
             advice,
             ..finding
         };
@@ -143,7 +145,7 @@ mod tests {
         .findings("dc2")
         .unwrap();
         assert!(
-            found[0].found.starts_with("[2Jx") && found[0].found.len() == MAX_TEXT_CHARS,
+            found[0].summary.starts_with("[2Jx") && found[0].summary.len() == MAX_TEXT_CHARS,
             "{found:?}"
         );
     }

@@ -14,18 +14,20 @@ use arc_swap::ArcSwap;
 use causeway_certs::material::Material;
 use causeway_proto::federation::v1::directory_server::Directory;
 use causeway_proto::federation::v1::{
-    self as wire, DirectoryReply, DirectoryRequest, ExamineReply, ExamineRequest, GatewayState,
-    GatewayStatus, RenewReply, RenewRequest,
+    DirectoryReply, DirectoryRequest, ExamineReply, ExamineRequest, GatewayState, GatewayStatus,
+    RenewReply, RenewRequest,
 };
+use causeway_proto::findings::Kind;
 use causeway_proto::meta::{Meta, ResponseMeta};
 use causeway_proto::rejection::Reason;
+use causeway_proto::verdict::{Finding, Severity};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tonic::{Request, Response, Status};
 
 use crate::config::Config;
 use crate::diagnostics::doctor::probes::Doctor;
 use crate::diagnostics::doctor::scope::Omitted;
-use crate::diagnostics::doctor::{CheckResult, Finding, UnknownDatacenter, has_link};
+use crate::diagnostics::doctor::{UnknownDatacenter, has_link};
 use crate::diagnostics::history::History;
 use crate::directory::{self, Anomalies};
 use crate::federation::membership::persistence::RemovedDatacenters;
@@ -160,14 +162,11 @@ impl Examiner {
         };
 
         let advice = format!("in {datacenter}: causeway federation doctor {own}");
-        vec![Finding {
-            at: datacenter.to_owned(),
-            verdict: CheckResult::Skip,
-            check: "far end",
-            subject: own.clone(),
-            found: reason,
-            advice,
-        }]
+        vec![
+            Finding::new(Kind::FarEnd, Severity::Unknown, own, reason)
+                .advises(advice)
+                .found_at(datacenter),
+        ]
     }
 }
 
@@ -242,19 +241,10 @@ impl Directory for DirectoryService {
         };
 
         let datacenter = Some(request.into_inner().datacenter).filter(|name| !name.is_empty());
-        let to_wire = |f: Finding| wire::Finding {
-            at: f.at,
-            result: f.verdict.as_str().to_owned(),
-            check: f.check.to_owned(),
-            subject: f.subject,
-            found: f.found,
-            advice: f.advice,
-        };
-
         Ok(Response::new(
             match Box::pin(self.examiner.examine(datacenter)).await {
                 Ok(found) => ExamineReply {
-                    findings: found.into_iter().map(to_wire).collect(),
+                    findings: found.into_iter().map(Into::into).collect(),
                     unknown: String::new(),
                 },
                 Err(unknown) => ExamineReply {

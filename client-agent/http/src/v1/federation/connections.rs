@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use causeway_proto::findings::Kind;
+use causeway_proto::verdict::{Finding, Severity};
 use causeway_tunnel::NameStatus;
-
-use crate::call::backend::Finding;
 
 /// One finding for each datacenter that programs of this machine connect to, or only for the one in
 /// `selected`.
@@ -19,13 +19,10 @@ pub(super) fn findings(own: &str, listed: &[NameStatus], selected: Option<&str>)
             .push(status);
     }
 
-    let finding = |verdict, subject: &str, found, advice: &str| Finding {
-        at: own.to_owned(),
-        verdict,
-        check: "connections".to_owned(),
-        subject: subject.to_owned(),
-        found,
-        advice: advice.to_owned(),
+    let finding = |severity, subject: &str, found: String, advice: &str| {
+        Finding::new(Kind::Connections, severity, subject, found)
+            .advises(advice)
+            .found_at(own)
     };
 
     let mut findings = Vec::new();
@@ -41,14 +38,14 @@ pub(super) fn findings(own: &str, listed: &[NameStatus], selected: Option<&str>)
                 "programs of this machine use {} names of it, with {open} connections now",
                 statuses.len()
             );
-            finding("PASS", datacenter, found, "")
+            finding(Severity::Pass, datacenter, found, "")
         } else {
             let has_failed_port = statuses.iter().flat_map(|status| &status.failed).any(|(port, _)| *port > 0);
             let advice = match has_failed_port {
                 true => "run `causeway reach enable` as root, which needs no listener for each address",
                 false => "DNS answers SERVFAIL for these names; `causeway resolve NAME` shows the details",
             };
-            finding("FAIL", datacenter, failed.join("; "), advice)
+            finding(Severity::Failure, datacenter, failed.join("; "), advice)
         });
     }
     findings
@@ -56,14 +53,18 @@ pub(super) fn findings(own: &str, listed: &[NameStatus], selected: Option<&str>)
 
 /// The finding for a service of this machine whose connections the firewall rule takes.
 pub(super) fn captured(own: &str, address: std::net::SocketAddrV4) -> Finding {
-    Finding {
-        at: own.to_owned(),
-        verdict: "FAIL",
-        check: "connections".to_owned(),
-        subject: address.to_string(),
-        found: "the firewall rule for virtual addresses takes the connections of the service that is registered there".to_owned(),
-        advice: format!("run `causeway reach enable -except {}` as root", address.ip()),
-    }
+    let found = "the firewall rule for virtual addresses takes the connections of the service that is registered there";
+    Finding::new(
+        Kind::Connections,
+        Severity::Failure,
+        &address.to_string(),
+        found,
+    )
+    .advises(format!(
+        "run `causeway reach enable -except {}` as root",
+        address.ip()
+    ))
+    .found_at(own)
 }
 
 #[cfg(test)]
@@ -104,11 +105,14 @@ mod tests {
         let found = findings("dc1", &all, None);
         let verdicts: Vec<_> = found
             .iter()
-            .map(|f| (f.subject.as_str(), f.verdict))
+            .map(|f| (f.subject.as_str(), f.severity()))
             .collect();
-        assert_eq!(verdicts, [("dc2", "PASS"), ("dc3", "FAIL")]);
+        assert_eq!(
+            verdicts,
+            [("dc2", Severity::Pass), ("dc3", Severity::Failure)]
+        );
         assert!(
-            found[1].found.contains("Permission denied")
+            found[1].summary.contains("Permission denied")
                 && found[1].advice.contains("reach enable")
         );
         assert_eq!(findings("dc1", &all, Some("DC2")).len(), 1);

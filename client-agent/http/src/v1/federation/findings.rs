@@ -2,11 +2,10 @@
 
 use causeway_proto::federation::{GatewayState, GatewayStatus};
 use causeway_proto::findings::Kind;
-use causeway_proto::verdict::{ReportRequest, Severity};
+use causeway_proto::verdict::{Finding, ReportRequest, Severity};
 use futures::future::join_all;
 
 use crate::call::Call;
-use crate::call::backend::Finding;
 use crate::v1::verdict;
 
 /// In a larger federation, asking all datacenters would open links.
@@ -20,22 +19,17 @@ pub(super) async fn of(call: &Call<'_>, name: &str, selected: Option<&str>) -> V
         !it.is(Kind::Link) || selected.is_none_or(|name| name.eq_ignore_ascii_case(&it.subject))
     });
     let checks = findings.into_iter().map(|finding| {
-        let result = match (finding.severity(), finding.kind()) {
-            (Severity::Pass, _) => "PASS",
-            (Severity::Note | Severity::Planned, _) => "NOTE",
+        let severity = match (finding.severity(), finding.kind()) {
             // The exit code of the doctor does not depend on users' programs.
-            (Severity::Failure, Some(Kind::Service | Kind::Role)) => "WARN",
-            (Severity::Failure, _) => "FAIL",
-            (Severity::Warning | Severity::Unknown, _) => "WARN",
+            (Severity::Failure, Some(Kind::Service | Kind::Role)) | (Severity::Unknown, _) => {
+                Severity::Warning
+            }
+            (severity, _) => severity,
         };
-        let finding = verdict::finding(finding);
         Finding {
-            at: name.to_owned(),
-            verdict: result,
-            found: finding.text(),
-            check: finding.name,
-            subject: finding.subject,
-            advice: finding.advice,
+            severity: severity.into(),
+            summary: verdict::finding(finding.clone()).text(),
+            ..finding.found_at(name)
         }
     });
     checks.collect()
@@ -63,11 +57,8 @@ pub(super) async fn of_others(
     }
     let mut findings = join_all(asked).await.concat();
     // A datacenter's own token is enough for the doctor, although it shows nothing of the others.
-    for finding in findings
-        .iter_mut()
-        .filter(|it| it.check == Kind::Hidden.name())
-    {
-        finding.verdict = "SKIP";
+    for finding in findings.iter_mut().filter(|it| it.is(Kind::Hidden)) {
+        finding.set_severity(Severity::Unknown);
     }
     findings
 }
@@ -77,8 +68,8 @@ pub(super) async fn of_others(
 pub(super) fn merge(probes: &mut Vec<Finding>, mut findings: Vec<Finding>) {
     findings.retain(|it| {
         !probes.iter().any(|probe| {
-            probe.verdict == "FAIL"
-                && (&probe.at, &probe.check, &probe.subject) == (&it.at, &it.check, &it.subject)
+            probe.severity() == Severity::Failure
+                && (&probe.at, &probe.name, &probe.subject) == (&it.at, &it.name, &it.subject)
         })
     });
     probes.extend(findings);

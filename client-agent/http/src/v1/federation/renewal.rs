@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{GatewayState, GatewayStatus, RenewRequest};
+use causeway_proto::findings::Kind;
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
+use causeway_proto::verdict::{Finding, Severity};
 use futures::StreamExt as _;
 
 use super::SERVERS_TIMEOUT;
 use crate::call::Call;
-use crate::call::backend::Finding;
 
 /// Number of datacenters that are asked at the same time.
 const MAX_CONCURRENT_PROBES: usize = 16;
@@ -101,12 +102,12 @@ async fn search<F: Future<Output = CaKey>>(
     let mut finding = judge(own, &answers);
     if has_timed_out {
         if holders(&answers).is_empty() {
-            "no gateway with the CA key was found".clone_into(&mut finding.found);
+            "no gateway with the CA key was found".clone_into(&mut finding.summary);
             "run the doctor in the datacenter that should have the CA key"
                 .clone_into(&mut finding.advice);
         }
         let checked = answers.iter().filter(|(_, key)| *key != CaKey::Unknown);
-        finding.found.push_str(&format!(
+        finding.summary.push_str(&format!(
             "; only {} of {} datacenters answered within {} s",
             checked.count(),
             count + 1,
@@ -114,7 +115,7 @@ async fn search<F: Future<Output = CaKey>>(
         ));
     } else if answers.len() <= count && holders(&answers).len() == 1 {
         finding
-            .found
+            .summary
             .push_str("; run the doctor there to check for a second holder");
     }
     (finding, only.map(|[name]| name))
@@ -158,18 +159,18 @@ fn judge(own: &str, answers: &[(String, CaKey)]) -> Finding {
 
     let (verdict, found, advice) = match (holders.first(), silent.is_empty()) {
         (Some(holder), _) => (
-            "PASS",
+            Severity::Pass,
             format!("a gateway of {holder} has the CA key and renews certificates"),
             "",
         ),
         (None, true) => (
-            "WARN",
+            Severity::Warning,
             "no gateway has the CA key, so no certificate is renewed and no datacenter can join"
                 .to_owned(),
             "set \"gateway.ca_key_file\" on the gateways of one datacenter, or replace all certificates by hand before they expire",
         ),
         (None, false) => (
-            "WARN",
+            Severity::Warning,
             format!(
                 "no reachable gateway has the CA key, and {} did not answer",
                 silent.join(", ")
@@ -177,16 +178,9 @@ fn judge(own: &str, answers: &[(String, CaKey)]) -> Finding {
             "restore the link to the datacenter that has the CA key before certificates are due for renewal",
         ),
     };
-    let at = own.to_owned();
-    let subject = own.to_owned();
-    Finding {
-        at,
-        verdict,
-        check: "renewal".to_owned(),
-        subject,
-        found,
-        advice: advice.to_owned(),
-    }
+    Finding::new(Kind::Renewal, verdict, own, found)
+        .advises(advice)
+        .found_at(own)
 }
 
 #[cfg(test)]
@@ -206,14 +200,17 @@ mod tests {
             ..GatewayStatus::default()
         };
         let known: Vec<GatewayStatus> = (1..1000).map(linked).collect();
-        for (own, verdict) in [(CaKey::Present, "PASS"), (CaKey::Absent, "WARN")] {
+        for (own, verdict) in [
+            (CaKey::Present, Severity::Pass),
+            (CaKey::Absent, Severity::Warning),
+        ] {
             let probe = |name: Option<String>| async move {
                 tokio::time::sleep(Duration::from_secs(2)).await;
                 name.map_or(own, |_| CaKey::Absent)
             };
             let (finding, only_holder) = search("dc0", &known, &probe).await;
-            assert_eq!((finding.verdict, only_holder), (verdict, None));
-            let found = finding.found;
+            assert_eq!((finding.severity(), only_holder), (verdict, None));
+            let found = finding.summary;
             assert!(
                 found.ends_with("of 1000 datacenters answered within 15 s"),
                 "{found}"
@@ -228,7 +225,7 @@ mod tests {
                 _ => CaKey::Absent,
             }
         };
-        let found = search("dc0", &known, &probe).await.0.found;
+        let found = search("dc0", &known, &probe).await.0.summary;
         assert!(found.starts_with("a gateway of dc500 has"), "{found}");
     }
 }

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use causeway_proto::federation::{GatewayRecord, GatewayState, GatewayStatus};
-
-use crate::call::backend::Finding;
+use causeway_proto::findings::Kind;
+use causeway_proto::verdict::{Finding, Severity};
 
 /// The direct links of each datacenter.
 type Links<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
@@ -25,19 +25,16 @@ pub(super) fn findings(
     if members.len() < 2 {
         return Vec::new();
     }
-    let note = |check: &str, subject: &str, found: String, advice: &str| Finding {
-        at: own.to_owned(),
-        verdict: "NOTE",
-        check: check.to_owned(),
-        subject: subject.to_owned(),
-        found,
-        advice: advice.to_owned(),
+    let note = |kind, subject: &str, found: String, advice: &str| {
+        Finding::new(kind, Severity::Note, subject, found)
+            .advises(advice)
+            .found_at(own)
     };
 
     let mut notes = Vec::new();
     notes.extend(only_holder.map(|holder| {
         note(
-            "single-ca-key",
+            Kind::SingleCaKey,
             holder,
             format!("only {holder} has the CA key: without it no certificate is renewed and no datacenter joins"),
             "keep a copy of the key outside all datacenters, or set \"gateway.ca_key_file\" in a second datacenter that you trust as much",
@@ -46,7 +43,7 @@ pub(super) fn findings(
     let links = links(&members);
     notes.extend(links.keys().filter(|name| is_hub(&links, name)).map(|hub| {
         note(
-            "single-hub",
+            Kind::SingleHub,
             hub,
             format!("other datacenters reach each other only through {hub}"),
             "let the gateways of a second datacenter accept links, at an address that the others reach (\"gateway.listen\", \"gateway.advertise\")",
@@ -57,7 +54,7 @@ pub(super) fn findings(
         .find(|record| record.datacenter == own && record.gateways.len() == 1);
     notes.extend(alone.map(|_| {
         note(
-            "single-gateway",
+            Kind::SingleGateway,
             own,
             format!("{own} has one gateway, and is cut off while that is down"),
             &format!("add another: `causeway federation token create -gateway -datacenter {own}`"),

@@ -5,8 +5,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 use tokio::time::timeout;
 
+use causeway_proto::findings::Kind;
+use causeway_proto::verdict::{Finding, Severity};
+
 use super::{AddressReport, CHECK_TIMEOUT, Doctor};
-use crate::diagnostics::doctor::{self, Address, CheckResult, Finding};
+use crate::diagnostics::doctor::{self, Address};
 use crate::transport::address::{Address as GatewayAddress, dial_timeout};
 use crate::transport::connection::Transport;
 use crate::transport::fault::{DialError, Fault};
@@ -34,9 +37,9 @@ fn error(dialled: &Dialled) -> Option<&DialError> {
 
 /// Turns a failure into a remark, for this reason.
 fn excuse(finding: &mut Finding, reason: &str) {
-    if finding.verdict == CheckResult::Fail {
-        finding.verdict = CheckResult::Skip;
-        finding.found += &format!("; {reason}");
+    if finding.severity() == Severity::Failure {
+        finding.set_severity(Severity::Unknown);
+        finding.summary += &format!("; {reason}");
         finding.advice.clear();
     }
 }
@@ -55,7 +58,7 @@ impl Doctor {
     pub(super) async fn check_proxy(&self) -> Finding {
         let Some(proxy) = self.dialler.connector.proxy() else {
             let text = "none is configured (gateway.proxy or HTTPS_PROXY)".to_owned();
-            return Finding::new(CheckResult::Skip, "proxy", "-", text, "");
+            return Finding::new(Kind::Proxy, Severity::Unknown, "-", text);
         };
         let connected = async {
             let machines = self.resolve(proxy.address(), LOOKUP_TIMEOUT).await?;
@@ -66,11 +69,11 @@ impl Doctor {
             }
         };
         let (verdict, found, advice) = match connected.await {
-            Ok(()) => (CheckResult::Pass, "connected".to_owned(), ""),
-            Err(error) => (CheckResult::Fail, error.text, doctor::PROXY_ADVICE),
+            Ok(()) => (Severity::Pass, "connected".to_owned(), ""),
+            Err(error) => (Severity::Failure, error.text, doctor::PROXY_ADVICE),
         };
         let found = format!("{found}; {} of this process names it", proxy.source());
-        Finding::new(verdict, "proxy", proxy.address(), found, advice)
+        Finding::new(Kind::Proxy, verdict, proxy.address(), found).advises(advice)
     }
 
     /// Resolves an address. A name has a finding, too.
@@ -86,23 +89,20 @@ impl Doctor {
         let first = resolved.as_ref().ok().and_then(|all| all.first().copied());
         let ip = first.map(|addr| addr.ip().to_string()).unwrap_or_default();
         let (verdict, found) = match (resolved, self.dialler.connector.lookups.error(name)) {
-            (Ok(_), None) => (CheckResult::Pass, ip),
+            (Ok(_), None) => (Severity::Pass, ip),
             (Ok(_), Some(error)) => (
-                CheckResult::Fail,
+                Severity::Failure,
                 format!("{error}; its last address {ip} is used until a restart"),
             ),
-            (Err(error), _) => (CheckResult::Fail, error.text),
+            (Err(error), _) => (Severity::Failure, error.text),
         };
-        let advice = (verdict == CheckResult::Fail).then(|| address.advice("UDP", Fault::Name));
+        let advice = (verdict == Severity::Failure).then(|| address.advice("UDP", Fault::Name));
         (
             first,
-            Some(Finding::new(
-                verdict,
-                "names",
-                &address.text,
-                found,
-                &advice.unwrap_or_default(),
-            )),
+            Some(
+                Finding::new(Kind::Names, verdict, &address.text, found)
+                    .advises(advice.unwrap_or_default()),
+            ),
         )
     }
 
@@ -134,12 +134,12 @@ impl Doctor {
             Err(error) => {
                 let advice = address.advice("UDP", Fault::Name);
                 let found = Finding::new(
-                    CheckResult::Fail,
-                    "names",
+                    Kind::Names,
+                    Severity::Failure,
                     &address.text,
                     error.to_string(),
-                    &advice,
-                );
+                )
+                .advises(advice);
                 return (vec![found], Vec::new());
             }
         };
@@ -184,18 +184,12 @@ impl Doctor {
 
         address.has_tcp = passes(&tcp) || self.dials_us_over_tcp(&address);
         found.extend(direct_findings(&address, &quic, mtu, &tcp));
-        for (check, _) in [("udp", allowed.quic), ("tcp", allowed.tcp)]
+        for (check, _) in [(Kind::Udp, allowed.quic), (Kind::Tcp, allowed.tcp)]
             .iter()
             .filter(|(_, is_on)| !is_on)
         {
             let text = "gateway.transports turns it off".to_owned();
-            found.push(Finding::new(
-                CheckResult::Skip,
-                check,
-                &address.text,
-                text,
-                "",
-            ));
+            found.push(Finding::new(*check, Severity::Unknown, &address.text, text));
         }
         let is_direct = passes(&quic) || passes(&tcp);
         let is_answered = [&quic, &tcp]
@@ -218,14 +212,16 @@ impl Doctor {
         }
 
         let is_open = is_direct || passes(&proxied) || address.dials_us;
-        let has_failed = found.iter().any(|it| it.verdict == CheckResult::Fail);
+        let has_failed = found.iter().any(|it| it.severity() == Severity::Failure);
         if has_failed && !is_open && !is_answered && !address.retired {
             let request = error(&proxied)
                 .or(error(&tcp))
                 .and_then(|error| network_request(&address.from, &parsed, proxy.as_ref(), error));
-            found.extend(request.map(|text| {
-                Finding::new(CheckResult::Skip, doctor::REQUEST, &address.text, text, "")
-            }));
+            found.extend(
+                request.map(|text| {
+                    Finding::new(Kind::Request, Severity::Unknown, &address.text, text)
+                }),
+            );
         }
 
         let is_linked = address
