@@ -475,7 +475,19 @@ fn users_neither_see_nor_change_the_state_of_the_federation_before_and_after_it_
         "-forgotten",
         "dc2",
     ]);
-    let before = stored_state(server);
+    // A secondary introduces itself with its next read, which a write brings about.
+    let before = wait("the records of both secondaries", TEST_TIMEOUT, || {
+        server
+            .put("/v1/acl/token", &deployment.token("dc1"), "{}")
+            .ok()?;
+        let state = stored_state(server);
+        let text = format!("{state:?}");
+        let members = causeway_util::base64::encode("dc2\ndc3");
+        let is_complete = ["foundings/dc2", "foundings/dc3", &members]
+            .iter()
+            .all(|part| text.contains(part));
+        is_complete.then_some(state).ok_or(text)
+    });
     assert!(
         before.len() >= 3 && before.iter().all(|(kind, _)| kind == "KVS"),
         "{before:?}"

@@ -16,6 +16,8 @@ use self::world::{World, contains, until};
 fn replicas_hold_against_an_empty_primary_until_it_is_accepted() {
     let mut world = World::start("empty-primary");
     let token = world.deployment.create_token("");
+    // Until then, a secondary may know the token only by asking the primary.
+    world.await_replication();
     let [one, three] = ["dc1", "dc3"].map(|name| world.server(name));
 
     // The empty primary accepts writes until it has a link.
@@ -42,12 +44,21 @@ fn replicas_hold_against_an_empty_primary_until_it_is_accepted() {
     world.await_hold();
     world.assert_replicas_are_whole();
     three.get("/v1/acl/token/self", &token.secret).ok().unwrap();
-    let refused = one.put("/v1/acl/token", &world.admin, "{}").text();
-    assert!(refused.contains("waiting for a restore"), "{refused}");
-    let refused = world
-        .run("dc1", "causeway federation promote dc2")
-        .unwrap_err();
-    assert!(refused.contains("has lost its data"), "{refused}");
+    // The first hold may be that of dc3's keys, before dc2 has a link.
+    until("the primary to refuse writes", || {
+        contains(
+            &one.put("/v1/acl/token", &world.admin, "{}").text(),
+            "waiting for a restore",
+        )
+    });
+    until("the reason against a handover", || {
+        contains(
+            &world
+                .run("dc1", "causeway federation promote dc2")
+                .unwrap_err(),
+            "has lost its data",
+        )
+    });
     until("the doctor's finding", || {
         let findings = three
             .get("/v1/federation/doctor/dc3", &world.admin)
