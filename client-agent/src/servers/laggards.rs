@@ -52,7 +52,7 @@ impl Laggards {
         self.avoided.read().contains(&server)
     }
 
-    /// Whether this process reaches no current server, although another gateway is one. Other datacenters should then ask there.
+    /// Whether this process reaches no current server, although another gateway is one. Other datacenters should then ask there, if they have a link to it.
     pub(super) fn is_stranded(&self) -> bool {
         self.is_stranded.load(Ordering::Relaxed)
     }

@@ -367,7 +367,7 @@ impl Inner {
             if self.laggards.is_stranded()
                 && doubt.is_none()
                 && running.is_empty()
-                && template.parts.headers.contains_key(meta::FROM)
+                && template.parts.headers.contains_key(meta::HAS_ALTERNATIVE)
             {
                 return Ok(Reason::Draining
                     .status("No cluster leader is reachable from this gateway")

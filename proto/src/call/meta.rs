@@ -33,6 +33,8 @@ pub const HOPS: HeaderName = HeaderName::from_static("causeway-hops");
 /// call appends the peer from its certificate. All of them must be permitted, so that a forged
 /// entry can only lose rights.
 pub const FROM: HeaderName = HeaderName::from_static("causeway-from");
+/// Says that the calling gateway has another link to try, so a refusal costs no answer.
+pub const HAS_ALTERNATIVE: HeaderName = HeaderName::from_static("causeway-alt");
 /// The [`Source`] of a call, as `address/node`.
 pub const SOURCE: HeaderName = HeaderName::from_static("causeway-source");
 /// Idempotency key of a write: see [`IdempotencyKey`].

@@ -293,15 +293,18 @@ impl OutboundCall<'_> {
 
 impl OutboundCall<'_> {
     /// Encodes the head, with the current age of the idempotency key.
-    fn head(&self) -> Result<Bytes, FrameError> {
-        let Some((idempotency_key, since)) = self.keyed else {
-            return frame::request_head(self.parts.uri.path(), &self.parts.headers);
-        };
-        let mut headers = self.parts.headers.clone();
-        headers.insert(
-            IDEMPOTENCY_KEY,
-            idempotency_key.aged(since.elapsed()).header_value(),
-        );
+    fn head(&self, has_alternative: bool) -> Result<Bytes, FrameError> {
+        let mut headers = std::borrow::Cow::Borrowed(&self.parts.headers);
+        if let Some((key, since)) = self.keyed {
+            headers
+                .to_mut()
+                .insert(IDEMPOTENCY_KEY, key.aged(since.elapsed()).header_value());
+        }
+        if has_alternative {
+            headers
+                .to_mut()
+                .insert(causeway_proto::meta::HAS_ALTERNATIVE, 1_u16.into());
+        }
         frame::request_head(self.parts.uri.path(), &headers)
     }
 
@@ -390,7 +393,9 @@ async fn first_response(
                 call.is_patient,
                 call.late_response(),
             ));
-            attempts_in_flight.push(attempt(link, call, rest.take()));
+            let has_alternative =
+                repeatable && attempts < MAX_ATTEMPTS && table.pick(target, &tried).is_some();
+            attempts_in_flight.push(attempt(link, call, rest.take(), has_alternative));
         }
 
         let failure = tokio::select! {
@@ -421,7 +426,7 @@ async fn first_response(
                         tried.push(link.id);
                         attempts += 1;
                         hedge_trigger = Box::pin(should_hedge(Arc::clone(&link), call.is_patient, call.late_response()));
-                        attempts_in_flight.push(attempt(link, call, None));
+                        attempts_in_flight.push(attempt(link, call, None, false));
                     }
                     // Hedge later: when there is another link, or this one works again.
                     None => {
@@ -563,6 +568,7 @@ async fn attempt(
     link: Arc<Link>,
     call: &OutboundCall<'_>,
     rest: Option<Body>,
+    has_alternative: bool,
 ) -> Result<ForwardedResponse, Failure> {
     let mut state = link.watch();
     let opened = tokio::select! {
@@ -590,7 +596,7 @@ async fn attempt(
     };
 
     let head = call
-        .head()
+        .head(has_alternative)
         .map_err(|error| Failure::Status(Reason::TooLarge.status(error.to_string())))?;
     call.sent
         .fetch_add(usize::from(call.keyed.is_some()), Ordering::Relaxed);
