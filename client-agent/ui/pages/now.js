@@ -70,7 +70,7 @@ export function Now() {
           )}</ul>${moreLinks}`}
         <${Drains} ...${drains} />
         <h2 id="failing">Health checks</h2>
-        <${Answers} of=${failing.own} what="checks" selected empty=${!failing.causes.length && !failing.silent.length} none=${partly ? 'No failing check is visible with your permissions.' : 'All checks are passing.'}>
+        <${Answers} of=${failing.own} what="checks" selected empty=${!failing.causes.length && !failing.silent.length} none=${partly ? 'No failing check is visible with your permissions.' : all.every((dc) => dc.reachable) ? 'All checks are passing.' : 'No check is failing in the datacenters that answer.'}>
           <ul class="causes">${silent.map((dc) => html`<${Silent} key=${dc.name} dc=${dc} />`)}${moreSilent && html`<li>${moreSilent}</li>`}
             ${causes.slice(0, MOST).map((cause) => html`<${One} key=${cause.id} cause=${cause} skew=${answer?.skew} />`)}</ul>
           ${moreCauses}

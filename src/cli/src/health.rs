@@ -197,8 +197,7 @@ fn consequences(reports: &[Verdict], outage: &Finding) -> Option<String> {
             .iter()
             .filter(follows)
             .map(|it| it.name.as_str());
-        // Replicas fail together, so one word stands for them.
-        let names = BTreeSet::from_iter(names.filter_map(|name| name.rsplit('-').next()));
+        let names = BTreeSet::from_iter(names);
         if !names.is_empty() {
             places
                 .entry(Vec::from_iter(names))
@@ -211,7 +210,7 @@ fn consequences(reports: &[Verdict], outage: &Finding) -> Option<String> {
             .iter()
             .map(|(names, at)| format!("{} in {}", names.join(", "), at.join(", "))),
     );
-    (!parts.is_empty()).then(|| format!("It also causes these findings: {}.", parts.join("; ")))
+    (!parts.is_empty()).then(|| format!("It causes {}.", parts.join("; ")))
 }
 
 fn shorten(output: &str) -> String {

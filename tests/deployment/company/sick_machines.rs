@@ -73,6 +73,9 @@ fn wipe(company: &Company, sick: &Machine) {
     behind_firewall(sick, "tcp dport 8300", || {
         sick.start();
         await_change(company, sick);
+        if sick.is_server() {
+            company.await_verdict("dc2", 2, &sick.name);
+        }
     });
     use_tolerance(company, sick);
 }
@@ -90,6 +93,7 @@ fn isolate(company: &Company, sick: &Machine) {
         &format!("ip saddr {{ {} }}", addresses.join(", ")),
         || {
             await_change(company, company.deployment.agent("dc1"));
+            company.await_verdict("dc2", 2, &sick.name);
         },
     );
     use_tolerance(company, sick);

@@ -53,6 +53,12 @@ pub fn check(kind: Kind, value: &Value) -> Result<Value, ValueError> {
         (Kind::List, Value::String(text)) if !holds_several(text) => {
             Ok(Value::Array(vec![value.clone()]))
         }
+        // The words of such an entry belong together.
+        (Kind::List, Value::String(text))
+            if text.starts_with("exec=") || text.contains("provider=") =>
+        {
+            Err(ValueError::SeveralInOne(Value::from([text.as_str()])))
+        }
         (Kind::List, Value::String(text)) => {
             let items: Vec<&str> = text
                 .split([',', ' ', '\t', '\n'])
