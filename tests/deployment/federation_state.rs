@@ -482,8 +482,8 @@ fn users_neither_see_nor_change_the_state_of_the_federation_before_and_after_it_
             .ok()?;
         let state = stored_state(server);
         let text = format!("{state:?}");
-        let members = causeway_util::base64::encode("dc2\ndc3");
-        let is_complete = ["foundings/dc2", "foundings/dc3", &members]
+        let members = "ZGMyCmRjMw=="; // dc2 and dc3, in Base64
+        let is_complete = ["foundings/dc2", "foundings/dc3", members]
             .iter()
             .all(|part| text.contains(part));
         is_complete.then_some(state).ok_or(text)

@@ -161,6 +161,8 @@ pub struct Directory {
     /// Limits gossip of round trips.
     rtt_damping: RttDamping,
     records: BTreeMap<(String, String), Entry>,
+    /// The members, which count even without a record, each with whether its gateways have left.
+    roster: BTreeMap<String, bool>,
     /// Identities of the linked datacenters, by name.
     linked_with: BTreeMap<String, u32>,
     /// Identity of the rightful holder of each disputed name.
@@ -192,6 +194,7 @@ impl Directory {
             birth: incarnation,
             outranked_strangers: 0,
             records: BTreeMap::new(),
+            roster: BTreeMap::new(),
             linked_with: BTreeMap::new(),
             holders: BTreeMap::new(),
             digest: OnceCell::new(),
@@ -233,6 +236,11 @@ impl Directory {
     pub fn disable_relay(&mut self) {
         self.whole.no_relay = true;
         self.rebuild_own();
+    }
+
+    /// Sets the members that count even without a record; returns whether they changed.
+    pub fn set_roster(&mut self, names: BTreeMap<String, bool>) -> bool {
+        std::mem::replace(&mut self.roster, names) != self.roster
     }
 
     /// Our own record.

@@ -473,13 +473,17 @@ impl Api {
         if listed.len() > 1 {
             return Ok(listed);
         }
+        self.members_where(|state| state != "left")
+    }
 
+    /// Names of the federation's members that have such a state. Fails if no gateway responds.
+    pub fn members_where(&self, counts: fn(&str) -> bool) -> Result<Vec<String>, ApiError> {
         let members: Vec<Member> = self.read("/v1/agent/members")?;
         let is_gateway = |member: &Member| {
             member.tags.contains_key(tag::GATEWAY) && member.status() != Some(MemberStatus::Left)
         };
         if !members.iter().any(is_gateway) {
-            return Ok(listed);
+            return self.read("/v1/catalog/datacenters");
         }
 
         let federation: FederationStatus = self.read("/v1/internal/federation")?;
@@ -488,7 +492,7 @@ impl Api {
             .into_iter()
             .map(|datacenter| datacenter.status);
         Ok(known
-            .filter(|status| status.state != "left")
+            .filter(|status| counts(&status.state))
             .map(|status| status.datacenter)
             .collect())
     }

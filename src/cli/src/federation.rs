@@ -54,7 +54,7 @@ pub static TOKEN: Command = Command {
         flag(
             "forgotten",
             "",
-            "With -gateway or -renew: the datacenter exists, though it was cut off for more than 72 hours and is unknown here.",
+            "With -gateway or -renew: the datacenter exists, although it is unknown here.",
         ),
         flag(
             "expires",

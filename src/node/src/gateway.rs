@@ -306,7 +306,7 @@ fn unknown(datacenter: &str, known: &[&str]) -> String {
     let near = closest_match(&datacenter.to_ascii_lowercase(), known.iter().copied());
     let near = near.map_or_else(|| ".".to_owned(), |name| format!("; did you mean {name}?"));
     format!(
-        "unknown datacenter {datacenter}{near} Known: {}. One that was cut off for more than 72 hours is forgotten: for that, add -forgotten",
+        "unknown datacenter {datacenter}{near} Known: {}. If it exists although this datacenter has never seen it, add -forgotten",
         known.join(", ")
     )
 }

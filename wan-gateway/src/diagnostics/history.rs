@@ -1,4 +1,4 @@
-//! History of the links to other datacenters, for operators. Read only: no decision depends on it.
+//! History of the links to other datacenters, for operators, and the names of all that were seen.
 
 pub(crate) mod recorder;
 
@@ -10,7 +10,7 @@ use causeway_proto::federation::v1::{GatewayState, GatewayStatus, PathChange};
 /// Most changes kept.
 const MAX_CHANGES: usize = 10_000;
 /// Most datacenters remembered; more than a federation has.
-const MAX_MEMBERS: usize = 4096;
+pub(crate) const MAX_MEMBERS: usize = 4096;
 /// Time for which changes are kept, in milliseconds.
 const RETENTION_MS: u64 = 24 * 3600 * 1000;
 
@@ -132,6 +132,19 @@ impl History {
                 self.revision += 1;
             }
         }
+    }
+
+    /// The datacenters that were ever listed, each with whether its gateways have left; `None`: it
+    /// is unreachable, so that is not known.
+    pub(crate) fn members(&self) -> impl Iterator<Item = (&String, Option<bool>)> {
+        self.members.keys().map(|name| {
+            let state = self
+                .last_seen
+                .get(name)
+                .map(|seen| seen.state)
+                .filter(|state| *state != GatewayState::Unreachable);
+            (name, state.map(|state| state == GatewayState::Left))
+        })
     }
 
     /// The datacenters that were listed once and are not linked now, with the time of their loss.

@@ -170,10 +170,21 @@ impl Directory {
             })
     }
 
-    /// All other datacenters that were not removed, and are proven.
+    /// All other datacenters that were not removed, and are or were proven.
     pub fn counted(&self, removed: &BTreeSet<String>) -> BTreeMap<&str, NameStatus> {
         let all: Vec<&Entry> = self.records.values().collect();
-        all.chunk_by(|one, next| one.combined.datacenter == next.combined.datacenter)
+        let mut counted = BTreeMap::from_iter(self.roster.iter().map(|(dc, has_left)| {
+            (
+                dc.as_str(),
+                if *has_left {
+                    NameStatus::Left
+                } else {
+                    NameStatus::Yes
+                },
+            )
+        }));
+        let recorded = all
+            .chunk_by(|one, next| one.combined.datacenter == next.combined.datacenter)
             .filter_map(|records| {
                 let confirmed = records.iter().find(|entry| entry.is_confirmed())?;
                 let has_left = records.iter().all(|entry| entry.combined.left);
@@ -183,9 +194,10 @@ impl Directory {
                     NameStatus::Yes
                 };
                 Some((confirmed.combined.datacenter.as_str(), status))
-            })
-            .filter(|(dc, _)| *dc != self.own.datacenter && !removed.contains(*dc))
-            .collect()
+            });
+        counted.extend(recorded);
+        counted.retain(|dc, _| *dc != self.own.datacenter && !removed.contains(*dc));
+        counted
     }
 
     /// Other datacenters confirmed by one of their own gateways, signed or over its link, and thus

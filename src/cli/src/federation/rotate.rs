@@ -116,7 +116,8 @@ fn run(input: &Input) -> ExitCode {
 /// The datacenters in the flags, or all.
 fn datacenters(api: &Api, input: &Input) -> Result<Vec<String>, ApiError> {
     match input.values("datacenter") {
-        [] => api.datacenters(),
+        // A datacenter whose gateways have left may return.
+        [] => api.members_where(|_| true),
         named => Ok(named.to_vec()),
     }
 }

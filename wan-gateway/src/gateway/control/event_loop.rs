@@ -170,6 +170,8 @@ pub(crate) enum Command {
     Catalog(ExportedSummary),
     /// Announce the identity of our datacenter.
     Identity(String),
+    /// The names of all members, including those that are away.
+    Roster(BTreeSet<String>),
     /// Disputed names, as claimed by the other gateways of our datacenter.
     Claims(Vec<GatewayRecord>),
     /// Whether our servers replicate ACL tokens with their secrets.
@@ -380,6 +382,12 @@ impl ControlLoop {
                 if self.records.directory.set_identity(identity) {
                     self.records.own_record_changed(now);
                     self.records.broadcast_own_record(&self.connections);
+                }
+            }
+            Command::Roster(names) => {
+                if self.records.directory.set_roster(names) {
+                    self.routes.invalidate();
+                    self.status.invalidate();
                 }
             }
             Command::Claims(claims) => self.names.set_sibling_claims(now, claims),

@@ -43,6 +43,7 @@ use crate::federation::join::service::{JoinService, JoinServiceParts};
 use crate::federation::membership::persistence::RemovedDatacenters;
 use crate::federation::membership::{Membership, persistence as removals};
 use crate::federation::renewal::Renewal;
+use crate::federation::roster;
 use crate::federation::shared_state::SharedState;
 use crate::gateway::control::event_loop::{Command, Context, ControlLoop, InitialState};
 use crate::gateway::{Dependencies, Extras, StartError};
@@ -147,6 +148,16 @@ impl Gateway {
         );
 
         let history = common.follow_statuses(saved.history);
+        let roster = roster::keep(
+            history.clone(),
+            shared_state.clone().unwrap_or_else(SharedState::memory),
+            common.sender_for(Command::Roster),
+        );
+        let stopped = common.context.stop.clone();
+        common
+            .context
+            .tasks
+            .spawn(stopped.run_until_cancelled_owned(roster));
         let knows_tokens = shared_state.is_some();
         let (claims, own_claims) = watch::channel(Vec::new());
         if let Some(shared_state) = shared_state {

@@ -33,25 +33,23 @@ fn set_linked(datacenter: &str, value: f64) {
 }
 
 impl Telemetry {
-    /// Reports for each proven datacenter whether it is among the linked ones. A metric cannot be
-    /// deleted, so a removed or forgotten datacenter is reported as NaN, which ends alerts.
+    /// Reports for each member whether it is among the linked ones. A metric cannot be
+    /// deleted, so a removed datacenter is reported as NaN, which ends alerts.
     pub(super) fn report_linked(
         &mut self,
         directory: &Directory,
         removed: &BTreeSet<String>,
         linked: &BTreeSet<&str>,
     ) {
-        let mut proven = directory.proven();
-        proven.retain(|datacenter| !removed.contains(*datacenter));
-        for datacenter in &proven {
+        let members = directory.counted(removed);
+        for datacenter in members.keys() {
             set_linked(datacenter, f64::from(u8::from(linked.contains(datacenter))));
             if !self.reported.contains(*datacenter) {
                 self.reported.insert((*datacenter).to_owned());
             }
         }
         self.reported.retain(|datacenter| {
-            let is_gone =
-                removed.contains(datacenter) || directory.known(datacenter) == NameStatus::No;
+            let is_gone = !members.contains_key(datacenter.as_str());
             if is_gone {
                 set_linked(datacenter, f64::NAN);
             }

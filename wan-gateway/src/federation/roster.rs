@@ -1,0 +1,100 @@
+//! The lasting list of the federation's members.
+//!
+//! The records of a datacenter expire after three days, but it stays a member until an operator
+//! removes it. Each gateway saves the names with its [`History`]. The servers store them too, so
+//! that a new gateway or a restored datacenter knows a member that is away. The list only grows,
+//! and [removals](super::membership) are subtracted where it is read.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::shared_state::{ROOT, SharedState, StoreError};
+use crate::diagnostics::history::{History, MAX_MEMBERS};
+
+/// The shortest time between two exchanges with the servers.
+const MIN_INTERVAL: Duration = Duration::from_secs(2);
+/// The longest one. A restore may have changed the stored list.
+const MAX_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Follows the name in the stored list if all gateways of that member have left.
+const LEFT: &str = " left";
+
+/// The other members, each with whether its gateways have left.
+pub(crate) type Roster = BTreeMap<String, bool>;
+
+/// Passes the names of all other members to `notify`, until that returns `false`.
+pub(crate) async fn keep(
+    mut history: watch::Receiver<History>,
+    shared_state: SharedState,
+    notify: impl Fn(Roster) -> BoxFuture<'static, bool>,
+) {
+    let mut roster = Roster::new();
+    loop {
+        roster = updated(roster, &history.borrow());
+        let known = roster.clone();
+        if !notify(known.clone()).await {
+            return;
+        }
+        let is_stored = exchange(&shared_state, &mut roster, &history)
+            .await
+            .unwrap_or_else(|error| {
+                tracing::debug!(%error, "cannot ask the servers for the members of the federation");
+                false
+            });
+        if roster != known && !notify(roster.clone()).await {
+            return;
+        }
+        sleep(MIN_INTERVAL).await;
+        if is_stored {
+            let has_news = |history: &History| {
+                history.members().any(|(name, seen)| {
+                    roster
+                        .get(name)
+                        .is_none_or(|has_left| seen == Some(!has_left))
+                })
+            };
+            drop(timeout(MAX_INTERVAL, history.wait_for(has_news)).await);
+        }
+    }
+}
+
+fn updated(mut roster: Roster, history: &History) -> Roster {
+    for (name, seen) in history.members() {
+        let has_left = roster.entry(name.clone()).or_default();
+        *has_left = seen.unwrap_or(*has_left);
+    }
+    roster
+}
+
+/// Makes both lists their union; `false`: another gateway wrote first.
+async fn exchange(
+    shared_state: &SharedState,
+    roster: &mut Roster,
+    history: &watch::Receiver<History>,
+) -> Result<bool, StoreError> {
+    let key = format!("{ROOT}members");
+    let (stored, index) = shared_state
+        .get(&key)
+        .await?
+        .map(|entry| (entry.value, entry.index))
+        .unwrap_or_default();
+    let stored = String::from_utf8_lossy(&stored);
+    roster.extend(
+        stored
+            .lines()
+            .take(MAX_MEMBERS)
+            .map(|line| (line.trim_end_matches(LEFT).to_owned(), line.ends_with(LEFT))),
+    );
+    *roster = updated(std::mem::take(roster), &history.borrow());
+
+    let lines = roster
+        .iter()
+        .take(MAX_MEMBERS)
+        .map(|(name, has_left)| format!("{name}{}", if *has_left { LEFT } else { "" }));
+    let text = Vec::from_iter(lines).join("\n");
+    Ok(text == stored || shared_state.put(&key, text.into_bytes(), index).await?)
+}
