@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use rustls::{CertificateError, Error, OtherError};
 use rustls_pki_types::{CertificateDer, UnixTime};
-use x509_parser::prelude::FromDer;
+use x509_parser::prelude::{FromDer, X509Certificate};
 use x509_parser::time::ASN1Time;
 
 use crate::verify::{datacenters_of, format_time};
@@ -36,22 +36,26 @@ pub(crate) fn encode(now: Duration) -> Vec<u8> {
     [&HEAD[..], text.as_bytes()].concat()
 }
 
+/// The time in the extension, which only our own certificates have.
+pub(crate) fn stated(parsed: &X509Certificate<'_>) -> Option<i64> {
+    let extension = parsed
+        .extensions()
+        .iter()
+        .find(|extension| extension.oid.as_bytes() == OID_DER);
+    extension.and_then(|extension| {
+        let time = [&[0x18, 0x0f][..], extension.value.strip_prefix(&HEAD)?].concat();
+        ASN1Time::from_der(&time)
+            .ok()
+            .map(|(_, time)| time.timestamp())
+    })
+}
+
 /// Issue time of a certificate in Unix seconds; 0: unreadable.
 fn issued(certificate: &CertificateDer<'_>) -> u64 {
     let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else {
         return 0;
     };
-    let extension = parsed
-        .extensions()
-        .iter()
-        .find(|extension| extension.oid.as_bytes() == OID_DER);
-    let stated = extension.and_then(|extension| {
-        let time = [&[0x18, 0x0f][..], extension.value.strip_prefix(&HEAD)?].concat();
-        ASN1Time::from_der(&time)
-            .ok()
-            .map(|(_, time)| time.timestamp())
-    });
-    u64::try_from(stated.unwrap_or(parsed.validity().not_before.timestamp())).unwrap_or(0)
+    u64::try_from(stated(&parsed).unwrap_or(parsed.validity().not_before.timestamp())).unwrap_or(0)
 }
 
 /// The certificate was issued before its datacenter was readmitted to the federation.

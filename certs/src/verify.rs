@@ -3,7 +3,7 @@
 //! Names are compared as whole labels with [`Identity`]; wildcards never match a role.
 
 use std::sync::{Arc, LazyLock};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use causeway_proto::peer::{Identity, Role};
 use rustls::crypto::CryptoProvider;
@@ -325,4 +325,22 @@ fn is_same_identity(a: &Identity, b: &Identity) -> bool {
     a.role == b.role
         && a.datacenter.eq_ignore_ascii_case(&b.datacenter)
         && a.domain.eq_ignore_ascii_case(&b.domain)
+}
+
+/// The period in which a certificate is valid; `None`: it is unreadable.
+pub fn validity(certificate: &CertificateDer<'_>) -> Option<std::ops::Range<SystemTime>> {
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
+    let time = |seconds: i64| {
+        SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds.try_into().unwrap_or(0)))
+    };
+    Some(
+        time(parsed.validity().not_before.timestamp())?
+            ..time(parsed.validity().not_after.timestamp())?,
+    )
+}
+
+/// Whether a certificate has begun, within the tolerance for clocks, and has not expired.
+pub fn is_timely(certificate: &CertificateDer<'_>, now: SystemTime) -> bool {
+    validity(certificate)
+        .is_some_and(|period| period.start <= now + CLOCK_SKEW_TOLERANCE && now < period.end)
 }

@@ -10,7 +10,7 @@ use x509_parser::prelude::{GeneralName, X509Certificate};
 use super::authority::{Authority, BACKDATE_DURATION, IssueError};
 use super::certificates::{Kind, Subject};
 use super::requests;
-use crate::verify;
+use crate::{issue_time, verify};
 
 impl Authority {
     /// Renews a valid certificate of this authority; returns PEM. `csr` proves that the caller has
@@ -33,15 +33,8 @@ impl Authority {
 
     /// Whether this authority signed the certificate, which may have expired since.
     pub fn has_issued(&self, certificate: &CertificateDer<'_>) -> bool {
-        let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else {
-            return false;
-        };
-        let valid_from = u64::try_from(parsed.validity().not_before.timestamp()).unwrap_or(0);
-        self.accepts(
-            certificate,
-            SystemTime::UNIX_EPOCH + Duration::from_secs(valid_from),
-        )
-        .is_ok()
+        verify::validity(certificate)
+            .is_some_and(|period| self.accepts(certificate, period.start).is_ok())
     }
 
     /// As [`Authority::renew`], for a certificate that the caller has verified, and that another
@@ -61,9 +54,23 @@ impl Authority {
                 "the request is for another key than that of the certificate".to_owned(),
             ));
         }
-        let lifetime =
-            lifetime(&old).min(self.not_after()?.duration_since(now).unwrap_or_default());
-        self.sign_for(csr, &subject(certificate, &old, domain)?, lifetime, now)
+        if !self.is_valid_at(now) {
+            return Err(IssueError(
+                "the CA is not valid now: check the clock of the machine with its key".to_owned(),
+            ));
+        }
+        // The certificate may outlast its CA on paper. If it were cut, its successors would stay short.
+        self.sign_for(
+            csr,
+            &subject(certificate, &old, domain)?,
+            lifetime(&old),
+            now,
+        )
+    }
+
+    /// Whether its own certificate has begun, and has not expired.
+    pub fn is_valid_at(&self, now: SystemTime) -> bool {
+        verify::is_timely(&self.der, now)
     }
 }
 
@@ -100,18 +107,36 @@ pub(crate) fn command(der: &CertificateDer<'_>, domain: &str) -> Option<String> 
     Some(command)
 }
 
-/// Lifetime of a certificate, from its issue.
+/// The lifetime that an operator chose for a certificate.
+///
+/// Releases up to 0.4.0 cut a lifetime at the end of the CA, to an arbitrary number of seconds. A
+/// chosen one has whole hours, or whole days and the moment by which another tool backdates. One
+/// that was cut becomes a year again.
 fn lifetime(certificate: &X509Certificate<'_>) -> Duration {
+    const HOUR: u64 = 3600;
+    const DAY: u64 = 24 * HOUR;
     let validity = certificate.validity();
-    let seconds = validity
+    let all = validity
         .not_after
         .timestamp()
-        .saturating_sub(validity.not_before.timestamp());
-    let all = Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
-    // Certificates of other tools do not start earlier.
-    all.checked_sub(BACKDATE_DURATION)
-        .filter(|lifetime| !lifetime.is_zero())
-        .unwrap_or(all)
+        .abs_diff(validity.not_before.timestamp());
+    // Release 0.1.0 stated no issue time.
+    let is_ours = issue_time::stated(certificate).is_some()
+        || certificate
+            .issuer()
+            .to_string()
+            .contains("Causeway Agent CA");
+    let seconds = match all.checked_sub(BACKDATE_DURATION.as_secs()) {
+        Some(seconds @ 1..) if is_ours => seconds,
+        _ => all,
+    };
+    Duration::from_secs(match seconds {
+        ..HOUR => seconds,
+        _ if is_ours && seconds % HOUR > 0 && seconds % DAY > 60 => {
+            seconds.next_multiple_of(DAY).max(365 * DAY)
+        }
+        _ => (seconds + HOUR / 2) / HOUR * HOUR,
+    })
 }
 
 /// Reads the subject of a certificate.
@@ -333,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_outlives_its_authority() {
+    fn the_end_of_an_authority_shortens_no_successor() {
         let now = SystemTime::now();
         let made = now - DAY * 300;
         let authority = Authority::create(400, &[], made).unwrap();
@@ -345,11 +370,33 @@ mod tests {
             additional_dns: Vec::new(),
             additional_ips: Vec::new(),
         };
-        let old = authority.issue(&subject, 365, made).unwrap();
-        let request = KeyRequest::new(Some(&old.key_pem)).unwrap();
-        let (der, _, ends) = read(&old.cert_pem);
-        let (_, _, ends_now) = read(&authority.renew(&der, &request.csr, "consul", now).unwrap());
-        let more = Duration::from_secs(u64::try_from(ends_now - ends).unwrap());
-        assert!((DAY * 34..=DAY * 35).contains(&more), "{more:?}");
+        let next = Authority::create(1825, &[], now).unwrap();
+        let csr = KeyRequest::new(None).unwrap().csr;
+        let second = Duration::from_secs(1);
+        for (first, expected) in [
+            (DAY * 365, DAY * 365),
+            (DAY * 120, DAY * 120),
+            (DAY * 39, DAY * 39),
+            (DAY / 2, DAY / 2),
+            (DAY * 28 + second * 30, DAY * 28),
+            // An earlier release has cut this one.
+            (DAY * 39 + second * 4321, DAY * 365),
+        ] {
+            let mut der = read(&authority.sign_for(&csr, &subject, first, now).unwrap()).0;
+            assert!(
+                authority
+                    .reissue(&der, &csr, "consul", now + DAY * 101)
+                    .is_err()
+            );
+            for issuer in [&authority, &next, &next] {
+                der = read(&issuer.reissue(&der, &csr, "consul", now).unwrap()).0;
+                let period = verify::validity(&der).unwrap();
+                assert_eq!(
+                    period.start + BACKDATE_DURATION + expected,
+                    period.end,
+                    "{first:?}"
+                );
+            }
+        }
     }
 }

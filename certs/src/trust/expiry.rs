@@ -3,6 +3,8 @@
 
 use std::time::{Duration, SystemTime};
 
+use crate::authority::BACKDATE_DURATION;
+
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Days before the expiry on which a warning is logged; the notice is shown from the first one on.
 const WARNING_DAYS: [i64; 4] = [60, 30, 14, 7];
@@ -22,19 +24,20 @@ impl Validity {
         self.to.min(self.authority)
     }
 
-    /// Renewed certificates end at the latest with their authority, so then the authority must be
-    /// replaced.
+    /// Whether no renewal helps, so that the authority must be replaced.
     fn ends_with_authority(&self) -> bool {
         self.to + DAY >= self.authority
     }
 
-    /// Time before the expiry at which warnings start: 60 days, or a third of a shorter lifetime.
+    /// Time before the expiry at which warnings start: 60 days, or a quarter of a shorter lifetime.
+    /// The renewal is due before that.
     fn warning_period(&self) -> Duration {
         let first = DAY * 60;
         if self.ends_with_authority() {
             first
         } else {
-            first.min(self.to.duration_since(self.from).unwrap_or_default() / 3)
+            let all = self.to.duration_since(self.from).unwrap_or_default();
+            first.min(all.checked_sub(BACKDATE_DURATION).unwrap_or(all) / 4)
         }
     }
 
@@ -126,7 +129,7 @@ mod tests {
             if renews && now >= agents::renewal_time(validity.from, validity.to) {
                 validity = Validity {
                     from: now,
-                    to: (now + DAY * lifetime).min(validity.authority),
+                    to: now + DAY * lifetime,
                     ..validity
                 };
             }
@@ -164,8 +167,16 @@ mod tests {
             text.contains("the CA, and all certificates with it"),
             "{text}"
         );
-        // For short lifetimes, the last third.
-        assert_eq!(announced(30, 1825, false).0, [10, 7, 6, 5, 4, 3, 2, 1, 0]);
+        // For short lifetimes, the last quarter, which a renewal forestalls.
+        assert_eq!(announced(42, 1825, false).0, [10, 7, 6, 5, 4, 3, 2, 1, 0]);
+        assert_eq!(
+            announced(100, 1825, true)
+                .0
+                .iter()
+                .filter(|days| (31..=34).contains(*days))
+                .count(),
+            0
+        );
     }
 
     #[test]

@@ -233,7 +233,7 @@ impl Material {
     }
 
     /// Notice that our certificate expires soon, and the remedy; `None`: nothing to do. From 60
-    /// days before, or a third of a shorter lifetime.
+    /// days before, or a quarter of a shorter lifetime.
     pub fn expiry_notice(&self, now: SystemTime) -> Option<String> {
         self.validity().and_then(|validity| validity.notice(now))
     }

@@ -199,7 +199,8 @@ async fn renew_forever(certificate: Certificate, channel: Channel) {
 
         let due = renewal_time(material.not_before(), material.not_after());
         let now = SystemTime::now();
-        let valid = material.not_after().duration_since(now).unwrap_or_default();
+        let end = material.not_after().min(material.authority_not_after());
+        let valid = end.duration_since(now).unwrap_or_default();
         let file = material
             .files()
             .cert
