@@ -442,8 +442,8 @@ impl Datacenter {
         Machine::new(id, tags, Timing::default(), self.rng.random(), self.now)
     }
 
-    /// Starts a server from its disk; `clock_offset`: offset of its wall clock, milliseconds.
-    fn server(&mut self, identity: &Identity, clock_offset: i64, disk: Image<Command>) -> Server {
+    /// Starts a server from its disk.
+    fn server(&mut self, identity: &Identity, disk: Image<Command>) -> Server {
         let store = Store::of(&self.name);
         if disk.base.index > 0 {
             store
@@ -461,7 +461,7 @@ impl Datacenter {
             expiry: Expiry::default(),
             expiry_term: None,
             delayed_by: None,
-            clock: Clock::new(self.wall(clock_offset) * 1_000_000, self.start + self.now),
+            clock: Clock::default(),
             expired: BTreeSet::new(),
             current: None,
             watch,

@@ -4,6 +4,7 @@
 use causeway_proto::acl::item::Item as Of;
 use causeway_proto::acl::{Change, Item, Kind as Table, Ref, Token};
 use causeway_proto::command::command::Command;
+use causeway_server::access::acl::clock::Clock;
 use causeway_server::access::acl::copies::{TokenCopy, changes, copy_for_datacenter};
 use causeway_server::access::acl::{Credential, find};
 use causeway_server::store::State;
@@ -70,8 +71,10 @@ pub(crate) fn opens(state: &State, number: u64) -> bool {
 }
 
 /// Whether the token is known and has not expired.
-pub(crate) fn is_valid(state: &State, number: u64, now_ms: u64) -> bool {
-    find(state, Credential::Secret(&secret(number)), now_ms).is_some()
+pub(crate) fn is_valid(state: &State, number: u64, clock: &Clock) -> bool {
+    Credential::Secret(&secret(number))
+        .find(state)
+        .is_some_and(|token| !clock.has_expired(token))
 }
 
 fn items<'a>(tokens: impl Iterator<Item = &'a std::sync::Arc<Token>>) -> Vec<Item> {

@@ -109,6 +109,8 @@ pub struct Identity {
     pub local: bool,
     /// Expiry, Unix time in milliseconds; 0: never.
     pub expires_ms: u64,
+    /// The expiry in the primary's answer, which no change of the wall clock postpones.
+    pub deadline: Option<tokio::time::Instant>,
     /// Its permissions.
     pub authorizer: Arc<Authorizer>,
     /// Its permissions in the calls of replication, if it has more there.
@@ -172,16 +174,6 @@ pub fn holdings(state: &State, token: &Token) -> Holdings {
     out
 }
 
-/// The token for a credential, if this store has it and it has not expired.
-pub fn find<'a>(
-    state: &'a State,
-    credential: Credential<'_>,
-    now_ms: u64,
-) -> Option<&'a Arc<Token>> {
-    let found = credential.find(state)?;
-    (found.expiration_time_ms == 0 || found.expiration_time_ms > now_ms).then_some(found)
-}
-
 /// Compiles [`Identity::authorizer`] and [`Identity::replicator`].
 fn authorizers<'a>(
     all: Vec<&'a Policy>,
@@ -219,6 +211,7 @@ pub fn identify(
         accessor: token.accessor_id.clone(),
         local: token.local,
         expires_ms: token.expiration_time_ms,
+        deadline: None,
         authorizer,
         replicator,
         primary_reply: None,
@@ -228,7 +221,7 @@ pub fn identify(
 /// The identity of a token by the primary's answer.
 pub fn identify_remote(
     reply: ResolveReply,
-    now_ms: u64,
+    (now_ms, now): (u64, tokio::time::Instant),
     datacenter: &str,
     default: DefaultPolicy,
 ) -> Result<Identity, RuleError> {
@@ -251,6 +244,9 @@ pub fn identify_remote(
         accessor: reply.accessor_id.clone(),
         local: reply.local,
         expires_ms,
+        deadline: now
+            .checked_add(Duration::from_millis(reply.expires_in_ms))
+            .filter(|_| expires_ms > 0),
         authorizer,
         replicator,
         primary_reply: Some(Arc::new(reply)),

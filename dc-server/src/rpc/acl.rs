@@ -450,7 +450,7 @@ impl<L: Log> Acl for Service<L> {
 
         let state = self.store.state();
         let from_elsewhere = meta.from.is_some();
-        if let Some(token) = crate::access::acl::find(&state, credential, now_ms()) {
+        if let Some(token) = acls.find(&state, credential) {
             if token.local && from_elsewhere {
                 return Err(not_found());
             }
@@ -685,7 +685,8 @@ impl<L: Log> Acl for Service<L> {
 
         let from_elsewhere = meta.from.is_some();
         let state = self.store.state();
-        let Some(token) = crate::access::acl::find(&state, credential, now_ms())
+        let Some(token) = acls
+            .find(&state, credential)
             .filter(|it| !(it.local && from_elsewhere))
         else {
             return match acls

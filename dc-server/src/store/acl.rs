@@ -325,9 +325,9 @@ impl State {
     }
 
     /// Expired tokens of this datacenter.
-    pub fn acl_expired(&self, now_ms: u64) -> Vec<Ref> {
+    pub fn acl_expired(&self, has_expired: impl Fn(&Token) -> bool) -> Vec<Ref> {
         let over = |it: &&Arc<Token>| {
-            it.expiration_time_ms != 0 && it.expiration_time_ms <= now_ms && it.origin.is_empty()
+            it.expiration_time_ms != 0 && has_expired(it) && it.origin.is_empty()
         };
         let to_reference = |it: &Arc<Token>| Ref {
             kind: Kind::Token.into(),
@@ -920,7 +920,7 @@ mod tests {
         );
         let expired: Vec<_> = store
             .state()
-            .acl_expired(100)
+            .acl_expired(|token| token.expiration_time_ms <= 100)
             .into_iter()
             .map(|target| target.id)
             .collect();
@@ -997,7 +997,10 @@ mod tests {
             })],
         );
         assert!(
-            store.state().acl_expired(10).is_empty(),
+            store
+                .state()
+                .acl_expired(|token| token.expiration_time_ms <= 10)
+                .is_empty(),
             "its owner sees to it"
         );
         let primary_record = Some(PrimaryRecord {
@@ -1018,7 +1021,13 @@ mod tests {
             ""
         );
         assert_eq!(store.state().acl_by_secret("s1").unwrap().origin, "");
-        assert_eq!(store.state().acl_expired(10).len(), 1);
+        assert_eq!(
+            store
+                .state()
+                .acl_expired(|token| token.expiration_time_ms <= 10)
+                .len(),
+            1
+        );
         let first = Change {
             bootstrap: Some(Bootstrap::default()),
             term: 1,

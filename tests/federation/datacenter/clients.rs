@@ -287,18 +287,20 @@ impl Datacenter {
         if self.tokens.is_empty() || !self.runs(at) {
             return;
         }
-        let wall_ns = self.wall_ms(at) * 1_000_000;
+        let wall_ms = self.wall_ms(at);
         let Some(server) = &mut self.hosts[at].server else {
             return;
         };
-        let now_ms = server.clock.unix_ns(wall_ns, self.start + self.now) / 1_000_000;
         let state = server.store.state();
+        server
+            .clock
+            .observe(wall_ms, self.start + self.now, state.index());
         for token in self
             .tokens
             .iter()
             .filter(|token| tokens::opens(&state, **token))
         {
-            if tokens::is_valid(&state, *token, now_ms) {
+            if tokens::is_valid(&state, *token, &server.clock) {
                 let was_over = server.expired.contains(token);
                 assert!(
                     !was_over,

@@ -1,83 +1,121 @@
-//! Monotonic wall clock for the expiry of tokens. Pure.
+//! The time by which tokens expire, when the wall clock may be set back. Pure.
 //!
-//! Setting the clock back must not revive expired tokens. While the clock is behind, time passes at
-//! its normal speed.
+//! A server cannot tell a correction from a mistake, so both get the same rules:
+//!
+//! | The token | expires |
+//! |---|---|
+//! | arrived after the clock was set back | by the wall clock |
+//! | is older, and had expired | at once, so it stays expired |
+//! | is older, and was dated in what is now the future | when its own lifetime has passed |
+//! | is any other | by the wall clock |
 
-use std::time::{Duration, Instant};
+use std::collections::VecDeque;
+use std::time::Instant;
 
-/// The last time returned.
+use causeway_proto::acl::Token;
+
+/// The leader deletes expired tokens within seconds, so few setbacks matter.
+const MAX_SETBACKS: usize = 64;
+
 #[derive(Debug, Clone, Copy)]
-pub struct Clock {
-    /// Unix time, nanoseconds.
-    reported_ns: u64,
+struct Reading {
+    wall_ms: u64,
     at: Instant,
+    /// The index of the store at that moment.
+    index: u64,
+}
+
+impl Reading {
+    /// The time that an untouched clock would show.
+    fn projected_ms(&self, now: Instant) -> u64 {
+        let passed = now.saturating_duration_since(self.at).as_millis();
+        self.wall_ms
+            .saturating_add(passed.try_into().unwrap_or(u64::MAX))
+    }
+}
+
+/// Remembers the moments at which the wall clock was set back.
+#[derive(Debug, Default)]
+pub struct Clock {
+    last: Option<Reading>,
+    /// The readings before and after each.
+    setbacks: VecDeque<[Reading; 2]>,
 }
 
 impl Clock {
-    /// Starts with the system clock.
-    pub fn new(wall_ns: u64, now: Instant) -> Self {
-        Self {
-            reported_ns: wall_ns,
-            at: now,
+    /// Takes a reading of both clocks, and of the store's index.
+    pub fn observe(&mut self, wall_ms: u64, at: Instant, index: u64) {
+        let mut new = Reading { wall_ms, at, index };
+        if let Some(last) = self.last {
+            let projected_ms = last.projected_ms(at);
+            // A smaller difference means that the clock is being slewed.
+            let slack_ms = 1000 + (projected_ms - last.wall_ms) / 100;
+            if wall_ms.saturating_add(slack_ms) < projected_ms {
+                self.setbacks.push_front([last, new]);
+                self.setbacks.truncate(MAX_SETBACKS);
+            } else {
+                new.wall_ms = wall_ms.max(last.wall_ms);
+            }
+            new.index = index.max(last.index);
         }
+        self.last = Some(new);
     }
 
-    /// Unix time in nanoseconds: the system clock or, if that was set back, the time it would show.
-    pub fn unix_ns(&mut self, wall_ns: u64, now: Instant) -> u64 {
-        let passed = now.saturating_duration_since(self.at);
-        let projected_ns = self
-            .reported_ns
-            .saturating_add(u64::try_from(passed.as_nanos()).unwrap_or(u64::MAX));
-        // A difference below one percent means that the clock is being slewed (corrected
-        // gradually).
-        let slewed = Duration::from_nanos(projected_ns.saturating_sub(wall_ns)) < passed / 100;
-        self.reported_ns = if slewed {
-            wall_ns.max(self.reported_ns)
-        } else {
-            wall_ns.max(projected_ns)
+    /// Whether a token had expired at the last reading.
+    pub fn has_expired(&self, token: &Token) -> bool {
+        let Some(now) = self.last.filter(|_| token.expiration_time_ms > 0) else {
+            return false;
         };
-        self.at = now;
-        self.reported_ns
+        let survived = self
+            .setbacks
+            .iter()
+            .filter(|[before, _]| token.create_index <= before.index);
+        let times = survived.map(|[before, after]| {
+            let is_from_future = token.create_time_ns / 1_000_000 > after.wall_ms;
+            before.projected_ms(if is_from_future { now.at } else { after.at })
+        });
+        token.expiration_time_ms <= times.fold(now.wall_ms, u64::max)
     }
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "needs an instant to start from")]
 mod tests {
-    #![allow(clippy::disallowed_methods, reason = "any instant does")]
+    use std::time::Duration;
 
     use super::*;
 
-    const S: u64 = 1_000_000_000;
+    const MINUTE: u64 = 60_000;
 
     #[test]
-    fn time_goes_on_while_the_clock_was_set_back() {
-        let start = Instant::now();
-        let at = |s: u64| start + Duration::from_secs(s);
-        let mut clock = Clock::new(1000 * S, start);
-        assert_eq!(clock.unix_ns(1010 * S, at(10)), 1010 * S);
-        // An hour back: a token that expires at 1020 still does so on time.
-        assert_eq!(clock.unix_ns(10 * S, at(15)), 1015 * S);
-        assert_eq!(clock.unix_ns(16 * S, at(21)), 1021 * S);
-        // Corrected, and ahead.
-        assert_eq!(clock.unix_ns(1030 * S, at(30)), 1030 * S);
-        assert_eq!(clock.unix_ns(5000 * S, at(31)), 5000 * S);
-        assert_eq!(
-            clock.unix_ns(1032 * S, at(32)),
-            5001 * S,
-            "what was told holds"
+    fn tokens_follow_a_corrected_clock_and_expired_ones_stay_expired() {
+        let token = |create_index, created: u64, expires: u64| Token {
+            create_index,
+            create_time_ns: created * MINUTE * 1_000_000,
+            expiration_time_ms: expires * MINUTE,
+            ..Token::default()
+        };
+        let (expired, long, dated_ahead, new) = (
+            token(1, 0, 60),
+            token(2, 0, 200),
+            token(3, 130, 140),
+            token(4, 11, 71),
         );
-    }
-
-    #[test]
-    fn a_clock_that_is_slowed_down_is_followed() {
         let start = Instant::now();
-        let mut clock = Clock::new(0, start);
-        let mut last = 0;
-        for s in 1..1000 {
-            let now = clock.unix_ns(s * (S - S / 1000), start + Duration::from_secs(s));
-            assert!(now >= last && now <= s * S, "{s}: {now}");
-            last = now;
+        let mut clock = Clock::default();
+        // At minute 10, the clock is two hours ahead.
+        clock.observe(130 * MINUTE, start, 3);
+        for minute in 11..=200 {
+            clock.observe(
+                minute * MINUTE,
+                start + Duration::from_millis((minute - 10) * MINUTE),
+                4,
+            );
+            assert_eq!(
+                [&expired, &dated_ahead, &new, &long].map(|token| clock.has_expired(token)),
+                [true, minute >= 20, minute >= 71, minute >= 200],
+                "{minute}"
+            );
         }
-        assert_eq!(last, 999 * (S - S / 1000));
     }
 }

@@ -31,7 +31,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::clock::Clock;
-use super::{Credential, DownPolicy, Identity, Settings, find, identify, identify_remote, primary};
+use super::{Credential, DownPolicy, Identity, Settings, identify, identify_remote, primary};
 use crate::access::login::remote_keys::Keys;
 use crate::continuity::write_header;
 use crate::gateways::Gateways;
@@ -59,20 +59,12 @@ const MAX_LOOKUPS: usize = 64;
 /// tokens.
 const MAX_DATACENTERS: usize = 16;
 
-/// The clock of this process.
-static CLOCK: Mutex<Option<Clock>> = Mutex::new(None);
-
-/// Unix time in nanoseconds; never decreases.
+/// Unix time in nanoseconds.
 pub(crate) fn now_ns() -> u64 {
     let since = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
-    let wall = u64::try_from(since.as_nanos()).unwrap_or(u64::MAX);
-    let now = std::time::Instant::now();
-    CLOCK
-        .lock()
-        .get_or_insert_with(|| Clock::new(wall, now))
-        .unix_ns(wall, now)
+    u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
 
 /// Unix time in milliseconds.
@@ -109,6 +101,7 @@ struct PrimaryAnswer {
 }
 
 struct Inner {
+    clock: Mutex<Clock>,
     settings: Settings,
     datacenter: String,
     /// The configured primary datacenter; `None`: this one.
@@ -175,6 +168,7 @@ impl Acls {
         gateways: Gateways,
     ) -> Self {
         Self(Arc::new(Inner {
+            clock: Mutex::default(),
             keys: Keys::new(settings.proxy.clone()),
             settings,
             datacenter,
@@ -297,7 +291,23 @@ impl Acls {
     /// The identity of a token in this server's store; `None`: unknown or expired.
     pub fn local_identity(&self, credential: Credential<'_>) -> Option<Arc<Identity>> {
         let state = self.0.store.state();
-        self.identity(&state, find(&state, credential, now_ms())?)
+        self.identity(&state, self.find(&state, credential)?)
+    }
+
+    /// The token for a credential, if this state has it and it has not expired.
+    pub(crate) fn find<'a>(
+        &self,
+        state: &'a State,
+        credential: Credential<'_>,
+    ) -> Option<&'a Arc<Token>> {
+        let token = credential.find(state)?;
+        (token.expiration_time_ms == 0 || !self.clock(state).has_expired(token)).then_some(token)
+    }
+
+    fn clock(&self, state: &State) -> parking_lot::MutexGuard<'_, Clock> {
+        let mut clock = self.0.clock.lock();
+        clock.observe(now_ms(), std::time::Instant::now(), state.index());
+        clock
     }
 
     fn identity(&self, state: &State, token: &Token) -> Option<Arc<Identity>> {
@@ -476,6 +486,7 @@ impl Acls {
             accessor: ANONYMOUS.to_owned(),
             local: false,
             expires_ms: 0,
+            deadline: None,
             authorizer,
             replicator: None,
             primary_reply: None,
@@ -556,7 +567,7 @@ impl Acls {
                 let reply = reply.into_inner();
                 let identity = identify_remote(
                     reply.clone(),
-                    now_ms(),
+                    (now_ms(), Instant::now()),
                     &inner.datacenter,
                     inner.settings.default,
                 );
@@ -758,8 +769,10 @@ impl Acls {
     }
 }
 
-fn is_expired(identity: &Identity) -> bool {
-    identity.expires_ms != 0 && identity.expires_ms <= now_ms()
+/// Whether a token that the primary has vouched for has expired, by either clock.
+pub(crate) fn is_expired(identity: &Identity) -> bool {
+    (1..=now_ms()).contains(&identity.expires_ms)
+        || identity.deadline.is_some_and(|at| at <= Instant::now())
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tonic::Status;
 
 use super::Settings;
-use crate::access::acl::resolver::now_ms;
+use crate::access::acl::resolver::{is_expired, now_ms};
 use crate::access::acl::{Credential, DownPolicy, Identity, identify_remote};
 
 /// The time for which a result is used without asking again, which is the delay of a revocation.
@@ -63,11 +63,8 @@ impl Tokens {
             || direct_caller(call.from.as_deref().unwrap_or_default()).to_ascii_lowercase();
         let key = (self.settings.primary.clone().unwrap_or_else(caller), token);
 
-        let is_valid = |caller: &Caller| {
-            caller
-                .as_ref()
-                .is_none_or(|identity| identity.expires_ms == 0 || identity.expires_ms > now_ms())
-        };
+        let is_valid =
+            |caller: &Caller| caller.as_ref().is_none_or(|identity| !is_expired(identity));
         let cached = self
             .cache()
             .get(&key)
@@ -138,7 +135,12 @@ impl Tokens {
         } else {
             DefaultPolicy::Deny
         };
-        let identity = identify_remote(reply, now_ms(), &self.settings.datacenter, default);
+        let identity = identify_remote(
+            reply,
+            (now_ms(), Instant::now().into()),
+            &self.settings.datacenter,
+            default,
+        );
         identity
             .map(|identity| Some(Arc::new(identity)))
             .map_err(|error| Reason::Denied.status(error.to_string()))

@@ -474,7 +474,10 @@ impl Acls {
         loop {
             let state = inner.store.state();
             let mut change = Change {
-                delete: state.acl_expired(now_ms()),
+                delete: {
+                    let clock = self.clock(&state);
+                    state.acl_expired(|token| clock.has_expired(token))
+                },
                 term: state.primary_term(),
                 ..Change::default()
             };
