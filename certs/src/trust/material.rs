@@ -67,6 +67,8 @@ pub struct Material {
     /// Time of readmission in Unix seconds, by datacenter.
     readmitted: ArcSwap<BTreeMap<String, u64>>,
     refused_callers: RefusedCallers,
+    /// See [`Material::set_renewal_obstacle`].
+    renewal_obstacle: parking_lot::Mutex<Option<String>>,
 }
 
 impl Material {
@@ -235,7 +237,23 @@ impl Material {
     /// Notice that our certificate expires soon, and the remedy; `None`: nothing to do. From 60
     /// days before, or a quarter of a shorter lifetime.
     pub fn expiry_notice(&self, now: SystemTime) -> Option<String> {
-        self.validity().and_then(|validity| validity.notice(now))
+        self.validity()?
+            .explain(now, self.renewal_obstacle.lock().as_deref())
+    }
+
+    /// Sets the reason for which renewals fail although a gateway may have the CA key.
+    pub fn set_renewal_obstacle(&self, reason: Option<String>) {
+        *self.renewal_obstacle.lock() = reason;
+    }
+
+    /// The time until our certificate is due for renewal. One from the future is due at once.
+    pub fn until_renewal(&self, now: SystemTime) -> Duration {
+        let due = super::agents::renewal_time(self.not_before(), self.not_after());
+        let has_begun = self.not_before() <= now + crate::verify::CLOCK_SKEW_TOLERANCE;
+        due.duration_since(now)
+            .ok()
+            .filter(|_| has_begun)
+            .unwrap_or_default()
     }
 
     /// `None`: our certificate comes from the servers, and the agent renews it.

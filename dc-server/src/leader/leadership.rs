@@ -623,7 +623,7 @@ impl Leader {
                 Ok(None) => {}
                 Err(error) => tracing::error!(%error, "cannot use the CA for agent certificates"),
             }
-            tokio::time::sleep(RECONCILE_INTERVAL).await;
+            causeway_util::clock::sleep_by_wall(RECONCILE_INTERVAL).await;
         }
     }
 

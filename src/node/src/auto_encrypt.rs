@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use causeway_agent::servers::Servers;
 use causeway_agent::sync::AntiEntropy;
-use causeway_certs::agents::{AgentRoots, renewal_time};
+use causeway_certs::agents::AgentRoots;
 use causeway_certs::authority::IssueError;
 use causeway_certs::material::{LoadError, Material, save_or_keep};
 use causeway_certs::requests::KeyRequest;
@@ -27,6 +27,7 @@ use causeway_proto::status::LeaderRequest;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_rpc::dial::Dialer;
 use causeway_util::backoff;
+use causeway_util::clock::sleep_by_wall;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -147,7 +148,7 @@ impl CertificateRenewer {
 
             let left = self.time_until_renewal();
             if !left.is_zero() && !refused {
-                tokio::time::sleep(left.min(jittered(CERTIFICATE_POLL_INTERVAL))).await;
+                sleep_by_wall(left.min(jittered(CERTIFICATE_POLL_INTERVAL))).await;
                 refused = self.is_refused().await;
                 continue;
             }
@@ -183,9 +184,7 @@ impl CertificateRenewer {
         let Some(rpc) = self.materials.first().filter(|m| m.has_certificate()) else {
             return Duration::ZERO;
         };
-        renewal_time(rpc.not_before(), rpc.not_after())
-            .duration_since(SystemTime::now())
-            .unwrap_or_default()
+        rpc.until_renewal(SystemTime::now())
     }
 
     /// Whether all servers refuse the certificate: their authority may have been replaced after a

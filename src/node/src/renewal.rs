@@ -4,22 +4,25 @@
 //! no gateway has the authority's key, the log warns before the expiry
 //! ([`causeway_certs::material::Material::watch`]).
 
+pub(super) mod own_key;
+
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use causeway_certs::agents::renewal_time;
 use causeway_certs::authority::IssueError;
 use causeway_certs::material::{Files, LoadError, Material};
 use causeway_certs::requests::KeyRequest;
 use causeway_certs::succession;
+use causeway_config::plan::Plan;
 use causeway_http::call::backend::Notice;
 use causeway_proto::channel::Channel;
 use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{DirectoryRequest, RenewRequest};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
+use causeway_util::clock::sleep_by_wall;
 use causeway_util::{backoff, files};
 use http::HeaderValue;
 use tokio::sync::watch;
@@ -76,6 +79,22 @@ pub(super) fn start(shared: &Shared, channel: &Channel) -> Notice {
         ));
     }
 
+    if plan
+        .gateway
+        .as_ref()
+        .is_some_and(|gateway| gateway.ca_key.is_some())
+    {
+        let plan = Arc::new(plan.clone());
+        shared.spawn(async move {
+            loop {
+                sleep_by_wall(CERTIFICATE_POLL_INTERVAL).await;
+                let plan = Arc::clone(&plan);
+                // A panic has been logged already.
+                let _ = tokio::task::spawn_blocking(move || own_key::renew_untimely(&plan)).await;
+            }
+        });
+    }
+
     let notice = Notice::default();
     let all = [
         &materials.rpc,
@@ -100,8 +119,7 @@ pub(super) fn start(shared: &Shared, channel: &Channel) -> Notice {
 #[derive(Clone)]
 pub(super) struct CommandLine {
     server: Arc<Material>,
-    /// File name without `.pem`.
-    name: String,
+    plan: Arc<Plan>,
 }
 
 impl CommandLine {
@@ -111,29 +129,18 @@ impl CommandLine {
         let server = shared.materials.rpc.clone().filter(|_| plan.server)?;
         Some(Self {
             server,
-            name: format!("{}-cli-{}-0", plan.datacenter, plan.domain),
+            plan: Arc::new(plan.clone()),
         })
     }
 
     /// Reads its files, which the node does not need, and which operators may add or remove at any
     /// time. `None`: they are missing or cannot be used.
     pub(super) async fn load(&self) -> Option<Arc<Material>> {
-        let Self { server, name } = self.clone();
+        let Self { server, plan } = self.clone();
         let load = move || {
-            let Files {
-                ca,
-                cert: Some(own),
-                ..
-            } = server.files()
-            else {
-                return None;
-            };
-            let [cert, key] =
-                ["", "-key"].map(|suffix| own.with_file_name(format!("{name}{suffix}.pem")));
-            if !cert.exists() {
-                return None;
-            }
-            Material::load(Files { ca, cert: Some(cert), key: Some(key) }, server.domain())
+            let files = own_key::command_line_files(&plan, &server.files())?;
+            files.cert.as_ref().filter(|file| file.exists())?;
+            Material::load(files, server.domain())
                 .inspect_err(
                     |error| tracing::warn!(%error, "cannot read the command line's certificate, so it is not renewed"),
                 )
@@ -164,7 +171,8 @@ async fn update_notice(
         let first = materials
             .iter()
             .filter_map(|material| Some((ends(material), material.expiry_notice(now)?)))
-            .min();
+            // Of those that share a file, the first knows why it is not renewed.
+            .min_by_key(|(end, _)| *end);
         // Node names have no characters that are invalid in headers.
         let text = now_to_do.or(first.map(|(_, text)| text));
         let line = text.and_then(|text| HeaderValue::try_from(format!("{node}: {text}")).ok());
@@ -178,8 +186,16 @@ async fn update_notice(
             let left = end.duration_since(now).unwrap_or_default();
             metrics::gauge!("causeway_authority_seconds_left").set(left.as_secs_f64());
         }
-        // The sender is never dropped before the node stops.
-        let _ = timeout(NOTICE_UPDATE_INTERVAL, to_do.changed()).await;
+        // A notice must end soon after its repair.
+        let interval = if notice.load().is_some() {
+            INITIAL_RETRY_DELAY
+        } else {
+            NOTICE_UPDATE_INTERVAL
+        };
+        tokio::select! {
+            Ok(()) = to_do.changed() => {}
+            () = sleep_by_wall(interval) => {}
+        }
     }
 }
 
@@ -193,11 +209,10 @@ async fn renew_forever(certificate: Certificate, channel: Channel) {
             Certificate::CommandLine(command_line) => command_line.load().await,
         };
         let Some(material) = material else {
-            tokio::time::sleep(CERTIFICATE_POLL_INTERVAL).await;
+            sleep_by_wall(CERTIFICATE_POLL_INTERVAL).await;
             continue;
         };
 
-        let due = renewal_time(material.not_before(), material.not_after());
         let now = SystemTime::now();
         let end = material.not_after().min(material.authority_not_after());
         let valid = end.duration_since(now).unwrap_or_default();
@@ -210,25 +225,39 @@ async fn renew_forever(certificate: Certificate, channel: Channel) {
         metrics::gauge!("causeway_certificate_seconds_left", "file" => file)
             .set(valid.as_secs_f64());
 
-        let left = due.duration_since(now).unwrap_or_default();
+        let left = material.until_renewal(now);
         if !left.is_zero() {
             failures = 0;
-            tokio::time::sleep(left.min(CERTIFICATE_POLL_INTERVAL)).await;
+            material.set_renewal_obstacle(None);
+            sleep_by_wall(left.min(CERTIFICATE_POLL_INTERVAL)).await;
             continue;
         }
 
-        match renew(&material, &channel, None).await {
+        let outcome = renew(&material, &channel, None).await;
+        let obstacle = outcome
+            .as_ref()
+            .err()
+            .filter(|error| !matches!(error, RenewError::NoKey(_)));
+        material.set_renewal_obstacle(obstacle.map(|error| {
+            // The text becomes a header, and may quote every datacenter.
+            let printable = |c: &char| c.is_ascii() && !c.is_control();
+            let reason = String::from_iter(error.to_string().chars().filter(printable).take(400));
+            format!(
+                "the renewal is tried every hour and at each start, and fails with \"{reason}\""
+            )
+        }));
+        match outcome {
             Ok(()) => tracing::info!(%material, "renewed a certificate"),
             Err(reason) => {
                 let reason = reason.to_string();
                 if reason != last_error {
-                    tracing::info!(%material, why = reason, "cannot renew a certificate that is due; retrying");
+                    tracing::warn!(%material, why = reason, "cannot renew a certificate that is due; retrying");
                 }
                 last_error = reason;
             }
         }
         failures = u32::saturating_add(failures, 1);
-        tokio::time::sleep(backoff::delay(
+        sleep_by_wall(backoff::delay(
             INITIAL_RETRY_DELAY,
             MAX_RETRY_DELAY,
             failures,

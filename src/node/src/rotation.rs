@@ -298,6 +298,11 @@ impl Rotation {
             return Err(KeyringError::Unsigned);
         }
 
+        if !causeway_certs::verify::is_timely(&new, std::time::SystemTime::now()) {
+            let text = "the new CA is not valid by its clock: check that, and the clock of the machine that runs the rotation";
+            return Err(KeyringError::ByHand(text.into()));
+        }
+
         if step != Step::Trust {
             let signs = signs_with(&self.reloader, &old).await.map_err(|error| {
                 tracing::error!(%error, "cannot look for the key of the old CA");

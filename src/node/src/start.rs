@@ -42,6 +42,8 @@ pub(super) async fn start(
     level: Level,
     large_reads: &Handle,
 ) -> Result<(Node, Signals), StartError> {
+    renewal::own_key::renew_untimely(&plan);
+
     // Checks without side effects.
     let valid_files = reload::files(&sources.paths);
     let mut warnings = check::without_zones(&plan)?;

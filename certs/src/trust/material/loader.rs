@@ -211,6 +211,7 @@ impl Material {
             datacenter: OnceLock::new(),
             readmitted: ArcSwap::default(),
             refused_callers: Default::default(),
+            renewal_obstacle: Default::default(),
         }))
     }
 

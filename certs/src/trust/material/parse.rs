@@ -175,7 +175,9 @@ fn add_own_certificate(
     let mut validity = (SystemTime::UNIX_EPOCH, far_future());
     for der in &chain {
         let (from, to) = validity_of(cert_path, der)?;
-        check_time(cert_path, der, from, to, now)?;
+        check_time(cert_path, der, from, to, now, || {
+            replacement(cert_path, der, domain)
+        })?;
         validity = (validity.0.max(from), validity.1.min(to));
     }
 
@@ -273,6 +275,9 @@ fn authorities(
     let mut roots = RootCertStore::empty();
     let mut validity = (SystemTime::UNIX_EPOCH, SystemTime::UNIX_EPOCH);
     let mut reason = None;
+    let new_ca = || {
+        "copy the current CA file from another machine. If there is none, start again with `causeway tls ca create`, as in \"The CA key is lost\" in docs/disasters.md".to_owned()
+    };
 
     for (path, pem) in files {
         // A file may hold only a revocation list.
@@ -281,7 +286,9 @@ fn authorities(
         }
         for der in certificates(path, pem)? {
             let checked = validity_of(path, &der)
-                .and_then(|(from, to)| check_time(path, &der, from, to, now).map(|()| (from, to)))
+                .and_then(|(from, to)| {
+                    check_time(path, &der, from, to, now, new_ca).map(|()| (from, to))
+                })
                 .and_then(|v| check_is_authority(path, &der).map(|()| v));
             match checked {
                 Ok((from, to)) => match roots.add(der) {
@@ -356,27 +363,42 @@ fn check_time(
     from: SystemTime,
     to: SystemTime,
     now: SystemTime,
+    remedy: impl FnOnce() -> String,
 ) -> Result<(), LoadError> {
     let parsed = x509(path, der)?;
-    if now > to + CLOCK_SKEW_TOLERANCE {
-        let what = if parsed.is_ca() { "ca" } else { "cert" };
-        return Err(LoadError(format!(
-            "{}: the certificate ({}) expired on {}: issue a new one with `causeway tls {what} create`",
-            path.display(),
-            parsed.subject(),
-            parsed.validity().not_after
-        )));
-    }
+    let fault = if now > to + CLOCK_SKEW_TOLERANCE {
+        format!("expired on {}", parsed.validity().not_after)
+    } else if now + CLOCK_SKEW_TOLERANCE < from {
+        format!("is not valid before {}", parsed.validity().not_before)
+    } else {
+        return Ok(());
+    };
+    Err(LoadError(format!(
+        "{}: the certificate ({}) {fault}. Check this machine's clock, which shows {}. If that is right, {}",
+        path.display(),
+        parsed.subject(),
+        verify::format_time(unix_time(now)),
+        remedy()
+    )))
+}
 
-    if now + CLOCK_SKEW_TOLERANCE < from {
-        return Err(LoadError(format!(
-            "{}: the certificate ({}) is not valid before {}: look at this machine's clock",
-            path.display(),
-            parsed.subject(),
-            parsed.validity().not_before
-        )));
-    }
-    Ok(())
+/// Says how to replace the certificate in this file.
+fn replacement(path: &Path, der: &CertificateDer<'_>, domain: &str) -> String {
+    let create = crate::issue::renewal::command(der, domain)
+        .unwrap_or_else(|| "causeway tls cert create".to_owned());
+    let by_hand = format!("run `{create}` beside the CA key, and replace this file and its key");
+    // A generated directory has the name of its datacenter.
+    let by_token = || {
+        let datacenter = verify::datacenters_of(der, domain).into_iter().next()?;
+        let directory = path.parent().filter(|it| it.ends_with(&datacenter))?;
+        let out = Path::new(".").join(directory.parent()?);
+        Some(format!(
+            "run `causeway federation token create -renew -datacenter {datacenter}` in the primary, and \
+             `causeway federation join -out {} TOKEN` here. Or {by_hand}",
+            out.display()
+        ))
+    };
+    by_token().unwrap_or(by_hand)
 }
 
 fn check_is_authority(path: &Path, der: &CertificateDer<'_>) -> Result<(), LoadError> {

@@ -128,13 +128,16 @@ pub(crate) fn agents(store: Arc<Store>) -> Agents {
     })
 }
 
-/// A new authority to write if there is none, or if it expires soon.
+/// A new authority to write if there is none, if it expires soon, or if a wrong clock has dated it in
+/// the future.
 pub(crate) fn replacement_ca(state: &State) -> Result<Option<SetAuthority>, IssueError> {
     let now = SystemTime::now();
     let stored = state.authority();
     if let Some(stored) = stored
-        && Authority::from_pem(stored.certificate.as_bytes(), stored.key.as_bytes())?.not_after()?
-            > now + CA_RENEWAL_MARGIN
+        && let authority =
+            Authority::from_pem(stored.certificate.as_bytes(), stored.key.as_bytes())?
+        && authority.is_valid_at(now)
+        && authority.is_valid_at(now + CA_RENEWAL_MARGIN)
     {
         return Ok(None);
     }

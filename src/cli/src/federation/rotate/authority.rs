@@ -83,13 +83,16 @@ impl Succession {
                     "a rotation to another CA is under way: finish it first, without -new-ca and -self-signed",
                 ));
             }
-            return Ok(Self {
-                old,
-                old_pem,
-                old_key,
-                new,
-                file,
-            });
+            // A CA that a wrong clock has dated is made again, unless it has replaced the key already.
+            if new.is_valid_at(SystemTime::now()) || read(key)? != old_key {
+                return Ok(Self {
+                    old,
+                    old_pem,
+                    old_key,
+                    new,
+                    file,
+                });
+            }
         }
 
         let trusted = read(ca)?;
