@@ -4,9 +4,9 @@
 use causeway_proto::acl::item::Item as Of;
 use causeway_proto::acl::{Change, Item, Kind as Table, Ref, Token};
 use causeway_proto::command::command::Command;
+use causeway_server::access::acl::Credential;
 use causeway_server::access::acl::clock::Clock;
 use causeway_server::access::acl::copies::{TokenCopy, changes, copy_for_datacenter};
-use causeway_server::access::acl::{Credential, find};
 use causeway_server::store::State;
 
 /// The primary datacenter, whose tokens are valid everywhere.

@@ -110,23 +110,10 @@ fn rotate_authority(world: &World, primary: &str, standby: &str) {
             .config_dir
             .join("consul-agent-ca-key.pem")
     });
-    thread::scope(|scope| {
-        scope.spawn(|| {
-            world
-                .run(primary, "causeway federation rotate authority")
-                .unwrap()
-        });
-        until("a new key", || {
-            (fs::read(&new).unwrap() != fs::read(&old).unwrap())
-                .then_some(())
-                .ok_or_else(String::new)
-        });
-        until("the request for it", || {
-            contains(&world.server(standby).log(), "put the new key into")
-        });
-        fs::copy(&new, &old).unwrap();
-        until("a reload", || world.run(standby, "causeway reload"));
-    });
+    world
+        .run(primary, "causeway federation rotate authority")
+        .unwrap();
+    assert_eq!(fs::read(new).unwrap(), fs::read(old).unwrap());
 }
 
 fn perform(world: &mut World, operation: Operation) {

@@ -86,7 +86,7 @@ impl Datacenter {
             .server
             .take()
             .map_or_else(Image::default, |server| server.raft.crash(random));
-        let server = (at < SERVER_COUNT).then(|| self.server(&identity, clock_offset, disk));
+        let server = (at < SERVER_COUNT).then(|| self.server(&identity, disk));
         let host = &mut self.hosts[at];
         (
             host.gossip,

@@ -53,6 +53,11 @@ pub static ROTATE: Command = Command {
             "For authority: replace a company's intermediate CA by a self-signed one.",
         ),
         flag(
+            "key-stolen",
+            "",
+            "For authority: do not send the new key to the standbys, because a thief could pose as one.",
+        ),
+        flag(
             "timeout",
             "duration",
             "Time for which a step that fails is tried again. Default: 5m.",
@@ -78,8 +83,10 @@ fn run(input: &Input) -> ExitCode {
             }
         };
     let names_ca = input.value("new-ca").or(input.value("new-key")).is_some();
-    if what != "authority" && (names_ca || input.bool("self-signed")) {
-        return fail("-new-ca, -new-key and -self-signed are for `federation rotate authority`");
+    if what != "authority" && (names_ca || input.bool("self-signed") || input.bool("key-stolen")) {
+        return fail(
+            "-key-stolen, -new-ca, -new-key and -self-signed are for `federation rotate authority`",
+        );
     }
     if names_ca && input.bool("self-signed") {
         return fail("Choose either -new-ca or -self-signed");
@@ -116,8 +123,12 @@ fn run(input: &Input) -> ExitCode {
 /// The datacenters in the flags, or all.
 fn datacenters(api: &Api, input: &Input) -> Result<Vec<String>, ApiError> {
     match input.values("datacenter") {
-        // A datacenter whose gateways have left may return.
-        [] => api.members_where(|_| true),
+        [] if input.operands == ["gossip"] => api.datacenters(),
+        // A datacenter whose gateways have left may return, and must not find itself locked out.
+        [] => match api.members_where(|_| true) {
+            Err(error) if error.is_denied() => api.datacenters(),
+            members => members,
+        },
         named => Ok(named.to_vec()),
     }
 }

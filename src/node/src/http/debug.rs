@@ -17,6 +17,7 @@ const OPTION_FIELDS: &[(&str, &Def)] = &[
     ),
     ("ACLPolicyTTL", &t::ACL_POLICY_TTL),
     ("ACLRoleTTL", &t::ACL_ROLE_TTL),
+    ("ACLStandbyDatacenters", &t::ACL_STANDBY_DATACENTERS),
     ("ACLTokenReplication", &t::ACL_ENABLE_TOKEN_REPLICATION),
     ("ACLTokenTTL", &t::ACL_TOKEN_TTL),
     ("AllowWriteHTTPFrom", &t::HTTP_ALLOW_WRITE_FROM),

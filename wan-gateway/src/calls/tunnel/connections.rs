@@ -824,6 +824,8 @@ impl Inner {
         let mut links = Silence::new(Instant::now());
         let mut review_at = Instant::now() + CERTIFICATE_CHECK_INTERVAL;
         let mut packets = 0;
+        let material = self.parts.dialler.tls.material();
+        let own_certificate = material.certificate_der();
 
         loop {
             tick.tick().await;
@@ -850,9 +852,12 @@ impl Inner {
             if self.parts.removed.load().contains(&connection.datacenter) {
                 return CloseCode::Removed;
             }
+            // Its flows continue over a new one. They would end if the peer stopped trusting the old CA first.
+            if material.certificate_der() != own_certificate {
+                return CloseCode::Superseded;
+            }
             if now >= review_at {
                 review_at = now + CERTIFICATE_CHECK_INTERVAL;
-                let material = self.parts.dialler.tls.material();
                 let chain = connection.transport.chain();
                 if verify_gateway(material, &chain, &connection.datacenter, UnixTime::now())
                     .is_err()

@@ -75,9 +75,12 @@ impl Succession {
                 ["Old", "OldKey", "New", "NewKey"].map(|name| text(&stored, name));
             let old = authority(&old_pem, &old_key)?;
             let new = authority(&new, &new_key)?;
-            if chosen.map_or(may_self_sign && !new.is_root(), |chosen| {
-                chosen.der() != new.der()
-            }) {
+            if chosen
+                .as_ref()
+                .map_or(may_self_sign && !new.is_root(), |chosen| {
+                    chosen.der() != new.der()
+                })
+            {
                 return Err(settings(
                     &file,
                     "a rotation to another CA is under way: finish it first, without -new-ca and -self-signed",
@@ -324,6 +327,29 @@ pub(super) fn rotate(
         Ok(false)
     };
 
+    // The list comes from this agent's own configuration, so no datacenter can ask for the key.
+    let standbys = agent["DebugConfig"]["ACLStandbyDatacenters"].as_array();
+    let is_standby = |name: &str| {
+        standbys
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str)
+            .any(|it| it.eq_ignore_ascii_case(name))
+    };
+    // A repeated command must not forget the theft.
+    let theft_mark = key.with_extension("stolen");
+    if input.bool("key-stolen") {
+        std::fs::write(&theft_mark, "").map_err(|e| settings(&theft_mark, e))?;
+    }
+    let is_stolen = theft_mark.exists();
+    let mut holders = datacenters.to_vec();
+    holders.retain(|name| *name == own || (is_standby(name) && !is_stolen));
+    print_out(&format!(
+        "The CA key is replaced in {}. If another datacenter has it, the rotation will wait until you copy the new {} there and reload\n",
+        holders.join(" and "),
+        key.display()
+    ));
+
     print_out("==> Announcing the new CA...\n");
     if everywhere(
         api,
@@ -349,8 +375,8 @@ pub(super) fn rotate(
 
     let secrets = sealed(&both.old_key, both.new.key_pem())
         .ok_or_else(|| settings(&both.file, "holds no private key that can be replaced"))?;
-    let failed = retries.everywhere(std::slice::from_ref(&own), &|own| {
-        let nodes = request_rotation(api, "secrets", own, secrets.clone())?;
+    let failed = retries.everywhere(&holders, &|holder| {
+        let nodes = request_rotation(api, "secrets", holder, secrets.clone())?;
         Ok(format!(
             "{nodes} servers and gateways have the new CA key, if they had the old one"
         ))
@@ -401,6 +427,9 @@ pub(super) fn rotate(
         return missing();
     }
     change(&ca, |text| succession::remove(text, &both.old.der().into()))?;
+    if is_stolen {
+        std::fs::remove_file(&theft_mark).map_err(|e| settings(&theft_mark, e))?;
+    }
     std::fs::remove_file(&both.file).map_err(|e| settings(&both.file, e))?;
 
     print_out(&format!(

@@ -156,8 +156,22 @@ impl Trust {
                 );
             }
             active.link.close(CloseCode::Distrusted);
-            self.context
-                .emit(Effect::EndUntrustedFlows(datacenter.clone()));
+            // Flows that are just moving to a renewed certificate have no connection for a moment.
+            let mut links = connections
+                .active
+                .values()
+                .filter(|other| other.link.datacenter == *datacenter);
+            let is_replaced = connections.links.state(*id) == State::Draining
+                && links.any(|other| {
+                    self.context
+                        .pki
+                        .verify_gateway(&other.link.conn.chain(), datacenter, now)
+                        .is_ok()
+                });
+            if !is_replaced {
+                self.context
+                    .emit(Effect::EndUntrustedFlows(datacenter.clone()));
+            }
         }
     }
 }
