@@ -270,12 +270,10 @@ impl HandlerContext {
         let without_path = |output: String| {
             output.replace(&redact::url(&request.url), &redact::origin(&request.url))
         };
-        match timeout(within, checks::http::run(&request, MAX_OUTPUT_BYTES, tls)).await {
-            Err(_) => Err(HandlerError::Http(without_path(checks::http::timed_out(
-                &request,
-            )))),
-            Ok(outcome) if outcome.status == Status::Passing => Ok(without_path(outcome.output)),
-            Ok(outcome) => Err(HandlerError::Http(without_path(outcome.output))),
+        let outcome = checks::http::run(&request, MAX_OUTPUT_BYTES, tls, within).await;
+        match outcome.status {
+            Status::Passing => Ok(without_path(outcome.output)),
+            _ => Err(HandlerError::Http(without_path(outcome.output))),
         }
     }
 }

@@ -8,6 +8,7 @@
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
 
 mod blocking;
+mod check_requests;
 mod cli;
 mod client;
 mod coverage;

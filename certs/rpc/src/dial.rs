@@ -2,6 +2,7 @@
 
 pub mod http1;
 mod pool;
+pub mod target;
 
 use std::collections::HashMap;
 use std::error::Error;

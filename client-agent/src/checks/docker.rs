@@ -10,7 +10,7 @@ use http_body_util::Full;
 use tokio::net::UnixStream;
 
 use super::Outcome;
-use super::http::{HttpError, send_over};
+use super::http::read_body;
 use crate::process::Tail;
 use crate::registry::{ScriptCheck, Status};
 
@@ -46,7 +46,7 @@ enum DockerError {
     #[error(transparent)]
     Request(#[from] http::Error),
     #[error(transparent)]
-    Http(#[from] HttpError),
+    Http(#[from] hyper::Error),
     /// The daemon's response cannot be decoded.
     #[error("{0}")]
     Response(Box<dyn std::error::Error + Send + Sync>),
@@ -178,8 +178,10 @@ async fn call(
         .header(header::CONNECTION, "close")
         .header(header::CONTENT_TYPE, "application/json")
         .body(Full::new(Bytes::from(body)))?;
-    let answer = send_over(io, request, limit).await?;
-    Ok((answer.status, answer.output))
+    let response = causeway_rpc::dial::http1::request(io, request).await?;
+    let (status, mut output) = (response.status(), Tail::new(limit));
+    read_body(response, &mut output).await;
+    Ok((status, output))
 }
 
 #[cfg(test)]

@@ -28,6 +28,8 @@ const SERVING: i32 = 1;
 /// Why the health service reported no status.
 #[derive(Debug, thiserror::Error)]
 enum GrpcError {
+    #[error(transparent)]
+    Target(#[from] std::io::Error),
     #[error("{address:?}: {source}")]
     Address {
         address: String,
@@ -59,11 +61,23 @@ pub(super) async fn run(target: &str, with: &CheckTls, tls: &Tls) -> Outcome {
     }
 }
 
+/// The `host:port` to dial. Without TLS, a missing port is 80.
+pub(super) fn dialled(address: &str, has_tls: bool) -> std::io::Result<String> {
+    if !has_tls && (!address.contains(':') || address.ends_with(']')) {
+        return Ok(address.to_owned());
+    }
+    Ok(match super::address::parse(address)? {
+        (host, port) if host.contains(':') => format!("[{host}]:{port}"),
+        (host, port) => format!("{host}:{port}"),
+    })
+}
+
 async fn query_health(
     address: &str,
     service: &str,
     tls: Option<(&Tls, &CheckTls)>,
 ) -> Result<i32, GrpcError> {
+    let address = &dialled(address, tls.is_some())?;
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|source| {
         GrpcError::Address {
             address: address.to_owned(),
@@ -85,7 +99,12 @@ async fn query_health(
                     connector.connect(name, tcp).await.map(TokioIo::new)
                 }
             });
+            // Some servers refuse a request whose scheme is not that of the connection.
+            let origin = format!("https://{address}")
+                .parse()
+                .map_err(std::io::Error::other)?;
             endpoint
+                .origin(origin)
                 .connect_with_connector(connect)
                 .await
                 .map_err(GrpcError::Transport)?

@@ -3,7 +3,6 @@
 use std::io;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use super::Outcome;
 use super::error::ConnectError;
@@ -43,7 +42,7 @@ async fn connect_and_ping(
     tls: Option<(&Tls, bool)>,
     name: &str,
 ) -> Result<(), PingError> {
-    let tcp = TcpStream::connect(address)
+    let tcp = super::address::connect(address)
         .await
         .map_err(|e| ConnectError::dial(address, e))?;
     match tls {

@@ -328,12 +328,19 @@ impl Runner {
                 );
                 continue;
             }
+            let token = self
+                .registry
+                .peek()
+                .checks
+                .get(run.id.as_str())
+                .map(|check| check.token.clone())
+                .unwrap_or_default();
             let slots = self.slots.clone();
             let context = self.context.clone();
             let handle = self.running.spawn(async move {
                 // The semaphore is never closed.
                 let _slot = slots.acquire_owned().await.ok();
-                run_once(&definition, &context).await
+                run_once(&definition, token.get(), &context).await
             });
             self.runs.insert(handle.id(), (run, handle));
             self.job.set_queue_len(self.runs.len() as u64);
@@ -422,7 +429,7 @@ async fn next(requests: &mut Option<mpsc::Receiver<RunRequest>>) -> Option<RunRe
     requests.as_mut()?.recv().await
 }
 
-async fn run_once(definition: &CheckDefinition, context: &Context) -> Outcome {
+async fn run_once(definition: &CheckDefinition, token: Option<&str>, context: &Context) -> Outcome {
     let limit = output_limit(definition, context.output_max_size);
     let default = if matches!(
         definition.kind,
@@ -476,10 +483,7 @@ async fn run_once(definition: &CheckDefinition, context: &Context) -> Outcome {
                 ),
             )
         }
-        CheckKind::Http(check) => (
-            timeout(within, http::run(check, limit, &in_use)).await,
-            http::timed_out(check),
-        ),
+        CheckKind::Http(check) => return http::run(check, limit, &in_use, within).await,
         CheckKind::Grpc { address, tls } => {
             let run = grpc::run(address, tls, &in_use);
             (
@@ -488,7 +492,7 @@ async fn run_once(definition: &CheckDefinition, context: &Context) -> Outcome {
             )
         }
         CheckKind::Alias { node, service } => (
-            timeout(within, remote_alias(node, service, context)).await,
+            timeout(within, remote_alias(node, service, token, context)).await,
             format!("no answer about node {node} in time"),
         ),
         // Never scheduled.
@@ -498,13 +502,10 @@ async fn run_once(definition: &CheckDefinition, context: &Context) -> Outcome {
     };
 
     let outcome = run.unwrap_or_else(|_| Outcome::critical(late));
-    // HTTP and Docker checks limit their output themselves. The output of an alias contains that of
+    // Docker checks limit their output themselves. The output of an alias contains that of
     // other checks.
     Outcome {
-        output: if matches!(
-            definition.kind,
-            CheckKind::Http(_) | CheckKind::Docker { .. }
-        ) {
+        output: if matches!(definition.kind, CheckKind::Docker { .. }) {
             outcome.output
         } else {
             bounded(&outcome.output, limit)
@@ -513,42 +514,37 @@ async fn run_once(definition: &CheckDefinition, context: &Context) -> Outcome {
     }
 }
 
-async fn remote_alias(node: &str, service: &str, context: &Context) -> Outcome {
+async fn remote_alias(
+    node: &str,
+    service: &str,
+    token: Option<&str>,
+    context: &Context,
+) -> Outcome {
     let Some(channel) = &context.channel else {
         return Outcome::critical("this agent has no way to ask for checks of other nodes");
     };
-    let mut client = HealthClient::new(channel.clone());
-    let meta = Meta {
-        consistency: Consistency::Stale,
-        ..Meta::default()
+    let ask = |token: Option<&str>| {
+        let meta = Meta {
+            consistency: Consistency::Stale,
+            token: token.map(str::to_owned),
+            ..Meta::default()
+        };
+        async move { mirror(node, service, channel, &meta).await }
     };
-    match client
-        .node_checks(meta.request(NodeChecksRequest {
-            node: node.to_owned(),
-        }))
-        .await
-    {
-        Ok(reply) => {
-            let checks = reply.into_inner().checks;
-            // A service without checks of its own may exist all the same.
-            if !service.is_empty() && !checks.iter().any(|c| c.service_id == service) {
-                match is_registered(node, service, channel).await {
-                    Ok(true) => {}
-                    Ok(false) => {
-                        return Outcome::critical(format!(
-                            "Service {service} could not be found on node {node}"
-                        ));
-                    }
-                    Err(status) => {
-                        let reason = status.message();
-                        return Outcome::critical(format!(
-                            "cannot ask for the services of node {node}: {reason}"
-                        ));
-                    }
-                }
-            }
-            alias::worst(checks.iter(), service)
-        }
+    let mut found = ask(token).await;
+    // A service's token often reads less than the default token.
+    if token.is_some() && !matches!(found, Ok(Some(_))) {
+        found = ask(None).await;
+    }
+    match found {
+        Ok(Some(outcome)) => outcome,
+        Ok(None) if service.is_empty() => Outcome::new(
+            Status::Warning,
+            format!("the check's token may not read node {node}"),
+        ),
+        Ok(None) => Outcome::critical(format!(
+            "Service {service} could not be found on node {node}"
+        )),
         Err(status) => Outcome::critical(format!(
             "cannot ask for the checks of node {node}: {}",
             status.message()
@@ -556,16 +552,39 @@ async fn remote_alias(node: &str, service: &str, context: &Context) -> Outcome {
     }
 }
 
+/// The health of another node or of its service; `None`: this token does not see it.
+async fn mirror(
+    node: &str,
+    service: &str,
+    channel: &Channel,
+    meta: &Meta,
+) -> Result<Option<Outcome>, tonic::Status> {
+    let request = meta.request(NodeChecksRequest {
+        node: node.to_owned(),
+    });
+    let reply = HealthClient::new(channel.clone())
+        .node_checks(request)
+        .await?;
+    let is_filtered = causeway_proto::meta::ResponseMeta::from_response(&reply).filtered;
+    let checks = reply.into_inner().checks;
+    let is_seen = match service {
+        "" => !(is_filtered && checks.is_empty()),
+        // A service without checks of its own may exist all the same.
+        _ => {
+            checks.iter().any(|c| c.service_id == service)
+                || is_registered(node, service, channel, meta).await?
+        }
+    };
+    Ok(is_seen.then(|| alias::worst(checks.iter(), service)))
+}
+
 /// Whether the catalog has a service of this ID on another node.
 async fn is_registered(
     node: &str,
     service: &str,
     channel: &Channel,
+    meta: &Meta,
 ) -> Result<bool, tonic::Status> {
-    let meta = Meta {
-        consistency: Consistency::Stale,
-        ..Meta::default()
-    };
     let request = meta.request(NodeServicesRequest {
         node: node.to_owned(),
     });

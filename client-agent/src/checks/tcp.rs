@@ -1,7 +1,5 @@
 //! TCP checks. The runner enforces the timeout.
 
-use tokio::net::TcpStream;
-
 use super::Outcome;
 use super::error::ConnectError;
 use super::tls::Tls;
@@ -9,7 +7,7 @@ use crate::registry::{CheckTls, Status};
 
 /// Passing if the connection succeeds and, if configured, the TLS handshake.
 pub(super) async fn run(address: &str, with: &CheckTls, tls: &Tls) -> Outcome {
-    let result = match TcpStream::connect(address).await {
+    let result = match super::address::connect(address).await {
         Err(error) => Err(ConnectError::dial(address, error)),
         Ok(_) if !with.enabled => Ok(()),
         Ok(tcp) => match tls.server_name(&with.server_name, address) {

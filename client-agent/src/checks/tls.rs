@@ -78,12 +78,12 @@ impl Tls {
         configured: &str,
         address: &str,
     ) -> Result<ServerName<'static>, ServerNameError> {
-        let with_port = address.rsplit_once(':').filter(|(host, port)| {
-            port.parse::<u16>().is_ok() && (!host.contains(':') || host.ends_with(']'))
-        });
-        let host = with_port
-            .map_or(address, |(host, _)| host)
-            .trim_matches(['[', ']']);
+        let is_bare = address.parse::<std::net::IpAddr>().is_ok() || !address.contains(':');
+        let host = if is_bare {
+            address
+        } else {
+            super::address::parse(address).map_or(address, |(host, _)| host)
+        };
         let name = [configured, &self.name, host]
             .into_iter()
             .find(|n| !n.is_empty())

@@ -26,7 +26,7 @@ pub(super) fn silent(address: &str) -> Outcome {
 }
 
 async fn exchange(address: &str) -> io::Result<()> {
-    let to = lookup_host(address)
+    let to = lookup_host(super::address::parse(address)?)
         .await?
         .next()
         .ok_or_else(|| io::Error::other("no such host"))?;

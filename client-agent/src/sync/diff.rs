@@ -429,6 +429,8 @@ fn compare(
         && here.r#type == there.r#type;
     match (same, here.output == there.output) {
         (false, _) => Difference::Differs,
+        // The first result does not wait, because it says why a new check fails.
+        (true, false) if there.output.is_empty() && here.status != "passing" => Difference::Differs,
         (true, false) => Difference::Output,
         (true, true) => Difference::Same,
     }

@@ -60,7 +60,7 @@ pub(crate) fn without_zones(plan: &Plan) -> Result<Vec<String>, ConfigError> {
 
 /// Validates services and checks. Disabled scripts are only a warning, since they are often enabled
 /// by a flag.
-fn definitions(plan: &Plan) -> Result<Option<String>, ConfigError> {
+fn definitions(plan: &Plan) -> Result<Vec<String>, ConfigError> {
     let s = &plan.settings;
     let defined = &plan.definitions;
     let policy = Policy {
@@ -73,7 +73,25 @@ fn definitions(plan: &Plan) -> Result<Option<String>, ConfigError> {
         && !s.bool(&t::ENABLE_SCRIPT_CHECKS)
         && !s.bool(&t::ENABLE_LOCAL_SCRIPT_CHECKS);
     let text = "a check runs a command, and no agent starts with it unless \"enable_local_script_checks\" is true";
-    Ok(off.then(|| text.to_owned()))
+    let of_services = defined.services.iter().flat_map(|service| {
+        service
+            .checks
+            .iter()
+            .map(|check| ("a check of the service", &service.name, check))
+    });
+    let all = of_services.chain(
+        defined
+            .checks
+            .iter()
+            .map(|check| ("the check", &check.name, check)),
+    );
+    let defects = all.filter_map(|(what, name, check)| {
+        let defect = causeway_agent::checks::defect(&check.kind)?;
+        Some(format!(
+            "{what} {name:?} can never pass, so correct its definition: {defect}"
+        ))
+    });
+    Ok(defects.chain(off.then(|| text.to_owned())).collect())
 }
 
 /// Checks files, users and groups in the configuration on this machine, for `validate`; an agent

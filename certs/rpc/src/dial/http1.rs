@@ -36,8 +36,13 @@ async fn send(
     stream: AnyStream,
     request: Request<Full<Bytes>>,
 ) -> Result<Response<ResponseBody>, hyper::Error> {
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    // Some small servers understand only what Go and browsers send, and are as careless themselves.
+    let (mut sender, connection) = hyper::client::conn::http1::Builder::new()
+        .title_case_headers(true)
+        .allow_spaces_after_header_name_in_responses(true)
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .handshake(TokioIo::new(stream))
+        .await?;
     let mut tasks = JoinSet::new();
     tasks.spawn(async move {
         // The request fails with the connection's error.

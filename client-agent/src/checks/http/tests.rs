@@ -48,6 +48,10 @@ fn check(url: String) -> HttpCheck {
     }
 }
 
+async fn run(check: &HttpCheck, limit: usize, tls: &Tls) -> Outcome {
+    super::run(check, limit, tls, Duration::from_secs(300)).await
+}
+
 async fn go(check: &HttpCheck) -> Outcome {
     run(check, 4096, &Tls::new(&[]).unwrap()).await
 }
@@ -178,22 +182,6 @@ async fn large_answers_are_cut() {
         "{}",
         outcome.output.len()
     );
-}
-
-#[test]
-fn locations() {
-    let from = target("http://a:1/x/y?z").unwrap();
-    for (location, to) in [
-        ("https://b/", "https://b/"),
-        ("//b/c", "http://b/c"),
-        ("/c", "http://a:1/c"),
-        ("c", "http://a:1/x/c"),
-        ("/login?next=https://b/", "http://a:1/login?next=https://b/"),
-    ] {
-        assert_eq!(follow(&from, location), to);
-    }
-    let v6 = target("https://[::1]/").unwrap();
-    assert_eq!((v6.host.as_str(), v6.port, v6.https), ("::1", 443, true));
 }
 
 /// An HTTPS server on this machine that answers 200, and its certificate as PEM.

@@ -360,7 +360,7 @@ async fn an_alias_of_a_service_that_left_another_node_is_critical() {
         docker: PathBuf::new(),
         output_max_size: 0,
     };
-    let of_web = async || remote_alias("n2", "web", &context).await;
+    let of_web = async || remote_alias("n2", "web", None, &context).await;
     assert_eq!(
         of_web().await,
         Outcome::new(Status::Passing, "All checks passing.")

@@ -102,6 +102,13 @@ fn a_status_is_sent_and_output_alone_may_wait() {
     let mut s = state();
     add(&mut s, service("a", vec![ttl("c", "")]));
     let remote = synced(&s);
+    s.set_status("c", Status::Critical, "first words", Instant::now())
+        .unwrap();
+    assert_eq!(
+        diff(s.local(), &remote, &node(), |_| false).actions.len(),
+        1
+    );
+    let remote = synced(&s);
     s.set_status("c", Status::Critical, "other words", Instant::now())
         .unwrap();
     let waiting = diff(s.local(), &remote, &node(), |_| false);

@@ -255,29 +255,19 @@ fn duration(text: &str) -> Option<i64> {
 /// machine.
 pub fn fetchable(url: &str) -> Result<(), UrlError> {
     let unreadable = || UrlError::Unreadable(url.to_owned());
-    let uri: http::Uri = url.parse().map_err(|_| unreadable())?;
-    let host = uri
-        .host()
-        .filter(|host| !host.is_empty())
-        .ok_or_else(unreadable)?;
+    let target = causeway_rpc::dial::target::Target::parse(url).map_err(|_| unreadable())?;
     // Credentials in a URL would be shown to everyone who may read auth methods.
-    if uri
-        .authority()
-        .is_some_and(|authority| authority.as_str().contains('@'))
-    {
+    if target.has_credentials() {
         return Err(unreadable());
     }
-    let own = host == "localhost"
-        || host
-            .trim_matches(['[', ']'])
+    let own = target.host == "localhost"
+        || target
+            .host
             .parse::<std::net::IpAddr>()
             .is_ok_and(|address| address.is_loopback());
-    match uri.scheme_str() {
-        Some("https") => Ok(()),
-        Some("http") if own => Ok(()),
-        Some("http") => Err(UrlError::Plain(url.to_owned())),
-        _ => Err(unreadable()),
-    }
+    (target.is_https() || own)
+        .then_some(())
+        .ok_or_else(|| UrlError::Plain(url.to_owned()))
 }
 
 /// Parses an object that may only have these keys, each once.

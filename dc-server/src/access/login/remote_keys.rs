@@ -16,9 +16,10 @@ use causeway_certs::material::Material;
 use causeway_certs::tls_config::https_client;
 use causeway_certs::tls_config::verifier::HostVerifier;
 use causeway_rpc::dial::http1;
+use causeway_rpc::dial::target::Target;
 use causeway_util::redact;
 use futures::future::BoxFuture;
-use http::{Request, StatusCode, Uri, header};
+use http::{HeaderValue, Method, Request, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use parking_lot::Mutex;
 use rustls_pki_types::ServerName;
@@ -414,16 +415,10 @@ async fn send_request(
     body: Option<String>,
 ) -> Result<Bytes, FetchError> {
     let fail = |reason: &dyn std::fmt::Display| failed(&key_source.url, reason);
-    let uri: Uri = key_source.url.parse().map_err(|e| fail(&e))?;
-    let host = uri
-        .host()
-        .unwrap_or_default()
-        .trim_matches(['[', ']'])
-        .to_owned();
-    let tls = uri.scheme_str() == Some("https");
-    let port = uri.port_u16().unwrap_or(if tls { 443 } else { 80 });
-    let request = request(&uri, bearer, body).map_err(|reason| fail(&reason))?;
-    if !tls {
+    let target = Target::parse(&key_source.url).map_err(|e| fail(&e))?;
+    let (host, port) = (target.host.clone(), target.port());
+    let request = request(&target, bearer, body).map_err(|reason| fail(&reason))?;
+    if !target.is_https() {
         let stream = TcpStream::connect((host.as_str(), port))
             .await
             .map_err(|e| fail(&e))?;
@@ -446,30 +441,23 @@ async fn send_request(
 }
 
 fn request(
-    uri: &Uri,
+    target: &Target,
     bearer: Option<&str>,
     body: Option<String>,
 ) -> Result<Request<Full<Bytes>>, http::Error> {
-    let path = uri
-        .path_and_query()
-        .map_or("/", http::uri::PathAndQuery::as_str);
-    let mut request = if body.is_some() {
-        Request::post(path)
-    } else {
-        Request::get(path)
-    }
-    .header(
-        header::HOST,
-        uri.authority().map_or("", http::uri::Authority::as_str),
-    )
-    .header(header::ACCEPT, "application/json");
+    let json = HeaderValue::from_static("application/json");
+    let content_type = body.is_some().then(|| (header::CONTENT_TYPE, json.clone()));
+    let mut request = match body {
+        Some(body) => target.request(Method::POST, body.into()),
+        None => target.request(Method::GET, Bytes::new()),
+    };
+    let headers = request.headers_mut();
+    headers.insert(header::ACCEPT, json);
+    headers.extend(content_type);
     if let Some(token) = bearer {
-        request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
+        headers.insert(header::AUTHORIZATION, format!("Bearer {token}").try_into()?);
     }
-    if body.is_some() {
-        request = request.header(header::CONTENT_TYPE, "application/json");
-    }
-    request.body(Full::from(body.unwrap_or_default()))
+    Ok(request)
 }
 
 /// TLS configuration that trusts these CA certificates (PEM), or the system's.
