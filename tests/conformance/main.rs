@@ -57,6 +57,11 @@ fn dns() {
 }
 
 #[test]
+fn address_families() {
+    script::run(&Subject::start("families"), &["families"]);
+}
+
+#[test]
 fn prepared_queries() {
     let subject = Subject::start("query");
     script::run(&subject, &["query"]);

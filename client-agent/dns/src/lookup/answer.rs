@@ -7,7 +7,7 @@ use std::sync::Arc;
 use causeway_agent::resolver::Matcher;
 use causeway_agent::sync::VERSION_META;
 use causeway_agent::views::{NodeView, ServiceView, ViewError};
-use causeway_api::wan_address::{node_address, service_address};
+use causeway_api::wan_address::{address_of_family, node_address, service_address};
 use causeway_proto::catalog::{Node, Service, ServiceHealth};
 use causeway_proto::name::is_dns;
 use causeway_proto::query::ExecuteReply;
@@ -354,7 +354,7 @@ pub fn node(
     let found = match addressing {
         Addressing::Virtual(address) => Addr::Ip((*address).into()),
         Addressing::Listener(address) => Addr::Ip((*address.ip()).into()),
-        Addressing::Direct => parse_address(node_address(node, setup.translates(dc))),
+        Addressing::Direct => address_for(context.qtype, node, None, setup.translates(dc)),
         Addressing::Unavailable(_) | Addressing::Unknown(_) if context.qtype == RecordType::TXT => {
             Addr::Nowhere
         }
@@ -684,12 +684,7 @@ fn addresses(
         let (Some(service), Some(node)) = (&instance.service, &instance.node) else {
             continue;
         };
-        let (own, _) = service_address(service, translate);
-        match parse_address(if own.is_empty() {
-            node_address(node, translate)
-        } else {
-            own
-        }) {
+        match address_for(context.qtype, node, Some(service), translate) {
             Addr::Ip(ip) if (any || kind(ip) == context.qtype) && seen.insert(ip) => {
                 if reply.answers.len() == limit {
                     reply.truncated = !limited;
@@ -843,6 +838,19 @@ fn parse_address(address: &str) -> Addr {
         }
         Err(_) => Addr::Nowhere,
     }
+}
+
+/// The main address of a node or an instance, or a tagged one if only that fits the question.
+fn address_for(qtype: RecordType, node: &Node, service: Option<&Service>, translate: bool) -> Addr {
+    let own = service
+        .map(|service| service_address(service, translate).0)
+        .filter(|own| !own.is_empty());
+    let main = parse_address(own.unwrap_or_else(|| node_address(node, translate)));
+    if !qtype.is_ip_addr() || !matches!(main, Addr::Ip(ip) if kind(ip) != qtype) {
+        return main;
+    }
+    let tagged = address_of_family(node, service, translate, qtype == RecordType::AAAA);
+    tagged.map_or(main, parse_address)
 }
 
 fn kind(ip: IpAddr) -> RecordType {

@@ -34,6 +34,13 @@ pub(super) fn network(check: &Checker<'_>) -> Result<Network, ConfigError> {
         &t::ADVERTISE_ADDR_IPV6,
     ];
     let configured = advertised(check, lan, "lan", &mut tagged_addresses)?;
+    // The address of the other family is an additional one, at which this node does not listen itself.
+    let is_main = |ip: &IpAddr| {
+        s.is_set(&t::ADVERTISE_ADDR) || bind.is_unspecified() || ip.is_ipv4() == bind.is_ipv4()
+    };
+    let configured = configured.filter(is_main).or(check
+        .of_kind(&t::ADVERTISE_ADDR_IPV6, false)?
+        .filter(is_main));
     let advertise = match configured {
         Some(advertise) => advertise,
         None if bind.is_unspecified() => {

@@ -169,6 +169,12 @@ fn what_makes_no_sense_is_one_clear_line() {
 
 #[test]
 fn addresses_of_both_kinds_and_templates() {
+    let p = plan_of(r#"{"data_dir":"/d","bind_addr":"10.0.0.1","advertise_addr_ipv6":"fd00::1"}"#)
+        .ok()
+        .unwrap();
+    assert_eq!(p.advertise.to_string(), "10.0.0.1");
+    assert_eq!(p.tagged_addresses["lan_ipv6"], "fd00::1");
+
     let p = plan_of(r#"{"data_dir":"/d","advertise_addr_ipv4":"10.0.0.1","advertise_addr_ipv6":"fd00::1","advertise_addr_wan_ipv6":"fd01::1"}"#)
         .ok()
         .unwrap();
