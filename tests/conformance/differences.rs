@@ -357,7 +357,7 @@ pub const DIFFERENCES: &[Difference] = &[
         Area::Http,
         "txn-hidden-get",
         "`get` in a transaction omits an object that the token may not read, and fails if that object is missing",
-        "The operation is denied in both cases",
+        "A key is omitted in both cases. For a node, service or check, the operation is denied in both",
         "The response must not reveal whether a hidden object exists",
     ),
     row(

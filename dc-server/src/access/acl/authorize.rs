@@ -4,7 +4,7 @@
 //! test. Like Consul, this refuses with `Permission denied` or filters the response, which a header
 //! then says ([`causeway_proto::meta::FILTERED`]).
 
-mod txn;
+pub(crate) mod txn;
 
 use std::collections::BTreeSet;
 

@@ -275,6 +275,18 @@ impl Router {
 
             let itemized;
             let call = match entry {
+                AccessDecision::Part(ReplyFilter::Txn) => {
+                    match acl::authorize::txn::with_hidden_keys_optional(rights, &call.body) {
+                        Some(body) => {
+                            itemized = Call {
+                                body,
+                                ..call.clone()
+                            };
+                            &itemized
+                        }
+                        None => call,
+                    }
+                }
                 AccessDecision::Part(ReplyFilter::Inventory)
                     if !(rights.can_read_all(causeway_proto::access::Kind::Node)
                         && rights.can_read_all(causeway_proto::access::Kind::Service)) =>

@@ -1,12 +1,14 @@
 //! Authorises the operations of a transaction. A refusal is the same whether or not a hidden object
 //! exists.
 
+use bytes::Bytes;
 use causeway_proto::access::{Access, Authorizer, Kind, Permission};
 use causeway_proto::catalog::{Check, Service};
 use causeway_proto::txn::{Op, OpError, TxnRequest, op};
 use tonic::Status;
 
 use super::{AccessDecision, denied, must_session, must_write_replaced, require, require_write};
+use crate::access::frame::{body, message};
 use crate::store::State;
 
 /// The refused operations. As in Consul, reads are not listed beside refused writes.
@@ -80,7 +82,27 @@ fn creates(write: &Op, read: &Op) -> bool {
     is_same && matches!(verb.as_str(), "set" | "cas")
 }
 
-/// The permission that a `get` lacks. That verb fails for a missing object, so filtering its result
+/// Turns each `get` of a hidden key into an operation that cannot fail, so that its result is
+/// omitted whether or not the key exists. `None`: there is no such `get`.
+pub(crate) fn with_hidden_keys_optional(authorizer: &Authorizer, request: &Bytes) -> Option<Bytes> {
+    let mut request: TxnRequest = message(request).ok()?;
+    let mut is_changed = false;
+    for op in &mut request.ops {
+        if let Some(op::Op::Kv(op)) = &mut op.op
+            && op.verb == "get"
+            && op
+                .entry
+                .as_ref()
+                .is_some_and(|entry| !authorizer.key(&entry.key, Access::Read))
+        {
+            "get-or-empty".clone_into(&mut op.verb);
+            is_changed = true;
+        }
+    }
+    is_changed.then(|| body(&request))
+}
+
+/// The permission that a `get` of the catalog lacks. That verb fails for a missing object, so filtering its result
 /// would reveal that a hidden one exists.
 fn lacks_for_get<'a>(authorizer: &Authorizer, op: &'a Op, state: &State) -> Option<Permission<'a>> {
     let read = |kind, name| Permission::Of(kind, name, Access::Read);
@@ -90,10 +112,6 @@ fn lacks_for_get<'a>(authorizer: &Authorizer, op: &'a Op, state: &State) -> Opti
         None => authorizer.can_read_all(kind),
     };
     let (kind, shown, name) = match op.op.as_ref()? {
-        op::Op::Kv(op) if op.verb == "get" => {
-            let key = op.entry.as_ref()?.key.as_str();
-            (Kind::Key, key, Some(key))
-        }
         op::Op::Node(op) if op.verb == "get" => {
             let node = op.node.as_ref()?;
             let name = match node.id.as_str() {
