@@ -112,6 +112,28 @@ fn replicas_hold_against_an_empty_primary_until_it_is_accepted() {
 #[test]
 fn an_empty_primary_follows_the_standby_and_is_restored_as_a_secondary() {
     let mut world = World::start("empty-follows");
+    // Until its promotion, the standby hides the secrets that it has from its own operators.
+    let (standby, operators) = (world.server("dc2"), world.deployment.token("dc2"));
+    let own = standby
+        .get("/v1/acl/token/self", &world.admin)
+        .json()
+        .unwrap();
+    for path in [
+        "/v1/acl/tokens".to_owned(),
+        format!("/v1/acl/token/{}", own["AccessorID"].as_str().unwrap()),
+    ] {
+        let shows = |server: &causeway_testkit::deployment::Machine, token: &str| {
+            until(&path, || server.get(&format!("{path}?dc=dc2"), token).ok())
+                .text()
+                .contains(&world.admin)
+        };
+        assert!(
+            shows(standby, &world.admin) && !shows(standby, &operators),
+            "{path}"
+        );
+        assert!(!shows(world.server("dc3"), &world.admin), "{path}");
+    }
+
     world.back_up("dc1");
     world.wipe("dc1");
     world.server("dc1").start();

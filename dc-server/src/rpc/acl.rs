@@ -207,6 +207,14 @@ fn for_holder(mut item: Item, credential: Credential<'_>) -> Item {
     item
 }
 
+fn clear_global_secret(item: &mut Item) {
+    if let Some(AclItem::Token(token)) = &mut item.item
+        && !token.local
+    {
+        token.secret_id.clear();
+    }
+}
+
 /// Refuses copies with secrets to a datacenter that may not have them, and if some tokens have none
 /// here: it would take those for deleted.
 fn may_have_secrets(remote_caller: &Neighbour, state: &State, own: &str) -> Result<(), Status> {
@@ -413,7 +421,7 @@ impl<L: Log> Acl for Service<L> {
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<ItemReply>, Status> {
-        let _ = self.acls()?;
+        let acls = self.acls()?;
         let GetRequest { id, name, .. } = request.get_ref();
         let kind = request.get_ref().kind();
         if name.is_empty() && id.len() != 36 && kind != Kind::AuthMethod {
@@ -434,8 +442,11 @@ impl<L: Log> Acl for Service<L> {
             })
             .await?;
         if let Some(item) = &mut reply.get_mut().item {
-            self.add_secret(&Meta::read(request.metadata().as_ref()), item)
-                .await;
+            let meta = Meta::read(request.metadata().as_ref());
+            if !acls.shows_global_secrets(&self.store.state(), &meta) {
+                clear_global_secret(item);
+            }
+            self.add_secret(&meta, item).await;
         }
         Ok(reply)
     }
@@ -490,93 +501,104 @@ impl<L: Log> Acl for Service<L> {
             unless_same,
             ..
         } = request.get_ref();
-        let known = Meta::read(request.metadata().as_ref()).min_index;
+        let meta = Meta::read(request.metadata().as_ref());
+        let known = meta.min_index;
         let kind = request.get_ref().kind();
         let remote_caller = request.extensions().get::<Neighbour>();
         if let (true, false, Some(remote_caller)) = (*copies, *derived, remote_caller) {
             may_have_secrets(remote_caller, &self.store.state(), &self.datacenter)?;
         }
 
-        self.read(&request, &[Topic::Acls], |state| {
-            if *copies {
-                let index = state.acl_index(Kind::Unspecified);
-                if *unless_same && index == known {
+        let mut reply = self
+            .read(&request, &[Topic::Acls], |state| {
+                if *copies {
+                    let index = state.acl_index(Kind::Unspecified);
+                    if *unless_same && index == known {
+                        let primary_record = state.acl_primary().map(|record| published(record));
+                        return (
+                            ItemsReply {
+                                primary_record,
+                                same: true,
+                                ..ItemsReply::default()
+                            },
+                            index,
+                        );
+                    }
+                    let mut items = [Kind::Policy, Kind::Role, Kind::Token]
+                        .map(|kind| state.acls(kind).0)
+                        .concat();
+                    items.retain(
+                        |item| !matches!(&item.item, Some(AclItem::Token(token)) if token.local),
+                    );
                     let primary_record = state.acl_primary().map(|record| published(record));
+                    if let Some(remote_caller) = remote_caller.filter(|_| *derived) {
+                        // An operator chose this datacenter as the next primary or as a standby, so it
+                        // needs the secrets.
+                        let next = acls.is_standby(&remote_caller.datacenter)
+                            || primary_record.as_ref().is_some_and(|primary_record| {
+                                primary_record
+                                    .datacenter
+                                    .eq_ignore_ascii_case(&remote_caller.datacenter)
+                            });
+                        for item in &mut items {
+                            if let Some(AclItem::Token(token)) = &mut item.item {
+                                *token = copy_for_datacenter(
+                                    std::mem::take(token),
+                                    &remote_caller.datacenter,
+                                    next,
+                                );
+                            }
+                        }
+                    }
                     return (
                         ItemsReply {
+                            items,
                             primary_record,
-                            same: true,
                             ..ItemsReply::default()
                         },
                         index,
                     );
                 }
-                let mut items = [Kind::Policy, Kind::Role, Kind::Token]
-                    .map(|kind| state.acls(kind).0)
-                    .concat();
-                items.retain(
-                    |item| !matches!(&item.item, Some(AclItem::Token(token)) if token.local),
-                );
-                let primary_record = state.acl_primary().map(|record| published(record));
-                if let Some(remote_caller) = remote_caller.filter(|_| *derived) {
-                    // An operator chose this datacenter as the next primary or as a standby, so it
-                    // needs the secrets.
-                    let next = acls.is_standby(&remote_caller.datacenter)
-                        || primary_record.as_ref().is_some_and(|primary_record| {
-                            primary_record
-                                .datacenter
-                                .eq_ignore_ascii_case(&remote_caller.datacenter)
-                        });
+                let (mut items, index) = state.acls(kind);
+                if remote_caller.is_some() {
+                    // Lists for other datacenters never contain secrets.
                     for item in &mut items {
                         if let Some(AclItem::Token(token)) = &mut item.item {
-                            *token = copy_for_datacenter(
-                                std::mem::take(token),
-                                &remote_caller.datacenter,
-                                next,
-                            );
+                            token.secret_id.clear();
                         }
                     }
                 }
-                return (
+                let names = |links: &[causeway_proto::acl::Link], id: &str| {
+                    id.is_empty() || links.iter().any(|link| link.id == id)
+                };
+                let by = |method: &str| {
+                    auth_method.is_empty() || method.eq_ignore_ascii_case(auth_method)
+                };
+                items.retain(|item| match &item.item {
+                    Some(AclItem::Token(it)) => {
+                        names(&it.policies, policy) && names(&it.roles, role) && by(&it.auth_method)
+                    }
+                    Some(AclItem::BindingRule(it)) => by(&it.auth_method),
+                    Some(AclItem::Role(it)) => names(&it.policies, policy),
+                    _ => true,
+                });
+                (
                     ItemsReply {
                         items,
-                        primary_record,
                         ..ItemsReply::default()
                     },
                     index,
-                );
-            }
-            let (mut items, index) = state.acls(kind);
-            if remote_caller.is_some() {
-                // Lists for other datacenters never contain secrets.
-                for item in &mut items {
-                    if let Some(AclItem::Token(token)) = &mut item.item {
-                        token.secret_id.clear();
-                    }
-                }
-            }
-            let names = |links: &[causeway_proto::acl::Link], id: &str| {
-                id.is_empty() || links.iter().any(|link| link.id == id)
-            };
-            let by =
-                |method: &str| auth_method.is_empty() || method.eq_ignore_ascii_case(auth_method);
-            items.retain(|item| match &item.item {
-                Some(AclItem::Token(it)) => {
-                    names(&it.policies, policy) && names(&it.roles, role) && by(&it.auth_method)
-                }
-                Some(AclItem::BindingRule(it)) => by(&it.auth_method),
-                Some(AclItem::Role(it)) => names(&it.policies, policy),
-                _ => true,
-            });
-            (
-                ItemsReply {
-                    items,
-                    ..ItemsReply::default()
-                },
-                index,
-            )
-        })
-        .await
+                )
+            })
+            .await?;
+        if remote_caller.is_none() && !acls.shows_global_secrets(&self.store.state(), &meta) {
+            reply
+                .get_mut()
+                .items
+                .iter_mut()
+                .for_each(clear_global_secret);
+        }
+        Ok(reply)
     }
 
     async fn resolve(

@@ -102,7 +102,7 @@ fn duplicate(world: &World, name: &str) {
     clone.kill();
 }
 
-/// The rotation waits until an operator has brought the new key to the standby.
+/// The rotation brings the new key to the standby.
 fn rotate_authority(world: &World, primary: &str, standby: &str) {
     let [new, old] = [primary, standby].map(|name| {
         world

@@ -301,7 +301,29 @@ impl Acls {
         credential: Credential<'_>,
     ) -> Option<&'a Arc<Token>> {
         let token = credential.find(state)?;
-        (token.expiration_time_ms == 0 || !self.clock(state).has_expired(token)).then_some(token)
+        (!self.clock(state).has_expired(token)).then_some(token)
+    }
+
+    /// Whether a caller may see the secrets of global tokens that this datacenter stores. A standby
+    /// has them for an emergency, and shows them only to those who could read them in the primary.
+    pub(crate) fn shows_global_secrets(&self, state: &State, meta: &Meta) -> bool {
+        // Servers of release 0.1.0 replicate all secrets, and show them.
+        let Some(primary) = self
+            .primary_of(state)
+            .filter(|_| !state.is_for_first_release())
+        else {
+            return true;
+        };
+        let caller = self
+            .find(state, Credential::of(meta))
+            .filter(|token| !token.local && meta.from.is_none());
+        let there =
+            caller.and_then(|token| identify(state, token, &primary, self.0.settings.default).ok());
+        there.is_some_and(|identity| {
+            identity
+                .authorizer
+                .acl(causeway_proto::access::Access::Write)
+        })
     }
 
     fn clock(&self, state: &State) -> parking_lot::MutexGuard<'_, Clock> {
