@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use causeway_proto::acl::item::Item;
 use causeway_proto::acl::{Kind, Ref};
 use causeway_proto::consul::{ConsulItems, MANIFEST_PREFIX};
+use causeway_proto::kv::{ApplyRequest, Verb};
 use causeway_proto::moving::{ConsulItem, Manifest};
 use prost::Message;
 
@@ -95,9 +96,11 @@ impl<'a> Differences<'a> {
         };
         let is_copied = |item: &ConsulItem| !(item.is_shared && manifest.skips_shared);
         // A deletion raises the index of its list. Servers that were wiped or restored have a lower one.
+        let lost = BTreeSet::from_iter(&manifest.lost);
         let is_deletion = |gone: &ConsulItem| {
             let now = listed.indexes.get(&gone.kind()).copied().unwrap_or(0);
             now > gone.index
+                && !lost.contains(&gone.id)
                 && manifest
                     .items
                     .iter()
@@ -122,6 +125,22 @@ impl<'a> Differences<'a> {
             .outdated
             .extend(current.into_values().filter(|item| is_copied(item)));
         found
+    }
+
+    /// The write that records which items are lost, if that has changed. Consul's next write raises
+    /// its index, after which they would look deleted. The next copy removes the record.
+    pub(crate) fn record_losses(&self, manifest: &Manifest) -> Option<ApplyRequest> {
+        let lost = Vec::from_iter(self.lost.iter().map(|item| item.id.clone()));
+        (lost != manifest.lost).then(|| ApplyRequest {
+            verb: Verb::Set.into(),
+            key: format!("{MANIFEST_PREFIX}lost"),
+            value: Manifest {
+                lost,
+                ..Manifest::default()
+            }
+            .encode_to_vec(),
+            ..ApplyRequest::default()
+        })
     }
 
     /// The copies that must be deleted. A policy or role stays while a token or role that did not come
@@ -183,5 +202,66 @@ impl<'a> Differences<'a> {
             warnings.push(format!("These were changed or deleted in Causeway only: {names}; do the same in Consul, and {remedy}"));
         }
         warnings
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use causeway_proto::acl::{Change, Policy};
+    use causeway_proto::command::{Command, Stamp, command};
+    use causeway_proto::moving::ItemCopy;
+
+    use super::*;
+    use crate::store::{Entry, Store};
+
+    #[test]
+    fn a_lost_item_stays_lost_when_the_index_of_consul_rises() {
+        let policy = Policy {
+            id: "p".into(),
+            name: "p".into(),
+            ..Policy::default()
+        };
+        let set = vec![causeway_proto::acl::Item {
+            item: Some(Item::Policy(policy)),
+        }];
+        let command = Command {
+            call: None,
+            command: Some(command::Command::Acl(Change {
+                set,
+                ..Change::default()
+            })),
+        };
+        let store = Store::of("dc1");
+        store.apply_batch_after(&[(1, Entry::Command(command, Stamp::default()))], |_| ());
+        let state = store.state();
+        let item = ConsulItem {
+            kind: Kind::Policy.into(),
+            id: "p".into(),
+            index: 50,
+            copy: Some(ItemCopy {
+                id: "p".into(),
+                index: 1,
+            }),
+            ..ConsulItem::default()
+        };
+        let mut manifest = Manifest {
+            items: vec![item],
+            ..Manifest::default()
+        };
+        let [restored, written] = [40, 60].map(|index| ConsulItems {
+            items: Vec::new(),
+            indexes: [(Kind::Policy, index)].into(),
+        });
+
+        assert_eq!(
+            Differences::new(&state, &manifest, &written).revoked.len(),
+            1
+        );
+        let record = Differences::new(&state, &manifest, &restored)
+            .record_losses(&manifest)
+            .unwrap();
+        manifest.merge(record.value.as_slice()).unwrap();
+        let later = Differences::new(&state, &manifest, &written);
+        assert_eq!((later.revoked.len(), later.lost.len()), (0, 1));
     }
 }

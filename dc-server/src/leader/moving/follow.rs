@@ -63,6 +63,12 @@ impl Duty<'_> {
                 self.revoke(copy).await?;
             }
         }
+        let losses = differences().record_losses(&manifest);
+        if let Some(losses) = losses
+            .filter(|_| state.is_moving() && Basis::of(&self.store.state()) == Basis::of(state))
+        {
+            self.write(Command::Kv(losses)).await?;
+        }
         Ok(differences().warnings(state.is_moving()))
     }
 

@@ -119,6 +119,7 @@ impl<'a> Import<'a> {
             let is_complete = code == ExitCode::SUCCESS || options.ignore_conflicts;
             manifest.add_copies(&import.record, &import.existing, is_complete);
             let head = Manifest {
+                lost: Vec::new(),
                 items: Vec::new(),
                 has_acls: source.token.is_some(),
                 skips_shared: import.replicas.is_some(),
@@ -370,6 +371,21 @@ impl<'a> Import<'a> {
         }
         if let Some(reason) = self.refused_tokens.get(key).filter(|_| kind == Kind::Token) {
             self.report.refused(kind, &item.name, reason);
+            return false;
+        }
+
+        // No token can be created with less than a minute to live, and the copy takes some time.
+        let expiry = causeway_util::time::parse(&crate::client::text(&item.body, "ExpirationTime"));
+        let soon_ms = causeway_util::clock::unix_ms(std::time::SystemTime::now()) + 120_000;
+        if kind == Kind::Token
+            && replaces.is_none()
+            && expiry.is_some_and(|ns| ns / 1_000_000 < soon_ms)
+        {
+            eprintln!(
+                "{}: {} is left out, because it expires within two minutes",
+                kind.name(),
+                cell(&item.name)
+            );
             return false;
         }
 
