@@ -345,22 +345,24 @@ vec![Finding::new(Kind::Configuration, Severity::Unknown, &self.node, summary).c
                 service => format!("{service} in {}", drain.datacenter),
             };
             let left = duration::format(Duration::from_secs(drain.remaining_ms / 1000));
-            findings.push(
-                Finding::new(
-                    Kind::Drain,
-                    Severity::Planned,
-                    &subject,
-                    format!("{subject} is drained"),
-                )
-                .because(drain.reason)
-                .costs(
-                    format!(
-                        "Lookups from {} avoid it for another {left}",
-                        parts.datacenter
-                    ),
-                    "When the work is done, end it with `causeway federation drain -undo`",
+            let finding = Finding::new(
+                Kind::Drain,
+                Severity::Planned,
+                &subject,
+                format!("{subject} is drained"),
+            )
+            .because(drain.reason)
+            .costs(
+                format!(
+                    "Lookups from {} avoid it for another {left}",
+                    parts.datacenter
                 ),
+                "When the work is done, end it with `causeway federation drain -undo`",
             );
+            findings.push(Finding {
+                service: drain.service,
+                ..finding
+            });
         }
         let (of_services, checks) = services::findings(parts, &state).await;
         findings.extend(of_services);

@@ -55,6 +55,8 @@ pub enum Need {
     Operator(Access),
     /// Read the servers' operation; findings on unreadable nodes and services are filtered.
     Verdict,
+    /// Read the servers' operation; drains of unreadable services are filtered, unless the token may end them.
+    Drains,
     /// Write access control, since a snapshot contains everything.
     Snapshot,
     /// Access to access control.
@@ -90,6 +92,7 @@ pub enum ReplyFilter {
     View,
     Changes,
     Verdict,
+    Drains,
     /// Secrets are only shown to tokens that may write access control.
     Tokens,
     /// The same, for a single item.
@@ -222,10 +225,7 @@ pub const TABLE: &[(&str, Need)] = &[
         "/causeway.operator.v1.Operator/Health",
         Need::Operator(Access::Read),
     ),
-    (
-        "/causeway.operator.v1.Operator/ListDrains",
-        Need::Operator(Access::Read),
-    ),
+    ("/causeway.operator.v1.Operator/ListDrains", Need::Drains),
     (
         "/causeway.operator.v1.Operator/RaiseFeatureLevel",
         Need::Operator(Access::Write),

@@ -192,12 +192,16 @@ impl Api {
             choose("http-addr", "CONSUL_HTTP_ADDR").unwrap_or_else(|| "127.0.0.1:8500".to_owned());
 
         let token = match TokenSource::of(input, env) {
-            Some(TokenSource::File(path)) => Some(
-                std::fs::read_to_string(&path)
-                    .map_err(|e| ApiError::Settings(format!("token file {path}: {e}")))?
-                    .trim()
-                    .to_owned(),
-            ),
+            Some(TokenSource::File(path)) => {
+                let text = std::fs::read_to_string(&path)
+                    .map_err(|e| ApiError::Settings(format!("token file {path}: {e}")))?;
+                if text.trim().is_empty() {
+                    eprintln!(
+                        "Warning: the token file {path} is empty, so this command has no token."
+                    );
+                }
+                Some(text.trim().to_owned())
+            }
             Some(TokenSource::Value(token)) => Some(token),
             None => None,
         };

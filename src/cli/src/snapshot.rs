@@ -129,17 +129,29 @@ fn file(input: &Input) -> Result<&Path, ExitCode> {
 fn read(input: &Input) -> Result<Vec<u8>, ExitCode> {
     let path = file(input)?;
     let bytes = if path == Path::new("-") {
-        let mut bytes = Vec::new();
-        std::io::stdin().read_to_end(&mut bytes).map(|_| bytes)
+        read_archive(std::io::stdin())
     } else if path.is_dir() {
         let chosen = losses::choose(path).map_err(|reason| fail(&reason))?;
         eprintln!("The file is {}", chosen.display());
         return std::fs::read(&chosen).map_err(|error| fail(&unopened(&chosen, &error)));
     } else {
         losses::warn_if_after_loss(path);
-        std::fs::read(path)
+        std::fs::File::open(path).and_then(read_archive)
     };
     bytes.map_err(|error| fail(&unopened(path, &error)))
+}
+
+/// Stops early at input that cannot be a snapshot. Unpacking what was read reports the reason.
+fn read_archive(mut input: impl std::io::Read) -> std::io::Result<Vec<u8>> {
+    const GZIP: [u8; 2] = [0x1f, 0x8b];
+    let mut bytes = Vec::new();
+    input.by_ref().take(512).read_to_end(&mut bytes)?;
+    if bytes.starts_with(&GZIP) {
+        input
+            .take(archive::MAX_STATE_BYTES + (16 << 20))
+            .read_to_end(&mut bytes)?;
+    }
+    Ok(bytes)
 }
 
 fn save(input: &Input) -> ExitCode {

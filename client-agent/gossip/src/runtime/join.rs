@@ -290,6 +290,10 @@ impl JoinOutcome {
     }
 }
 
+/// The pause between two runs of an `exec=` program doubles between these.
+const MIN_DISCOVERY_PAUSE: Duration = Duration::from_secs(15);
+const MAX_DISCOVERY_PAUSE: Duration = Duration::from_secs(3600);
+
 /// After the first join, contacts the addresses that belong to no live member, until this node
 /// leaves gossip.
 pub(super) async fn join_the_rest(
@@ -298,6 +302,8 @@ pub(super) async fn join_the_rest(
     mut schedule: JoinSchedule,
     mut delay: Duration,
 ) {
+    let (mut found, mut pause, mut due) =
+        (Vec::new(), MIN_DISCOVERY_PAUSE, tokio::time::Instant::now());
     loop {
         tokio::time::sleep(delay).await;
         let (tx, rx) = oneshot::channel();
@@ -308,12 +314,26 @@ pub(super) async fn join_the_rest(
             return;
         }
 
-        let (addrs, failures) = Box::pin(discover::addresses(addrs)).await;
-        for (program, error) in failures {
-            tracing::warn!(program, error, "a program of retry_join failed");
+        // Each run of a program may call a cloud's API, so it becomes rare while servers are in sight.
+        let is_live_server =
+            |member: &causeway_proto::member::Member| member.is_alive() && member.is_server();
+        let members = link.members.borrow().clone();
+        let is_lost = members.len() == 1
+            || !members.iter().any(is_live_server)
+            || members.iter().any(|it| {
+                it.is_server() && it.status == causeway_proto::member::MemberStatus::Failed
+            });
+        if is_lost || tokio::time::Instant::now() >= due {
+            let failures;
+            (found, failures) = Box::pin(discover::addresses(addrs)).await;
+            for (program, error) in failures {
+                tracing::warn!(program, error, "a program of retry_join failed");
+            }
+            due = tokio::time::Instant::now() + pause;
+            pause = (pause * 2).min(MAX_DISCOVERY_PAUSE);
         }
         let mut all = Vec::new();
-        for addr in &addrs {
+        for addr in &found {
             match resolve(addr, link.port).await {
                 Ok(found) => all.extend(found),
                 Err(reason) => {

@@ -310,6 +310,8 @@ pub fn authorize(
         Need::Operator(access) => require(authorizer, Permission::Operator(access)),
         Need::Verdict => require(authorizer, Permission::Operator(Read))
             .map(|_| AccessDecision::Part(ReplyFilter::Verdict)),
+        Need::Drains => require(authorizer, Permission::Operator(Read))
+            .map(|_| AccessDecision::Part(ReplyFilter::Drains)),
         Need::Snapshot => require(authorizer, Permission::Acl(Write)),
         Need::Acl(access) => require(authorizer, Permission::Acl(access)),
         Need::AclItems(filter) => {
@@ -674,6 +676,16 @@ pub fn filter_reply(
                 None => false,
             })
         })?,
+        ReplyFilter::Drains => edit(
+            answer,
+            |reply: &mut causeway_proto::operator::ListDrainsReply| {
+                retain(&mut reply.drains, |drain| {
+                    drain.service.is_empty()
+                        || service(&drain.service)
+                        || authorizer.operator(Access::Write)
+                })
+            },
+        )?,
         ReplyFilter::Verdict => edit(answer, |reply: &mut ReportReply| {
             reply.restrict("ACLs hide a failing service or node", |on, service_name| {
                 (on.is_empty() || node(on)) && (service_name.is_empty() || service(service_name))
