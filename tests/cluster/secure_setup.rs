@@ -336,11 +336,16 @@ pub(super) fn agent(
     assert!(create.starts_with("causeway acl token create"), "{create}");
     let made = cli(&format!("{create} -format json"));
     let made: Value = serde_json::from_str(&made).unwrap_or_else(|_| panic!("{made}"));
-    change(
-        &place.join("agent/agent.json"),
-        &json!({ "/acl/tokens/agent": made["SecretID"] }),
+    let fill = code_block("agent-secret").replace("SECRET", made["SecretID"].as_str().unwrap());
+    assert!(
+        std::process::Command::new("sh")
+            .args(["-c", &fill])
+            .current_dir(&place)
+            .status()
+            .unwrap()
+            .success()
     );
-    let service = code_block("agent-service").replace("TOKEN", made["SecretID"].as_str().unwrap());
+    let service = code_block("agent-service");
     fs::write(place.join("agent/web.json"), service).unwrap();
     // The directory works at any path and from any working directory.
     let elsewhere = dir.join("elsewhere");

@@ -251,7 +251,7 @@ impl Datacenter {
             "telemetry": telemetry(),
         });
         if let Some(Access { default_policy, .. }) = &self.access {
-            config["acl"] = json!({ "enabled": true, "default_policy": default_policy, "tokens": { "agent": "" } });
+            config["acl"] = json!({ "enabled": true, "default_policy": default_policy, "tokens": { "agent": "", "config_file_service_registration": "" } });
         }
         if self.domain != "consul" {
             config["domain"] = json!(self.domain);
