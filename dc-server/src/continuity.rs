@@ -1,7 +1,7 @@
 //! Keeps replicas from following a source that has lost or forgotten their data.
 //!
 //! A replica sends its [`Progress`] with each read. The source's leader compares it with its
-//! [history](crate::store::history), and either adds its own position to the response or refuses
+//! [lineage](crate::store::lineage), and either adds its own position to the response or refuses
 //! the read. A refused replica *holds*: it keeps and serves its data, and asks again. Both sides
 //! report that until an operator restores the source, promotes another datacenter, or accepts the
 //! source as it is. Earlier releases ignore the headers, and replicate without this protection.
@@ -30,7 +30,8 @@ use tonic::Status;
 use tonic::metadata::MetadataValue;
 
 use crate::store::Store;
-use crate::store::history::{Divergence, Position, Progress};
+use crate::store::history::{Position, Progress};
+use crate::store::lineage::{Divergence, Relation, relate};
 
 /// Has a [`Progress`] in a request, and a [`Position`] in a response.
 const POSITION: &str = "causeway-position";
@@ -222,7 +223,7 @@ impl Continuity {
             path => path == "/causeway.kv.v1.Kv/List" && progress.term.is_none(),
         };
         if !is_list {
-            self.may_vouch(progress)?;
+            self.may_vouch(from, progress)?;
             return read.await;
         }
 
@@ -255,92 +256,69 @@ impl Continuity {
     /// it reaches. The store must be current.
     fn admit(&self, from: &str, progress: &Progress) -> Result<Position, Status> {
         let state = self.store.state();
-        let (own, history, index) = (
-            state.datacenter(),
-            state.history(),
-            state.replicated_index(),
-        );
+        let ours = state.lineage();
+        let own = ours.datacenter;
         let is_of_primary = progress.term.is_some();
-
-        if let Some(position) = &progress.position
-            && let Err(divergence) = history.admits(progress, &state)
+        let relation = relate(&ours, from, progress);
+        if !matches!(relation, Relation::Diverged(_))
+            && let Some(lists) = self.refused.lock().get_mut(from)
         {
-            if let Some(leadership) = self.leadership.lock().as_mut()
-                && leadership.epoch == position.epoch
-                && !std::mem::replace(&mut leadership.is_rewound, true)
-            {
-                (leadership.epoch, leadership.start) = (rand::random(), index);
-            }
-            let mut refused = self.refused.lock();
-            let lists = refused.entry(from.to_owned()).or_default();
-            if lists.is_empty() {
-                tracing::error!(
-                    replica = from,
-                    reason = explain(own, divergence, is_of_primary),
-                    "a replica does not follow this datacenter"
-                );
-            }
-            if lists.len() >= MAX_HELD_LISTS {
-                lists.pop_last();
-            }
-            lists.insert(progress.list.clone(), (progress.clone(), Instant::now()));
-            return Err(hold(explain(own, divergence, is_of_primary)));
-        }
-        if let Some(lists) = self.refused.lock().get_mut(from) {
             lists.remove(&progress.list);
         }
 
-        let Some(term) = progress.term else {
-            return Ok(history.position(index));
-        };
-        if term > state.primary_term() {
-            return Err(match progress.position {
-                Some(_) => forgot(own),
-                None => Reason::Refused.status(format!(
-                    "{own} is to be the primary datacenter, and has not taken over yet"
-                )),
-            });
-        }
-        // A primary that has lost its data must not complete its promotion a second time.
-        if state
-            .promoted()
-            .is_some_and(|record| record.datacenter == from && term < record.term)
-            && state.is_promotion_complete()
+        Err(match relation {
+            // A new replica would adopt the empty history, and then hold after the restore.
+            Relation::Continues if is_of_primary && self.awaits_restore() => hold(explain(own, Divergence::OtherData, true)),
+            Relation::Continues => return Ok(ours.history.position(ours.index)),
+            Relation::Diverged(divergence) => {
+                let reason = explain(own, divergence, is_of_primary);
+                self.record_refusal(from, progress, ours.index, &reason);
+                hold(reason)
+            }
+            Relation::WeForgotPromotion => forgot(own),
+            Relation::TheyForgotPromotion => forgot(from),
+            Relation::PromotionPending => Reason::Refused.status(format!("{own} is to be the primary datacenter, and has not taken over yet")),
+            Relation::Deposed(primary) => Reason::Refused.status(format!(
+                "{own} is no longer the primary datacenter, and follows {primary}. If this lasts, `causeway federation primary` says what to do"
+            )),
+        })
+    }
+
+    /// Remembers a replica that holds. If it is ahead of the current epoch, that ends at `index`.
+    fn record_refusal(&self, from: &str, progress: &Progress, index: u64, reason: &str) {
+        if let Some(leadership) = self.leadership.lock().as_mut()
+            && progress
+                .position
+                .as_ref()
+                .is_some_and(|it| it.epoch == leadership.epoch)
+            && !std::mem::replace(&mut leadership.is_rewound, true)
         {
-            return Err(forgot(from));
+            (leadership.epoch, leadership.start) = (rand::random(), index);
         }
-        // A promotion has voided this replica's position, so nothing shows that a deposed primary
-        // still has its data. The list of ACLs carries a later record, and is then not copied.
-        if let Some(record) = state.promoted()
-            && term > 0
-            && progress.position.is_none()
-            && ![own, from].contains(&record.datacenter.as_str())
-            && (progress.list != Progress::ACLS || term == record.term)
-        {
-            return Err(Reason::Refused.status(format!(
-                "{own} is no longer the primary datacenter, and follows {}. If this lasts, `causeway federation primary` says what to do",
-                record.datacenter
-            )));
+        let mut refused = self.refused.lock();
+        let lists = refused.entry(from.to_owned()).or_default();
+        if lists.is_empty() {
+            tracing::error!(
+                replica = from,
+                reason,
+                "a replica does not follow this datacenter"
+            );
         }
-        // A new replica would adopt the empty history, and then hold after the restore.
-        if self.awaits_restore() {
-            return Err(hold(explain(own, Divergence::OtherData, true)));
+        if lists.len() >= MAX_HELD_LISTS {
+            lists.pop_last();
         }
-        Ok(history.position(index))
+        lists.insert(progress.list.clone(), (progress.clone(), Instant::now()));
     }
 
     /// Decides whether a replica may rely on this datacenter's word about a token. Every linked
     /// datacenter may ask that, so the refusal leaves no trace.
-    fn may_vouch(&self, progress: &Progress) -> Result<(), Status> {
+    fn may_vouch(&self, from: &str, progress: &Progress) -> Result<(), Status> {
         let state = self.store.state();
         let own = state.datacenter();
-        state
-            .history()
-            .admits(progress, &state)
-            .map_err(|divergence| hold(explain(own, divergence, true)))?;
-        match progress.term {
-            Some(term) if term > state.primary_term() => Err(forgot(own)),
-            _ => Ok(()),
+        match relate(&state.lineage(), from, progress) {
+            Relation::Diverged(divergence) => Err(hold(explain(own, divergence, true))),
+            Relation::WeForgotPromotion | Relation::PromotionPending => Err(forgot(own)),
+            Relation::Continues | Relation::TheyForgotPromotion | Relation::Deposed(_) => Ok(()),
         }
     }
 
@@ -356,9 +334,11 @@ impl Continuity {
         }
 
         let state = self.store.state();
-        let history = state.history();
+        let ours = state.lineage();
         let holder = |datacenter: &String, progress: &Progress| {
-            let divergence = history.admits(progress, &state).err()?;
+            let Relation::Diverged(divergence) = relate(&ours, datacenter, progress) else {
+                return None;
+            };
             let is_current = progress
                 .term
                 .is_none_or(|term| term >= state.primary_term());

@@ -154,7 +154,8 @@ mod tests {
     use parking_lot::Mutex;
 
     use super::*;
-    use crate::store::history::{Divergence, History, Progress};
+    use crate::store::history::{History, Progress};
+    use crate::store::lineage::{Divergence, Relation, relate};
 
     fn apply(store: &Store, entry: Command) {
         let entry = command::Command {
@@ -211,7 +212,10 @@ mod tests {
         };
         apply(&store, Command::Acl(takeover));
         let state = store.state();
-        [old, new].map(|replica| state.history().admits(&replica, &state))
+        [old, new].map(|replica| match relate(&state.lineage(), "dc3", &replica) {
+            Relation::Diverged(divergence) => Err(divergence),
+            _ => Ok(()),
+        })
     }
 
     #[tokio::test]

@@ -25,6 +25,7 @@ pub(crate) mod history;
 mod invariants;
 mod journal;
 mod kv;
+pub(crate) mod lineage;
 mod moving;
 mod primary;
 pub(crate) mod query;

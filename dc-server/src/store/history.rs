@@ -86,17 +86,6 @@ pub(crate) struct Progress {
     pub(crate) position: Option<Position>,
 }
 
-/// The reason why a replica must not follow its source.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Divergence {
-    #[error("has lost its data, or has the data of another cluster")]
-    OtherData,
-    #[error("has gone back to older data without a restore")]
-    OlderData,
-    #[error("was restored from a snapshot that is older than its promotion")]
-    BeforePromotion,
-}
-
 impl History {
     /// The ID of the current epoch; `None`: no replica has ever read.
     pub(crate) fn epoch(&self) -> Option<u64> {
@@ -134,38 +123,6 @@ impl History {
             epoch: self.epoch().unwrap_or_default(),
             index,
         }
-    }
-
-    /// Checks whether a replica may follow a source that is at this index.
-    pub(crate) fn continues(&self, replica: &Position, index: u64) -> Result<(), Divergence> {
-        if self.accepted > replica.generation {
-            return Ok(());
-        }
-        if self.identity != replica.identity {
-            return Err(Divergence::OtherData);
-        }
-        if self.generation > replica.generation {
-            return Ok(());
-        }
-
-        let is_contained = self.generation == replica.generation && self.contains(replica, index);
-        is_contained.then_some(()).ok_or(Divergence::OlderData)
-    }
-
-    /// As [`Self::continues`], for one list of a source that has this state. A source may take over
-    /// again after a restore that did not know of its promotion. That was the restore of a secondary,
-    /// so no operator has chosen it for the primary's lists.
-    pub(crate) fn admits(&self, progress: &Progress, state: &State) -> Result<(), Divergence> {
-        let Some(replica) = &progress.position else {
-            return Ok(());
-        };
-        self.continues(replica, state.replicated_index())?;
-        let term = state.primary_term();
-        let is_restored = (self.accepted..self.generation).contains(&replica.generation);
-        if is_restored && progress.term == Some(term) && term > self.restored_term {
-            return Err(Divergence::BeforePromotion);
-        }
-        Ok(())
     }
 
     /// Whether a source that is at this index has passed through a position.
@@ -299,92 +256,5 @@ impl State {
                         .is_some()
                 })
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use rand::rngs::SmallRng;
-    use rand::{RngExt, SeedableRng};
-
-    use super::*;
-
-    /// A source's disk. Each write is a unique number.
-    #[derive(Clone, Default)]
-    struct Disk {
-        history: History,
-        writes: Vec<u64>,
-    }
-
-    impl Disk {
-        fn index(&self) -> u64 {
-            self.writes.len() as u64
-        }
-
-        fn start(&mut self, unique: u64) {
-            if self.history.identity.is_empty() {
-                self.history.identity = unique.to_string();
-            }
-            self.history.begin_epoch(unique, self.index());
-        }
-    }
-
-    #[test]
-    fn a_replica_loses_writes_only_on_request_and_holds_only_after_a_fault() {
-        let (mut holds, mut losses) = (0, 0);
-        for seed in 0..2000 {
-            let mut rng = SmallRng::seed_from_u64(seed);
-            let mut disk = Disk::default();
-            disk.start(0);
-            let mut images = vec![disk.clone()];
-            let (mut position, mut copied) = (disk.history.position(0), Vec::new());
-            let mut is_faulty = false;
-            // The times of the operator's orders that the replica has not followed yet.
-            let mut orders = Vec::new();
-
-            for now in 1..80 {
-                let image = images[rng.random_range(0..images.len())].clone();
-                match rng.random_range(0..16) {
-                    0 => disk.start(now),
-                    1 | 2 => images.push(disk.clone()),
-                    step @ (3 | 4) => {
-                        disk = if step == 3 { Disk::default() } else { image };
-                        disk.start(now);
-                        is_faulty = true;
-                    }
-                    5 => {
-                        disk = image;
-                        disk.history.restore(now);
-                        disk.start(now);
-                        orders.push(now);
-                        is_faulty = disk.history.identity != position.identity;
-                    }
-                    6 => {
-                        disk.history.accept(now);
-                        orders.push(now);
-                        is_faulty = false;
-                    }
-                    7..12 => disk.writes.push(now),
-                    _ if disk.history.continues(&position, disk.index()).is_err() => {
-                        assert!(is_faulty, "seed {seed}, step {now}");
-                        holds += 1;
-                    }
-                    _ => {
-                        if !disk.writes.starts_with(&copied) {
-                            assert!(
-                                orders.contains(&disk.history.generation),
-                                "seed {seed}, step {now}"
-                            );
-                            losses += 1;
-                        }
-                        orders.retain(|order| *order != disk.history.generation);
-                        position = disk.history.position(disk.index());
-                        copied.clone_from(&disk.writes);
-                        is_faulty = false;
-                    }
-                }
-            }
-        }
-        assert!(holds > 1000 && losses > 1000, "{holds} and {losses}");
     }
 }

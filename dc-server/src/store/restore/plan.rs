@@ -26,6 +26,7 @@ use super::summary::summarize;
 use super::{check_move, tokens};
 use crate::store::credentials::{ConfiguredSecret, NOTED_SECRETS};
 use crate::store::history::{HISTORY, History, IDENTITY, POSITIONS, Progress};
+use crate::store::lineage::{Divergence, Relation};
 use crate::store::snapshot;
 use crate::store::state::{Refusal, State, Writer, fold};
 
@@ -83,9 +84,9 @@ pub(crate) struct Plan {
     pub(crate) summary: Summary,
 }
 
-/// The relation of a snapshot to the running datacenter.
+/// What a snapshot is to the running datacenter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Relation {
+enum Kinship {
     /// The datacenter has lived on since, so its own facts are the later ones.
     Past,
     /// The datacenter was rebuilt or rolled back, so the snapshot's facts are the later ones.
@@ -94,38 +95,34 @@ enum Relation {
     Foreign,
 }
 
-fn relation(live: &State, saved: &Saved, awaited: &BTreeSet<String>) -> Relation {
-    let (ours, theirs) = (live.history(), saved.state.history());
+fn kinship(live: &State, saved: &Saved, awaited: &BTreeSet<String>) -> Kinship {
     if saved.datacenter != live.datacenter() {
-        return Relation::Foreign;
+        return Kinship::Foreign;
     }
-    if theirs.identity.is_empty() {
-        return if have_same_acls(live, &saved.state) {
-            Relation::Past
-        } else {
-            Relation::Lost
-        };
-    }
-    if theirs.identity == ours.identity {
-        let position = theirs.position(saved.state.replicated_index());
-        let is_past = if theirs.epoch().is_some() {
-            ours.contains(&position, live.replicated_index())
-                || (ours.is_truncated() && awaited.is_empty())
-        } else {
-            // A gateway that outlives its servers writes its identity to their successors.
-            let is_rebuilt = ours.generation == 0 && live.founded_ms() != saved.state.founded_ms();
-            !is_rebuilt && saved.state.index <= live.index
-        };
-        return if is_past {
-            Relation::Past
-        } else {
-            Relation::Lost
-        };
-    }
-    if awaited.contains(&theirs.identity) || (awaited.is_empty() && ours.epoch().is_none()) {
-        Relation::Lost
+    let saved = &saved.state;
+    let (ours, theirs) = (live.history(), saved.history());
+    let is_past = match live.relate_to_snapshot(saved) {
+        // Without gateways, only the tokens show where data comes from.
+        _ if theirs.identity.is_empty() => have_same_acls(live, saved),
+        Relation::Diverged(Divergence::OtherData) => {
+            let is_unused = awaited.is_empty() && ours.epoch().is_none();
+            if !is_unused && !awaited.contains(&theirs.identity) {
+                return Kinship::Foreign;
+            }
+            false
+        }
+        // Nobody had replicated it. A gateway that outlives its servers writes its identity to
+        // their successors, so that proves little.
+        _ if theirs.epoch().is_none() => {
+            let is_rebuilt = ours.generation == 0 && live.founded_ms() != saved.founded_ms();
+            !is_rebuilt && saved.index <= live.index
+        }
+        relation => relation == Relation::Continues || (ours.is_truncated() && awaited.is_empty()),
+    };
+    if is_past {
+        Kinship::Past
     } else {
-        Relation::Foreign
+        Kinship::Lost
     }
 }
 
@@ -152,17 +149,17 @@ pub(crate) fn still_holds(before: &State, now: &State) -> bool {
 pub(crate) fn plan(live: &State, saved: &Saved, with: &Circumstances) -> Result<Plan, Refusal> {
     check_move(live, Some(&saved.state))?;
     let own = live.datacenter();
-    let relation = if with.is_startup {
-        Relation::Lost
+    let kinship = if with.is_startup {
+        Kinship::Lost
     } else {
-        relation(live, saved, &with.awaited)
+        kinship(live, saved, &with.awaited)
     };
     // A promoted primary has replicas even before the first of them reads.
     let is_promoted = live
         .promoted()
         .is_some_and(|record| record.datacenter == own);
     let is_replicated = is_promoted || live.history().epoch().is_some() || !with.awaited.is_empty();
-    if relation == Relation::Foreign && is_replicated && !with.force {
+    if kinship == Kinship::Foreign && is_replicated && !with.force {
         let other = if saved.datacenter == own {
             "another cluster that was also named "
         } else {
@@ -224,10 +221,10 @@ pub(crate) fn plan(live: &State, saved: &Saved, with: &Circumstances) -> Result<
     ] {
         *table = *index + 1;
     }
-    if live.acls.primary.is_some() || relation == Relation::Foreign {
+    if live.acls.primary.is_some() || kinship == Kinship::Foreign {
         acls.primary.clone_from(&live.acls.primary);
     }
-    merge_facts(&mut new, live, &saved.state, relation, with);
+    merge_facts(&mut new, live, &saved.state, kinship, with);
 
     let primary = |record: Option<&PrimaryRecord>| {
         let recorded = record.map(|record| record.datacenter.as_str());
@@ -240,16 +237,16 @@ pub(crate) fn plan(live: &State, saved: &Saved, with: &Circumstances) -> Result<
     if of_acls == own {
         // Tokens that came by replication are current, even if this cluster was rebuilt.
         let is_rolled_back =
-            relation == Relation::Lost && live.history().identity == saved.state.history().identity;
+            kinship == Kinship::Lost && live.history().identity == saved.state.history().identity;
         let are_later =
-            relation == Relation::Past || (have_same_acls(live, &saved.state) && !is_rolled_back);
+            kinship == Kinship::Past || (have_same_acls(live, &saved.state) && !is_rolled_back);
         tokens::merge_originals(
             &mut new,
             live,
             &tokens::Rules {
-                keeps_live: are_later || relation == Relation::Foreign,
+                keeps_live: are_later || kinship == Kinship::Foreign,
                 drops_saved: are_later,
-                replaces: relation == Relation::Lost || !with.awaited.is_empty(),
+                replaces: kinship == Kinship::Lost || !with.awaited.is_empty(),
                 replaces_first: with.has_initial_tokens,
                 secrets: &with.secrets,
                 caller: &with.caller,
@@ -272,7 +269,7 @@ pub(crate) fn plan(live: &State, saved: &Saved, with: &Circumstances) -> Result<
     let known = live.drains(with.now_ms);
     let mut drains = saved.state.drains(with.now_ms);
     drains.retain(|drain| {
-        relation == Relation::Lost
+        kinship == Kinship::Lost
             && !known
                 .iter()
                 .any(|it| (&it.datacenter, &it.service) == (&drain.datacenter, &drain.service))
@@ -292,7 +289,7 @@ fn merge_facts(
     new: &mut State,
     live: &State,
     saved: &State,
-    relation: Relation,
+    kinship: Kinship,
     with: &Circumstances,
 ) {
     let by_name = |state: &State| -> BTreeMap<String, Arc<kv::Entry>> {
@@ -302,7 +299,7 @@ fn merge_facts(
             .collect()
     };
     let mut facts = by_name(live);
-    if relation == Relation::Lost {
+    if kinship == Kinship::Lost {
         // The secrets of a fresh bootstrap must not count as revoked in the snapshot.
         facts.remove(NOTED_SECRETS);
         for (name, entry) in by_name(saved) {
@@ -316,7 +313,7 @@ fn merge_facts(
         }
     }
 
-    let history = next_history(live, saved, relation, with);
+    let history = next_history(live, saved, kinship, with);
     if !history.identity.is_empty() {
         let entry = kv::Entry {
             key: format!("{FEDERATION_PREFIX}{HISTORY}"),
@@ -344,12 +341,7 @@ fn merge_facts(
     Writer::new(new, index, 0).federation_migrate();
 }
 
-fn next_history(
-    live: &State,
-    snapshot: &State,
-    relation: Relation,
-    with: &Circumstances,
-) -> History {
+fn next_history(live: &State, snapshot: &State, kinship: Kinship, with: &Circumstances) -> History {
     let term = live.primary_term().max(snapshot.primary_term());
     let live = live.history();
     // Whatever followed the snapshot in its epoch is not part of the restored data.
@@ -359,7 +351,7 @@ fn next_history(
     }
 
     let generation = with.generation.max(live.generation.saturating_add(1));
-    let is_adopted = relation == Relation::Lost && !saved.identity.is_empty();
+    let is_adopted = kinship == Kinship::Lost && !saved.identity.is_empty();
     // Replicas that were new while the datacenter was empty follow the identity that it had then.
     let has_other_replicas = is_adopted
         && live.identity != saved.identity
