@@ -274,11 +274,18 @@ pub(crate) fn plan(live: &State, saved: &Saved, with: &Circumstances) -> Result<
                 .iter()
                 .any(|it| (&it.datacenter, &it.service) == (&drain.datacenter, &drain.service))
     });
+    let mut summary = summarize(live, &saved.state, &new, drains.len(), with.now_ms);
+    summary
+        .holding_datacenters
+        .extend(with.holding.iter().cloned());
+    // Without replicas, the snapshot's copies stay only until the primary is heard.
+    let has_replicas =
+        live.source_of(Progress::CONFIG_ENTRIES).is_some() || live.acl_token(ANONYMOUS).is_some();
+    if of_entries != own && !has_replicas {
+        summary.skipped_items.push(format!("all that {of_entries} no longer has; `causeway changes` lists them once replication has removed them"));
+    }
     Ok(Plan {
-        summary: Summary {
-            holding_datacenters: with.holding.iter().cloned().collect(),
-            ..summarize(live, &saved.state, &new, drains.len(), with.now_ms)
-        },
+        summary,
         state: new,
         drains,
     })

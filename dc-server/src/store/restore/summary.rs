@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use causeway_proto::acl::Token;
+use causeway_proto::config::Entry;
 use causeway_proto::name::is_reserved_key;
 use causeway_proto::snapshot::{Summary, TableChange};
 
@@ -73,13 +74,35 @@ fn name_skipped(saved: &State, new: &State, now_ms: u64) -> Vec<String> {
         !new.queries.contains_key(it.id.as_str())
             && (it.name.is_empty() || !new.query_names.contains_key(&fold(&it.name)))
     });
+    let changed_policies = saved.acls.policies.values().filter(|old| {
+        new.acl_policy(&old.id)
+            .is_some_and(|it| it.rules != old.rules)
+    });
+    let content = |it: &Entry| Entry {
+        create_index: 0,
+        modify_index: 0,
+        origin: String::new(),
+        ..it.clone()
+    };
+    let changed_entries = saved.configs.iter().filter(|(key, old)| {
+        new.configs
+            .get(*key)
+            .is_some_and(|it| content(it) != content(old))
+    });
     shorten(
         policies
             .map(|it| format!("policy {}", it.name))
             .chain(roles.map(|it| format!("role {}", it.name)))
             .chain(entries.map(|(_, it)| format!("config entry {}/{:.200}", it.kind, it.name)))
             .chain(queries.map(|it| format!("prepared query {} {:.200}", it.id, it.name)))
-            .chain(tokens.map(|it| format!("token {}", name_token(it)))),
+            .chain(tokens.map(|it| format!("token {}", name_token(it))))
+            .chain(changed_policies.map(|it| format!("the earlier rules of policy {}", it.name)))
+            .chain(changed_entries.map(|(_, it)| {
+                format!(
+                    "the earlier content of config entry {}/{:.200}",
+                    it.kind, it.name
+                )
+            })),
     )
 }
 

@@ -31,6 +31,9 @@ pub(super) fn run(input: &Input) -> ExitCode {
                 print_out(&format!(
                     "{origin}\nPrepared {directory}. Start this server, and the datacenter's other servers with empty data directories.\n"
                 ));
+                eprintln!(
+                    "A secondary then takes its global tokens and rules from the primary again. `causeway changes` lists those that this removes or changes."
+                );
                 ExitCode::SUCCESS
             }
             Err(reason) => fail(&format!("Error preparing {directory}: {reason}")),
