@@ -14,7 +14,7 @@ use crate::calls::siblings::Sibling;
 use crate::directory::path::{DirectLink, Topology};
 use crate::directory::{NameStatus, path};
 use crate::link::connection::handle::{Link, LinkEvent};
-use crate::link::{ConnId, FIRST_LINK_TIMEOUT, State};
+use crate::link::{ConnId, State};
 use crate::transport::TransportKind;
 use crate::transport::traffic::Urgency;
 
@@ -35,8 +35,6 @@ pub(crate) struct Route {
     pub(crate) may_recover: bool,
     /// Until when to wait for a link that is dialled again.
     pub(crate) redial_until: Option<Instant>,
-    /// Whether it lost its path while it was idle, and has had none since.
-    was_idle: bool,
     /// Limit on calls in flight to it.
     pub(crate) permits: Arc<Semaphore>,
     /// Since when there is no link to it; `None`: there is one.
@@ -119,12 +117,6 @@ impl Routes {
         })
     }
 
-    /// Whether a datacenter lost its path while it was idle, and so lately that calls still wait.
-    pub(crate) fn has_just_lost_path(&self, now: Instant, datacenter: &str) -> bool {
-        let route = self.by_datacenter.get(datacenter);
-        route.is_some_and(|route| route.was_idle && route.redial_until > Some(now))
-    }
-
     /// Requests a link to a datacenter that has none, once for each table.
     pub(crate) fn request_link(&self, datacenter: &str, urgency: Urgency) {
         if let Some(link_requests) = &self.link_requests
@@ -176,13 +168,13 @@ impl Routes {
     /// Records since when datacenters have no link, based on the previous table. The time in which
     /// one `has_path` for a link on demand does not count.
     ///
-    /// The path to an idle datacenter vanishes for a moment when a link on it changes from UDP to TCP.
-    /// A first call in that moment waits like one that came just before it.
+    /// `note_lost_path` is told of one that has just lost that path, and says until when calls wait.
     pub(crate) fn mark_unlinked(
         &mut self,
         before: &Self,
         now: Instant,
         has_path: impl Fn(&str) -> bool,
+        mut note_lost_path: impl FnMut(&str) -> Instant,
     ) {
         for (datacenter, route) in &mut self.by_datacenter {
             let earlier = before
@@ -193,16 +185,10 @@ impl Routes {
                 (route.links.is_empty() && route.siblings.is_empty() && !has_path(datacenter))
                     .then(|| earlier.unwrap_or(now));
 
-            let Some(since) = route.unlinked_since else {
-                continue;
-            };
-            route.was_idle = before.is_on_demand(datacenter) && route.redial_until.is_none()
-                || before
-                    .by_datacenter
-                    .get(datacenter)
-                    .is_some_and(|r| r.was_idle);
-            if route.was_idle {
-                route.redial_until.get_or_insert(since + FIRST_LINK_TIMEOUT);
+            if route.unlinked_since.is_some() && before.is_on_demand(datacenter) {
+                route
+                    .redial_until
+                    .get_or_insert_with(|| note_lost_path(datacenter));
             }
         }
     }
@@ -453,7 +439,6 @@ pub(crate) fn build(from: Sources<'_>, permits: &mut BTreeMap<String, Arc<Semaph
             redial_until,
             permits,
             unlinked_since: None,
-            was_idle: false,
             is_requested: Default::default(),
         };
         by_datacenter.insert(name.to_owned(), route);

@@ -32,13 +32,26 @@ impl Links {
         }
     }
 
-    /// Notes that a call waits for a link to a datacenter. If that is idle, calls go on waiting for
-    /// [`FIRST_LINK_TIMEOUT`](super::FIRST_LINK_TIMEOUT), although dials fail or a new link breaks.
-    /// Call this before [`Links::note_use`].
+    /// Lets calls to a datacenter that is linked on demand wait until the returned time, although
+    /// dials fail or a new link breaks. The wait starts with its first call, and also when its path
+    /// vanishes, as happens for a moment while a link on it changes from UDP to TCP.
+    pub fn await_link(&mut self, now: Instant, datacenter: &str) -> Instant {
+        self.first_calls.insert(datacenter.to_owned(), now);
+        now + super::FIRST_LINK_TIMEOUT
+    }
+
+    /// Starts that wait for a call, if it is the first. Call this before [`Links::note_use`].
     pub fn await_first_link(&mut self, now: Instant, datacenter: &str) {
         if self.demand.is_idle(now, datacenter) {
-            self.first_calls.insert(datacenter.to_owned(), now);
+            self.await_link(now, datacenter);
         }
+    }
+
+    /// Whether such a wait is running.
+    pub fn awaits_first_link(&self, now: Instant, datacenter: &str) -> bool {
+        self.first_calls
+            .get(datacenter)
+            .is_some_and(|since| now < *since + super::FIRST_LINK_TIMEOUT)
     }
 
     /// Notes that replication needs a link to this datacenter. It is dialled, but stays idle.

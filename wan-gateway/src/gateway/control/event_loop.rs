@@ -171,7 +171,7 @@ pub(crate) enum Command {
     /// Announce the identity of our datacenter.
     Identity(String),
     /// The names of all members, including those that are away.
-    Roster(BTreeSet<String>),
+    Roster(crate::federation::roster::Roster),
     /// Disputed names, as claimed by the other gateways of our datacenter.
     Claims(Vec<GatewayRecord>),
     /// Whether our servers replicate ACL tokens with their secrets.
@@ -598,13 +598,11 @@ impl ControlLoop {
         let links = &mut self.connections.links;
         match urgency {
             Urgency::Foreground => {
-                let routes = self.context.routes.load();
-                if routes.is_on_demand(datacenter) {
+                let is_awaited = links.awaits_first_link(now, datacenter);
+                if is_awaited || self.context.routes.load().is_on_demand(datacenter) {
                     links.await_first_link(now, datacenter);
-                } else if routes.has_just_lost_path(now, datacenter)
-                    && links.is_idle(now, datacenter)
-                {
-                    links.await_first_link(now, datacenter);
+                }
+                if is_awaited && links.is_idle(now, datacenter) {
                     // The current table ends the wait too early.
                     self.routes.expedite(now);
                 }

@@ -154,7 +154,9 @@ impl RoutePublisher {
                 routes.add_opening(Arc::clone(&active.link));
             }
         }
-        routes.mark_unlinked(&context.routes.load(), now, has_path);
+        routes.mark_unlinked(&context.routes.load(), now, has_path, |dc| {
+            connections.links.await_link(now, dc)
+        });
         context.routes.swap(Arc::new(routes)).retire();
         self.next_at = self
             .context
