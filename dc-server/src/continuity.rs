@@ -7,7 +7,7 @@
 //! source as it is. Earlier releases ignore the headers, and replicate without this protection.
 #![allow(
     clippy::disallowed_methods,
-    reason = "reads the clock, and draws the IDs of epochs"
+    reason = "has the default environment, and dates refusals"
 )]
 
 pub(crate) mod founding;
@@ -99,12 +99,20 @@ fn forgot(primary: &str) -> Status {
     ))
 }
 
-/// The wall clock and the jitter of replication. The default is the system's.
+/// The wall clock and the randomness of replication and recovery. The default is the system's.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Environment {
     pub(crate) unix_ms: fn() -> u64,
     /// Draws a number between 0 and 1.
     pub(crate) jitter: fn() -> f64,
+    pub(crate) random: fn() -> u64,
+}
+
+impl Environment {
+    /// Draws the bits of an ID.
+    pub(crate) fn id(&self) -> u128 {
+        u128::from((self.random)()) << 64 | u128::from((self.random)())
+    }
 }
 
 impl Default for Environment {
@@ -112,6 +120,7 @@ impl Default for Environment {
         Self {
             unix_ms: || unix_ms(SystemTime::now()),
             jitter: rand::random,
+            random: rand::random,
         }
     }
 }
@@ -184,7 +193,7 @@ impl Continuity {
             leadership.take_if(|earlier| earlier.raft_term != raft_term);
             *leadership.get_or_insert_with(|| Leadership {
                 raft_term,
-                epoch: rand::random(),
+                epoch: (self.environment.random)(),
                 start: state.replicated_index(),
                 is_rewound: false,
             })
@@ -195,7 +204,7 @@ impl Continuity {
         }
 
         if history.identity.is_empty() {
-            history.identity = format!("{:032x}", rand::random::<u128>());
+            history.identity = format!("{:032x}", self.environment.id());
         }
         history.begin_epoch(own.epoch, own.start);
         propose(state.write_history(&history)).await;
@@ -293,7 +302,7 @@ impl Continuity {
                 .is_some_and(|it| it.epoch == leadership.epoch)
             && !std::mem::replace(&mut leadership.is_rewound, true)
         {
-            (leadership.epoch, leadership.start) = (rand::random(), index);
+            (leadership.epoch, leadership.start) = ((self.environment.random)(), index);
         }
         let mut refused = self.refused.lock();
         let lists = refused.entry(from.to_owned()).or_default();

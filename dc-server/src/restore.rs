@@ -5,7 +5,7 @@
 //! log in the form that every release can apply. Nothing changes before the last entry.
 #![allow(
     clippy::disallowed_methods,
-    reason = "reads the clock, draws an ID, and reads the snapshot of an empty server"
+    reason = "plans on a blocking thread, and reads the snapshot of an empty server"
 )]
 
 pub mod startup;
@@ -54,6 +54,7 @@ pub(crate) fn circumstances(primary: &Primary) -> Circumstances {
             .filter_map(|holder| Some(holder.progress.position?.identity))
             .collect(),
         now_ms: (primary.continuity.environment.unix_ms)(),
+        id: primary.continuity.environment.id(),
         generation: primary.continuity.next_generation(),
         ..Circumstances::default()
     }
@@ -68,7 +69,7 @@ pub(crate) async fn restore<F: Future<Output = Result<Outcome, Status>>>(
     is_dry_run: bool,
     write: impl Fn(Command) -> F,
 ) -> Result<RestoreReply, Status> {
-    let id = format!("{:032x}", rand::random::<u128>());
+    let id = format!("{:032x}", with.id);
     let restored = store.state().restored_at();
     let _turn = if is_dry_run {
         None

@@ -16,8 +16,7 @@
 //! Joins, removals and the CA belong to the gateways, and are left out. [`promises`] has the
 //! invariants of every log entry, and [`repair`] those of the time after the last action.
 //!
-//! A seed decides the actions, the delays and the jitter. It does not decide generated IDs, nor the
-//! order in which tokio wakes tasks, so a failing seed may need a few runs to fail again.
+//! A seed decides the actions, the delays, the IDs and the order of the tasks, so it replays exactly.
 //! `SEED=7` runs one seed, and `SEEDS=10000` that many on all cores, from `SEED` on. The test prints
 //! the fewest actions that still fail, and their trace. `KEEP_GOING=1` does so for every failing seed.
 #![allow(
@@ -25,6 +24,7 @@
     reason = "starts tasks, and reads the virtual clock"
 )]
 
+mod disk;
 mod lookups;
 mod network;
 mod operator;
@@ -32,6 +32,7 @@ mod plan;
 mod process;
 mod promises;
 mod repair;
+mod runtime;
 mod scenarios;
 mod world;
 
@@ -40,9 +41,10 @@ use std::sync::LazyLock;
 use futures::future::join_all;
 use parking_lot::Mutex;
 
+use self::disk::Disk;
 use self::plan::Step;
-use self::process::Disk;
-use self::world::{World, pause};
+use self::runtime::pause;
+use self::world::World;
 
 /// A datacenter, as an index of [`NAMES`].
 type Dc = usize;
@@ -52,6 +54,8 @@ const FOUNDER: Dc = 0;
 const STANDBY: Dc = 1;
 const BRANCH: Dc = 2;
 const ALL: [Dc; 3] = [FOUNDER, STANDBY, BRANCH];
+/// The secret of the operators' token.
+const ADMIN: &str = "aaaaaaaa-0000-4000-8000-000000000000";
 const DEFAULT_SEEDS: u64 = 100;
 
 /// The disks of a new federation, without and with replicas of prepared queries and keys.
@@ -67,8 +71,8 @@ static FOUNDED: LazyLock<[[Disk; 3]; 2]> = LazyLock::new(|| {
     })
 });
 
-/// Runs these steps, and the repairs. The error names the broken promise and shows the trace.
-fn run(seed: u64, steps: &[Step]) -> Result<(), String> {
+/// Runs these steps, and the repairs, and returns the trace. The error also names the broken promise.
+fn run(seed: u64, steps: &[Step]) -> Result<Vec<String>, String> {
     let has_all_lists = seed.is_multiple_of(4);
     let disks = FOUNDED[usize::from(has_all_lists)].clone();
     World::run(seed, has_all_lists, disks, async |world: &World| {
@@ -80,7 +84,25 @@ fn run(seed: u64, steps: &[Step]) -> Result<(), String> {
         .await;
         repair::recover(world, plan::may_need_repair(steps)).await;
         lookups::check(world);
+        for disk in ALL.map(|dc| world.server(dc).disk()) {
+            world.note(format!(
+                "{} ends at {} in epoch {:?}",
+                NAMES[disk.dc],
+                disk.last_index,
+                disk.state.history().epoch()
+            ));
+        }
+        world.judge.lock().trace.clone()
     })
+}
+
+#[test]
+fn a_seed_replays_exactly() {
+    for seed in 0..number("SEEDS").unwrap_or(8) {
+        let [first, second] = [(); 2].map(|()| run(seed, &plan::draw(seed)).unwrap());
+        let difference = first.iter().zip(&second).find(|(one, other)| one != other);
+        assert!(first == second, "SEED={seed}: {difference:#?}");
+    }
 }
 
 /// Removes steps one by one while the run still fails, and describes the rest.

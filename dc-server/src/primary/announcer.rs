@@ -41,8 +41,9 @@ impl Primary {
             self.refusals.lock().clear();
             self.followed.lock().clear();
             tokio::select! {
-                () = self.announce_forever(&record, job) => {}
+                biased;
                 () = self.until_replaced(&record) => {}
+                () = self.announce_forever(&record, job) => {}
             }
         }
     }

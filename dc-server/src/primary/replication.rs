@@ -56,7 +56,7 @@ impl Primary {
         let Some(acls) = &self.parts.acls else { return };
         let write = |command| self.write_replicated(command, propose);
         let copy = acls.copy(&self.continuity, &self.parts.replication, job, write);
-        futures::future::join(copy, acls.maintain(propose)).await;
+        futures::future::join(copy, acls.maintain(self.continuity.environment, propose)).await;
     }
 
     /// Replicates the primary's config entries or, if this is the primary, writes those of the
@@ -143,9 +143,10 @@ impl Primary {
         let paused = self.pause.notified();
         let _copying = self.copying.read().await;
         tokio::select! {
-            () = Box::pin(work) => {}
+            biased;
             () = paused => {}
             () = self.until_replaced(record) => {}
+            () = Box::pin(work) => {}
         }
     }
 }

@@ -12,8 +12,9 @@ use causeway_agent::views::ServiceView;
 use causeway_agent::views::fake::instance;
 use causeway_proto::config::Entry;
 
-use super::promises::Item;
-use super::world::{World, now_ms};
+use super::disk::Item;
+use super::runtime::now_ms;
+use super::world::World;
 use super::{ALL, Dc, NAMES};
 
 /// Fails over to the datacenters in the order of their names.

@@ -17,7 +17,7 @@ use http::HeaderValue;
 use tokio::sync::watch;
 
 use super::process::Process;
-use super::world::{below, pause};
+use super::runtime::{below, pause};
 use super::{Dc, NAMES};
 use crate::access::acl::resolver::filter::answer;
 use crate::access::frame;

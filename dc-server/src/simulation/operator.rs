@@ -19,12 +19,14 @@ use causeway_proto::snapshot::snapshots_client::SnapshotsClient;
 use causeway_proto::{config, kv, query};
 use tonic::Status;
 
+use super::disk::{Disk, Item, PREFIX};
 use super::lookups::{DNS_TOKEN, SERVICE};
 use super::plan::Action;
-use super::process::{Disk, PREFIX, Process};
-use super::promises::{Item, primary_of};
-use super::world::{ADMIN, World, below, pause, replication_name, uuid};
-use super::{ALL, Dc, FOUNDER, NAMES};
+use super::process::Process;
+use super::promises::primary_of;
+use super::runtime::{below, pause, uuid};
+use super::world::{World, replication_name};
+use super::{ADMIN, ALL, Dc, FOUNDER, NAMES};
 use crate::access::acl::Credential;
 
 /// The description of the tokens that may be revoked.
@@ -232,7 +234,7 @@ async fn restore(server: &Arc<Process>, backup: &Disk) -> Result<(), Status> {
 /// Both sides are written to, so that their data differs although their indexes are alike.
 async fn duplicate(world: &World, original: Dc, misled: Dc) -> Result<(), Status> {
     let original = world.server(original);
-    let clone = Process::start(world, original.disk(), true);
+    let clone = world.boot(original.disk(), true);
     let mut written = Ok(());
     for server in [&original, &clone] {
         written = written.and(set_rule(server, &format!("s{:.8}", uuid())).await);

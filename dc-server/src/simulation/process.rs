@@ -24,11 +24,12 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::promises::{Item, Judge, Past};
-use super::world::{World, below, now_ms, pause, uuid};
+use super::disk::{Disk, Item, PREFIX};
+use super::promises::Judge;
+use super::runtime::{below, now_ms, pause, spawn, uuid};
 use super::{BRANCH, Dc, FOUNDER, NAMES};
 use crate::access::acl::authorize::{Need, need};
-use crate::access::acl::{Acls, Credential};
+use crate::access::acl::{Acls, Credential, Settings};
 use crate::access::neighbour::Neighbour;
 use crate::continuity::{Environment, read_header};
 use crate::feature;
@@ -40,48 +41,6 @@ use crate::restore::{circumstances, restore};
 use crate::rpc::{self, Contact, Handlers, Log};
 use crate::store::history::Progress;
 use crate::store::{Entry, State, Store};
-
-/// The founder's keys that the branch replicates.
-pub(super) const PREFIX: &str = "shared/";
-
-/// A server's data directory, and what the judge knows about it.
-#[derive(Clone)]
-pub(super) struct Disk {
-    pub(super) dc: Dc,
-    pub(super) state: Arc<State>,
-    last_index: u64,
-    raft_term: u64,
-    /// The snapshot from which an empty server starts.
-    startup: Option<Vec<u8>>,
-    pub(super) past: Past,
-}
-
-impl Disk {
-    pub(super) fn empty(dc: Dc) -> Self {
-        Self {
-            dc,
-            state: Store::of(NAMES[dc]).state(),
-            last_index: 0,
-            raft_term: 0,
-            startup: None,
-            past: Past::default(),
-        }
-    }
-
-    /// An empty disk after `snapshot restore -data-dir` with the snapshot of this one.
-    pub(super) fn rebuilt(&self) -> Self {
-        Self {
-            startup: Some(self.snapshot()),
-            ..Self::empty(self.dc)
-        }
-    }
-
-    pub(super) fn snapshot(&self) -> Vec<u8> {
-        let mut bytes = Vec::new();
-        Store::write_snapshot(&self.state, &mut bytes).unwrap();
-        bytes
-    }
-}
 
 struct SoleLog {
     primary: Arc<Primary>,
@@ -180,7 +139,13 @@ fn unkeyed(command: command::Command) -> Command {
 }
 
 impl Process {
-    pub(super) fn start(world: &World, mut disk: Disk, is_clone: bool) -> Arc<Self> {
+    pub(super) fn start(
+        mut disk: Disk,
+        settings: Settings,
+        has_all_lists: bool,
+        gateway: Channel,
+        judge: Arc<Mutex<Judge>>,
+    ) -> Arc<Self> {
         let dc = disk.dc;
         disk.raft_term += 1;
         let member = Member {
@@ -196,19 +161,20 @@ impl Process {
         let gateways = Gateways {
             members: watch::channel(Arc::new(vec![member])).1,
             dial: Arc::new(|_| unreachable!("the only gateway is in the server's process")),
-            local: Some(Arc::clone(&world.network).gateway(dc, is_clone)),
+            local: Some(gateway),
         };
         let store = Arc::new(Store::with_state(Arc::clone(&disk.state)));
         let parts = Parts::new(
             Arc::clone(&store),
             Some(NAMES[FOUNDER].into()),
-            world.has_all_lists,
-            Some(world.settings[dc].clone()),
+            has_all_lists,
+            Some(settings),
             gateways,
         );
         let environment = Environment {
             unix_ms: now_ms,
             jitter: || below(1000) as f64 / 1000.0,
+            random: || below(u64::MAX),
         };
         let primary = Arc::new(Primary::new(parts, environment));
 
@@ -216,7 +182,7 @@ impl Process {
         let log = Arc::new(SoleLog {
             primary: Arc::clone(&primary),
             disk: Mutex::new(disk),
-            judge: Arc::clone(&world.judge),
+            judge,
         });
         if is_empty {
             // A gateway gives an empty datacenter its identity.
@@ -237,7 +203,7 @@ impl Process {
         handlers.acls.clone_from(&primary.parts.acls);
         handlers.primary = Some(Arc::clone(&primary));
         handlers.random = Arc::new(|| u128::from(below(u64::MAX)) << 64);
-        if world.has_all_lists && dc == BRANCH {
+        if has_all_lists && dc == BRANCH {
             handlers.copies.set(vec![ReplicatedPrefix {
                 from: NAMES[FOUNDER].into(),
                 source: PREFIX.into(),
@@ -265,11 +231,11 @@ impl Process {
     ) {
         let task = AssertUnwindSafe(task(Arc::clone(self)).boxed()).catch_unwind();
         let process = Arc::clone(self);
-        tokio::spawn(async move {
+        spawn(Box::pin(async move {
             if let Some(Err(_)) = process.while_alive(task).await {
                 process.log.judge.lock().fail("a task panicked".into());
             }
-        });
+        }));
     }
 
     async fn while_alive<T>(&self, work: impl Future<Output = T>) -> Option<T> {

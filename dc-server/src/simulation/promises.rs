@@ -10,30 +10,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::process::{Disk, PREFIX};
-use super::world::{ADMIN, elapsed_ms};
-use super::{Dc, FOUNDER, NAMES};
+use super::disk::{Disk, Item, PREFIX, Past};
+use super::runtime::elapsed_ms;
+use super::{ADMIN, Dc, FOUNDER, NAMES};
 use crate::store::State;
-
-/// A row of a replicated list. No name is used twice.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Item {
-    Token(String),
-    Entry(String),
-    Query(String),
-    Key(String),
-}
-
-impl Item {
-    pub(super) fn token(accessor: &str) -> Self {
-        Self::Token(accessor[..8].to_owned())
-    }
-
-    /// Keys come from the founder, and all other items from the primary.
-    pub(super) fn is_key(&self) -> bool {
-        matches!(self, Self::Key(_))
-    }
-}
 
 fn items(state: &State) -> BTreeSet<Item> {
     let mut all = Vec::from_iter(state.acl_tokens().map(|it| Item::token(&it.accessor_id)));
@@ -69,14 +49,6 @@ pub(super) fn primary_of(state: &State) -> Dc {
     })
 }
 
-/// The judge's notes on a disk, which are copied and lost with it.
-#[derive(Clone, Default)]
-pub(super) struct Past {
-    pub(super) items: Arc<BTreeSet<Item>>,
-    /// The numbers of the choices from which this data descends.
-    choices: BTreeSet<usize>,
-}
-
 /// An operator's choice of a state, which gives up the items that it lacks.
 struct Choice {
     kept: Arc<BTreeSet<Item>>,
@@ -86,7 +58,7 @@ struct Choice {
 
 #[derive(Default)]
 pub(super) struct Judge {
-    trace: Vec<String>,
+    pub(super) trace: Vec<String>,
     violation: Option<String>,
     choices: Vec<Choice>,
     /// The choices that came before each item, and so cannot give it up.

@@ -6,12 +6,14 @@
 
 use std::sync::Arc;
 
+use super::disk::Item;
 use super::operator::{accept, create_replication_token, perform, set_key, write};
 use super::plan::Action;
 use super::process::Process;
-use super::promises::{Item, primary_of};
-use super::world::{ADMIN, World, below, elapsed_ms, pause, uuid};
-use super::{ALL, BRANCH, Dc, FOUNDER, NAMES, STANDBY};
+use super::promises::primary_of;
+use super::runtime::{below, elapsed_ms, pause, uuid};
+use super::world::World;
+use super::{ADMIN, ALL, BRANCH, Dc, FOUNDER, NAMES, STANDBY};
 
 /// Longer than the minute for which a server remembers a second primary.
 const RECOVERY_TIMEOUT_MS: u64 = 90_000;

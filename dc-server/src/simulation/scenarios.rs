@@ -12,7 +12,8 @@ use super::plan::Action::{
 };
 use super::plan::Step;
 use super::promises::primary_of;
-use super::world::{World, pause};
+use super::runtime::pause;
+use super::world::World;
 use super::{BRANCH, Dc, FOUNDED, FOUNDER, NAMES, STANDBY, run};
 use crate::access::acl::Credential;
 

@@ -1,56 +1,17 @@
-//! The state of one run: its servers, their configurations and backups, and its clock.
+//! The state of one run: its servers, and their configurations and backups.
 
-use std::cell::{Cell, RefCell};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use causeway_proto::access::{DefaultPolicy, REPLICATION_RULES, Secret, TokenKind};
-use causeway_util::clock::unix_ms;
 use parking_lot::Mutex;
-use rand::rngs::SmallRng;
-use rand::{RngExt, SeedableRng};
-use tokio::time::Instant;
 
+use super::disk::Disk;
 use super::network::Network;
-use super::process::{Disk, Process};
+use super::process::Process;
 use super::promises::Judge;
-use super::{ALL, Dc, FOUNDER, NAMES};
+use super::{ADMIN, ALL, Dc, FOUNDER, NAMES};
 use crate::access::acl::{DownPolicy, InitialToken, Settings};
-
-/// The secret of the operators' token.
-pub(super) const ADMIN: &str = "aaaaaaaa-0000-4000-8000-000000000000";
-
-thread_local! {
-    static RNG: RefCell<SmallRng> = RefCell::new(SmallRng::seed_from_u64(0));
-    /// The start of this thread's run, and its Unix time in milliseconds.
-    static BEGAN: Cell<Option<(Instant, u64)>> = const { Cell::new(None) };
-}
-
-pub(super) fn below(end: u64) -> u64 {
-    RNG.with_borrow_mut(|rng| rng.random_range(0..end))
-}
-
-pub(super) fn elapsed_ms() -> u64 {
-    BEGAN.get().unwrap().0.elapsed().as_millis() as u64
-}
-
-/// The virtual Unix time.
-pub(super) fn now_ms() -> u64 {
-    BEGAN.get().unwrap().1 + elapsed_ms()
-}
-
-pub(super) async fn pause(ms: u64) {
-    tokio::time::sleep(Duration::from_millis(ms)).await;
-}
-
-/// A new UUID, which its first eight digits identify.
-pub(super) fn uuid() -> String {
-    format!(
-        "{:08x}-0000-4000-8000-{:012x}",
-        below(1 << 32),
-        elapsed_ms()
-    )
-}
 
 /// The name of a datacenter's replication token, and of its policy.
 pub(super) fn replication_name(dc: Dc) -> String {
@@ -104,14 +65,7 @@ impl World {
         disks: [Disk; 3],
         script: impl AsyncFnOnce(&Self) -> T,
     ) -> Result<T, String> {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_time()
-            .start_paused(true)
-            .build()
-            .unwrap();
-        runtime.block_on(Box::pin(async {
-            RNG.set(SmallRng::seed_from_u64(!seed));
-            BEGAN.set(Some((Instant::now(), unix_ms(SystemTime::now()))));
+        super::runtime::run(seed, async {
             let world = Self {
                 has_all_lists,
                 settings: ALL.map(settings),
@@ -128,7 +82,7 @@ impl World {
             world.network.shut_down();
             let failure = world.judge.lock().failure();
             failure.map_or(Ok(result), Err)
-        }))
+        })
     }
 
     pub(super) fn server(&self, dc: Dc) -> Arc<Process> {
@@ -137,7 +91,22 @@ impl World {
 
     /// Kills the server of the disk's datacenter, and starts one from this disk.
     pub(super) fn start(&self, disk: Disk) {
-        self.network.replace(Process::start(self, disk, false));
+        self.network.replace(self.boot(disk, false));
+    }
+
+    /// Starts a server that nobody reaches yet.
+    pub(super) fn boot(&self, disk: Disk, is_clone: bool) -> Arc<Process> {
+        let (settings, gateway) = (
+            self.settings[disk.dc].clone(),
+            Arc::clone(&self.network).gateway(disk.dc, is_clone),
+        );
+        Process::start(
+            disk,
+            settings,
+            self.has_all_lists,
+            gateway,
+            Arc::clone(&self.judge),
+        )
     }
 
     pub(super) fn replication_secret(&self, dc: Dc) -> String {

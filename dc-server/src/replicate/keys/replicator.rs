@@ -179,8 +179,9 @@ impl Replicator {
                 .map(|prefix| self.follow(prefix, &current, duty, &propose));
             let follow = futures::future::join_all(follow);
             tokio::select! {
-                _ = follow => if prefixes.changed().await.is_err() { return },
+                biased;
                 changed = prefixes.changed() => if changed.is_err() { return },
+                _ = follow => if prefixes.changed().await.is_err() { return },
             }
         }
     }

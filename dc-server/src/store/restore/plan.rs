@@ -33,6 +33,8 @@ use crate::store::state::{Refusal, State, Writer, fold};
 /// The leader's knowledge beyond the two states.
 #[derive(Default)]
 pub(crate) struct Circumstances {
+    /// Tells the chunks of this restore from those of another.
+    pub(crate) id: u128,
     /// `primary_datacenter`, if that is another one.
     pub(crate) configured_primary: Option<String>,
     /// `replicate_prepared_queries`.

@@ -125,8 +125,9 @@ impl Acls {
                 }
             };
             tokio::select! {
-                () = self.follow(&follower, job, &propose) => {}
+                biased;
                 () = moved => tracing::info!(before = primary, primary = self.primary().as_ref().unwrap_or(&self.0.datacenter), "the primary datacenter has changed"),
+                () = self.follow(&follower, job, &propose) => {}
             }
         }
     }
@@ -467,7 +468,11 @@ impl Acls {
     }
 
     /// Creates missing built-in items if this is the primary, and deletes expired tokens.
-    pub(crate) async fn maintain<F: Future<Output = ()>>(&self, propose: impl Fn(Command) -> F) {
+    pub(crate) async fn maintain<F: Future<Output = ()>>(
+        &self,
+        environment: crate::continuity::Environment,
+        propose: impl Fn(Command) -> F,
+    ) {
         let inner = &*self.0;
         self.log_missing_tokens();
         let mut noted = (0, Vec::new());
@@ -501,7 +506,7 @@ impl Acls {
                 if let Some(secret) = inner.settings.initial_management.get()
                     && state.is_new_secret(&secret.0)
                 {
-                    let accessor = v4_from_bits(rand::random());
+                    let accessor = v4_from_bits(environment.id());
                     change.set.push(write::management(
                         accessor,
                         secret.0.clone(),
@@ -511,7 +516,7 @@ impl Acls {
                     // Prevents another bootstrap.
                     change.bootstrap = (state.acl_bootstrap() == 0).then(Bootstrap::default);
                     if change.bootstrap.is_some() {
-                        let id = || v4_from_bits(rand::random());
+                        let id = || v4_from_bits(environment.id());
                         let tokens = inner.settings.initial_tokens.load();
                         change.set.extend(
                             tokens

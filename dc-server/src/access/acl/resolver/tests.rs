@@ -529,7 +529,7 @@ async fn calls_wait_for_the_first_token_of_the_configuration() {
     let early = acls.resolve(Credential::Secret(SECRET)).await.unwrap_err();
     assert_eq!(Reason::from_status(&early), Reason::NoLeader, "{early}");
     let index = AtomicU64::new(5);
-    let leading = acls.maintain(|command| {
+    let leading = acls.maintain(Default::default(), |command| {
         store.apply(index.fetch_add(1, Ordering::SeqCst), &command);
         std::future::ready(())
     });
@@ -565,7 +565,7 @@ async fn no_call_waits_for_a_first_token_that_the_leader_does_not_set() {
     let leader = server(None);
     let follower = server(Some(SECRET));
     let index = AtomicU64::new(5);
-    let leading = leader.maintain(|command| {
+    let leading = leader.maintain(Default::default(), |command| {
         store.apply(index.fetch_add(1, Ordering::SeqCst), &command);
         std::future::ready(())
     });
