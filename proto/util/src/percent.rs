@@ -1,40 +1,26 @@
 //! Percent-encoding (RFC 3986).
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+
+const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'_')
+    .remove(b'.')
+    .remove(b'~');
+const RESERVED_IN_PATH: &AsciiSet = &RESERVED.remove(b'/');
+
 /// Encodes all but unreserved characters and, in paths, slashes.
 pub fn encode(text: &str, is_path: bool) -> String {
-    let mut out = String::with_capacity(text.len());
-    for b in text.bytes() {
-        match b {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => {
-                out.push(char::from(b))
-            }
-            b'/' if is_path => out.push('/'),
-            _ => out.push_str(&format!("%{b:02X}")),
-        }
-    }
-    out
+    utf8_percent_encode(text, if is_path { RESERVED_IN_PATH } else { RESERVED }).collect()
 }
 
 /// Decodes `%41` and, in queries, `+`; `None`: an escape is malformed.
 pub fn decode(text: &str, is_query: bool) -> Option<Vec<u8>> {
-    if !(text.contains('%') || is_query && text.contains('+')) {
-        return Some(text.as_bytes().to_vec());
-    }
-    let mut bytes = text.bytes();
-    let mut out = Vec::with_capacity(text.len());
-    let digit = |b: u8| {
-        char::from(b)
-            .to_digit(16)
-            .and_then(|d| u8::try_from(d).ok())
-    };
-    while let Some(b) = bytes.next() {
-        out.push(match b {
-            b'%' => (digit(bytes.next()?)? << 4) | digit(bytes.next()?)?,
-            b'+' if is_query => b' ',
-            b => b,
-        });
-    }
-    Some(out)
+    let spaced = (is_query && text.contains('+')).then(|| text.replace('+', " "));
+    let bytes =
+        std::borrow::Cow::from(percent_decode_str(spaced.as_deref().unwrap_or(text))).into_owned();
+    // The library keeps a malformed escape, whereas Go refuses it.
+    (bytes.len() + 2 * text.matches('%').count() == text.len()).then_some(bytes)
 }
 
 #[cfg(test)]

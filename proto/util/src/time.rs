@@ -2,39 +2,20 @@
 
 use std::ops::Range;
 
-/// Days from 1970-01-01 to a date, in the proleptic Gregorian calendar.
-fn days_since_epoch(year: i64, month: i64, day: i64) -> i64 {
-    let year = year - i64::from(month <= 2);
-    let era = year.div_euclid(400);
-    let of_era = year - era * 400;
-    let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year - 719_468
-}
-
-/// The date of a number of days since 1970-01-01.
-fn date(days: i64) -> (i64, i64, i64) {
-    let days = days + 719_468;
-    let era = days.div_euclid(146_097);
-    let of_era = days - era * 146_097;
-    let year = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year + year / 4 - year / 100);
-    let month = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * month + 2) / 5 + 1;
-    let month = if month < 10 { month + 3 } else { month - 9 };
-    (year + era * 400 + i64::from(month <= 2), month, day)
-}
+use time::{Date, UtcDateTime};
 
 /// Date and time of seconds since 1970, UTC: year, month, day, hour, minute, second.
 pub fn date_time(seconds: u64) -> [i64; 6] {
-    let seconds = i64::try_from(seconds).unwrap_or(i64::MAX);
-    let (year, month, day) = date(seconds / 86_400);
+    let at = UtcDateTime::from_unix_timestamp(seconds.try_into().unwrap_or(i64::MAX))
+        .unwrap_or(UtcDateTime::MAX);
+    let ((year, month, day), (hour, minute, second)) = (at.to_calendar_date(), at.as_hms());
     [
-        year,
-        month,
-        day,
-        seconds / 3600 % 24,
-        seconds / 60 % 60,
-        seconds % 60,
+        year.into(),
+        u8::from(month).into(),
+        day.into(),
+        hour.into(),
+        minute.into(),
+        second.into(),
     ]
 }
 
@@ -133,10 +114,8 @@ pub fn parse(text: &str) -> Option<u64> {
     let year = number(text.get(0..4), 9999)?;
     let month = number(text.get(5..7), 12)?;
     let day = number(text.get(8..10), 31)?;
-    // Not every month has 31 days.
-    if date(days_since_epoch(year, month, day)) != (year, month, day) {
-        return None;
-    }
+    let month = u8::try_from(month).ok()?.try_into().ok()?;
+    let date = Date::from_calendar_date(year.try_into().ok()?, month, day.try_into().ok()?).ok()?;
 
     let h = number(text.get(11..13), 23)?;
     let m = number(text.get(14..16), 59)?;
@@ -163,7 +142,7 @@ pub fn parse(text: &str) -> Option<u64> {
         _ => return None,
     };
 
-    let seconds = days_since_epoch(year, month, day) * 86_400 + h * 3600 + m * 60 + s - offset;
+    let seconds = date.midnight().as_utc().unix_timestamp() + h * 3600 + m * 60 + s - offset;
     u64::try_from(seconds.checked_mul(1_000_000_000)?.checked_add(nanos)?).ok()
 }
 

@@ -8,20 +8,16 @@ use crate::options::{ConfigError, Def, Settings, table as t};
 
 /// The host name, the default for the node's name.
 pub fn host_name() -> String {
-    let from_file = std::fs::read_to_string("/etc/hostname").ok();
-    let from_proc = || std::fs::read_to_string("/proc/sys/kernel/hostname").ok();
-    let from_command = || {
-        std::process::Command::new("hostname")
-            .output()
-            .ok()
-            .and_then(|o| String::from_utf8(o.stdout).ok())
-    };
-    from_proc()
-        .or(from_file)
-        .or_else(from_command)
-        .map(|s| s.trim().to_owned())
-        .filter(|s| !s.is_empty())
-        .unwrap_or_else(|| "localhost".to_owned())
+    let name = rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .trim()
+        .to_owned();
+    if name.is_empty() {
+        "localhost".to_owned()
+    } else {
+        name
+    }
 }
 
 /// Expands address templates with the addresses of this machine.
