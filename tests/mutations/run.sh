@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Mutation tests: breaks the promises of SECURITY.md and of the Raft log, one at a time. Each test that a patch names (`found by: target
 # test VARIABLE=...`) must fail and, where an overloaded machine could make it fail too, print the expected message (`it says: pattern`).
+# The same test must pass in a control run without the bug.
 #
 #   tests/mutations/run.sh                      all patches
 #   tests/mutations/run.sh rapid-reset server   one patch, and all that unit tests of the servers find
@@ -94,7 +95,9 @@ try() {
   log=$here/target/mutations-$name-$1.log
   says=$(sed -n 's/^it says: //p' "$here/tests/mutations/$name.patch")
   # shellcheck disable=SC2086  # several variables
-  timeout --foreground 20m env BROKEN="$name" $with "$executable" --include-ignored --exact "$test" >"$log" 2>&1 </dev/null
+  run_with() { timeout --foreground 20m env BROKEN="$1" $with "$executable" --include-ignored --exact "$test" >"$log" 2>&1 </dev/null; }
+  run_with nothing || { echo "MISSED $name ($test): it fails without the bug, too; see $log"; return; }
+  run_with "$name"
   if grep -aq '^test result: FAILED. 0 passed; 1 failed' "$log" && grep -aqE "${says:-.}" "$log"; then
     said=$([[ $says ]] && grep -aEm1 "$says" "$log" || grep -aA1 -m1 'panicked at' "$log" | tail -n +2)
     echo "found  $name ($test${with:+ $with}): $(cut -c1-160 <<<"$said")"
