@@ -5,6 +5,7 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
 
+mod ageing;
 mod auditing;
 mod company;
 mod company_ca;

@@ -1,6 +1,7 @@
 //! Locks outlive a datacenter in a quorum that is set up as `docs/quorum.md` says.
 
 mod patroni;
+mod ten_years;
 mod upkeep;
 
 use std::fs;
@@ -56,6 +57,11 @@ impl Quorum {
     /// is exported or published but what the manual says. `hosts` names the machines of the
     /// members.
     fn start(name: &str, hosts: [&str; 3], prepare_host: &dyn Fn(&Machine)) -> Self {
+        Self::create(name, "", hosts, prepare_host)
+    }
+
+    /// `flags` go to `federation create`.
+    fn create(name: &str, flags: &str, hosts: [&str; 3], prepare_host: &dyn Fn(&Machine)) -> Self {
         let mut deployment = Deployment::empty(name);
         let server = |number| [Ipv4Addr::new(10, number, 0, 1)];
         deployment.add_datacenter("dc1", &server(1), &Uplink::Forwarded(server(1).to_vec()));
@@ -68,7 +74,7 @@ impl Quorum {
             prepare: &prepare,
         };
         deployment.create(
-            &format!("causeway federation create -public dc1={PUBLIC} dc1=10.1.0.1 dc2=10.2.0.1 dc3=10.3.0.1"),
+            &format!("causeway federation create {flags} -public dc1={PUBLIC} dc1=10.1.0.1 dc2=10.2.0.1 dc3=10.3.0.1"),
             &options,
         );
         deployment.start_agents(&options);

@@ -42,16 +42,24 @@ fn let_certificates_age(quorum: &Quorum) {
     );
 }
 
-fn renew_certificates(quorum: &Quorum) {
+pub(super) fn renew_certificates(quorum: &Quorum) {
     let safe = quorum.deployment.agent("dc1");
-    safe.shell(&code_block("quorum-renew-create")).unwrap();
+    safe.shell(&format!(
+        "rm -rf renewed consul-agent-ca*\n{}",
+        code_block("quorum-renew-create")
+    ))
+    .unwrap();
     for member in &quorum.members {
         copy_directory(
             &safe.home.join("renewed"),
             &member.config_dir.join("renewed"),
         );
     }
-    let client = quorum.directory.join("client.d/global-cli-consul-0");
+    let first = &quorum.members[0];
+    first
+        .shell(&format!("cp {}/global-cli-* .", first.config_dir.display()))
+        .unwrap();
+    let client = first.home.join("global-cli-consul-0");
     let with_old_certificate = format!(
         "causeway kv get -client-cert {0}.pem -client-key {0}-key.pem ready",
         client.display()
@@ -65,10 +73,12 @@ fn renew_certificates(quorum: &Quorum) {
         "quorum-renew-switch",
         "quorum-renew-finish",
     ] {
-        for (at, member) in quorum.members.iter().enumerate() {
+        for member in &quorum.members {
             let script = format!("cd {}\n{}", member.config_dir.display(), code_block(step));
             member.shell(&script).unwrap();
-            quorum.write(at, "step", step);
+            wait("a write", TEST_TIMEOUT, || {
+                member.shell(&format!("causeway kv put step {step}"))
+            });
         }
     }
     quorum.members[0].shell(&with_old_certificate).unwrap_err();

@@ -1,10 +1,9 @@
 //! The verdict knows what only single machines can see, and shows none of their secrets.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 
 use causeway_testkit::deployment::{Deployment, Options, printed};
-use causeway_testkit::harness::{TEST_TIMEOUT, causeway, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::json;
 
 use super::{await_finding, await_green};
@@ -100,17 +99,8 @@ fn a_full_disk_and_a_wrong_clock_are_warned_of() {
     await_green(&deployment);
 
     let ahead = deployment.server("dc2");
-    let script = ahead.home.join("ahead");
-    let faketime =
-        "LD_PRELOAD='/usr/$LIB/faketime/libfaketimeMT.so.1' FAKETIME=+3m DONT_FAKE_MONOTONIC=1";
-    fs::write(
-        &script,
-        format!("#!/bin/sh\n{faketime} exec {:?} \"$@\"\n", causeway()),
-    )
-    .unwrap();
-    fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
     ahead.kill();
-    ahead.install(script);
+    ahead.set_clock("+3m");
     ahead.start();
     await_finding(server, &root, "clock", "warning");
 }
