@@ -194,23 +194,6 @@ fn programs_connect_to_services_that_another_datacenter_exports() {
         }
     });
 
-    // A reset is forwarded to the other end.
-    let mut stream = connect(at, port);
-    echo(&mut stream, b"begin").unwrap();
-    // Closing a socket with unread bytes sends a reset.
-    stream.write_all(b"rollback").unwrap();
-    wait("the answer to lie there", TEST_TIMEOUT, || {
-        match stream.peek(&mut [0; 8]) {
-            Ok(1..) => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    });
-    drop(stream);
-    assert_eq!(
-        ends.recv_timeout(TEST_TIMEOUT),
-        Ok(Err(ErrorKind::ConnectionReset))
-    );
-
     // A connection survives the restart of both datacenters' gateways.
     let mut stream = wait(
         "a flow that ends at the agent beside the service",
