@@ -295,7 +295,9 @@ fn run(input: &Input) -> ExitCode {
             ("Services that a drain would not move", &unmoved),
             ("Load that would move", &moved),
         ];
-        let text = report(&sections, input.bool("all"));
+        // A program gets everything.
+        let is_for_program = !std::io::IsTerminal::is_terminal(&std::io::stdout());
+        let text = report(&sections, input.bool("all") || is_for_program);
 
         let is_safe = [unknown, unanswered, only_there, separated, quorums]
             .iter()
