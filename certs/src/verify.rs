@@ -262,7 +262,8 @@ pub(crate) fn verify_names(
 /// The certificate is valid, but names only other datacenters.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the certificate names {has}, but this is {own}: clients of {has} connect to their own datacenter; for clients in {own} create one with `causeway tls cert create -dc {own}`"
+    "the certificate names {has}, but this is {own}: clients of {has} connect to their own \
+     datacenter; for clients in {own} create one with `causeway tls cert create -dc {own}`"
 )]
 pub struct DatacenterMismatch {
     /// Datacenters in the certificate.

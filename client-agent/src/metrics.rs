@@ -552,7 +552,8 @@ impl Metrics {
             }
             let name = underscored(&naming.plain(&name));
             out.push_str(&format!(
-                "# HELP {name} Time to answer, in milliseconds.\n# TYPE {name} summary\n{name}_sum {}\n{name}_count {}\n\n",
+                "# HELP {name} Time to answer, in milliseconds.\n# TYPE {name} \
+                 summary\n{name}_sum {}\n{name}_count {}\n\n",
                 sample.sum, sample.count
             ));
         }
@@ -564,13 +565,14 @@ impl Metrics {
 mod tests {
     use super::*;
 
-    const TEXT: &str = "# HELP a x\n# TYPE a gauge\na 1.5\n\n# TYPE consul_raft_apply counter\nconsul_raft_apply 3\n\
-        # TYPE b counter\nb{m=\"GET\",p=\"x,y\"} 3\n# TYPE c summary\nc{quantile=\"0\"} 1\nc{quantile=\"1\"} 4\nc_sum 10\n\
-        c_count 4\n# TYPE consul_runtime_sys_bytes gauge\nconsul_runtime_sys_bytes 7\n# TYPE consul_http_request_seconds summary\n\
-        consul_http_request_seconds_sum{method=\"GET\",path=\"/v1/kv/\",code=\"2xx\"} 0.5\n\
-        consul_http_request_seconds_count{method=\"GET\",path=\"/v1/kv/\",code=\"2xx\"} 5\n\
-        consul_http_request_seconds_sum{method=\"GET\",path=\"/v1/kv/\",code=\"4xx\"} 0.1\n\
-        consul_http_request_seconds_count{method=\"GET\",path=\"/v1/kv/\",code=\"4xx\"} 1\n";
+    const TEXT: &str = "# HELP a x\n# TYPE a gauge\na 1.5\n\n# TYPE consul_raft_apply counter\nconsul_raft_apply \
+         3\n# TYPE b counter\nb{m=\"GET\",p=\"x,y\"} 3\n# TYPE c summary\nc{quantile=\"0\"} \
+         1\nc{quantile=\"1\"} 4\nc_sum 10\nc_count 4\n# TYPE consul_runtime_sys_bytes \
+         gauge\nconsul_runtime_sys_bytes 7\n# TYPE consul_http_request_seconds \
+         summary\nconsul_http_request_seconds_sum{method=\"GET\",path=\"/v1/kv/\",code=\"2xx\"} \
+         0.5\nconsul_http_request_seconds_count{method=\"GET\",path=\"/v1/kv/\",code=\"2xx\"} \
+         5\nconsul_http_request_seconds_sum{method=\"GET\",path=\"/v1/kv/\",code=\"4xx\"} \
+         0.1\nconsul_http_request_seconds_count{method=\"GET\",path=\"/v1/kv/\",code=\"4xx\"} 1\n";
 
     fn metrics(text: Arc<Mutex<String>>) -> Metrics {
         let naming = MetricNames {
@@ -700,7 +702,10 @@ mod tests {
         });
         let text = metrics.prometheus();
         assert!(
-            text.contains("# HELP dc_raft_apply Writes that this server committed as the leader.\n# TYPE dc_raft_apply counter\ndc_raft_apply 3\n"),
+            text.contains(
+                "# HELP dc_raft_apply Writes that this server committed as the leader.\n# TYPE \
+                 dc_raft_apply counter\ndc_raft_apply 3\n"
+            ),
             "{text}"
         );
         assert!(

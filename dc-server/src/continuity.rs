@@ -71,7 +71,8 @@ pub(crate) fn is_hold(status: &Status) -> bool {
 /// Explains a hold, and the ways out of it.
 fn explain(source: &str, divergence: Divergence, is_primary: bool) -> String {
     let first = if is_primary {
-        "Promote another datacenter (`causeway federation promote -force`) to keep the tokens and rules that the replicas have, go"
+        "Promote another datacenter (`causeway federation promote -force`) to keep the tokens and \
+         rules that the replicas have, go"
     } else {
         "Go"
     };
@@ -80,7 +81,8 @@ fn explain(source: &str, divergence: Divergence, is_primary: bool) -> String {
         Divergence::OtherData | Divergence::OlderData => "its last good snapshot",
     };
     format!(
-        "{source} {divergence}. {first} back to {snapshot} (`causeway snapshot restore`), or run `causeway federation accept` in {source} to see what its replicas would lose"
+        "{source} {divergence}. {first} back to {snapshot} (`causeway snapshot restore`), or run \
+         `causeway federation accept` in {source} to see what its replicas would lose"
     )
 }
 
@@ -95,7 +97,9 @@ fn hold(text: String) -> Status {
 /// The hold for a primary whose data is from before its promotion.
 fn forgot(primary: &str) -> Status {
     hold(format!(
-        "{primary} has forgotten its promotion to the primary. Restore a snapshot from after the promotion (`causeway snapshot restore`), or promote a datacenter that still follows it (`causeway federation promote -force`)"
+        "{primary} has forgotten its promotion to the primary. Restore a snapshot from after the \
+         promotion (`causeway snapshot restore`), or promote a datacenter that still follows it \
+         (`causeway federation promote -force`)"
     ))
 }
 
@@ -277,7 +281,9 @@ impl Continuity {
 
         Err(match relation {
             // A new replica would adopt the empty history, and then hold after the restore.
-            Relation::Continues if is_of_primary && self.awaits_restore() => hold(explain(own, Divergence::OtherData, true)),
+            Relation::Continues if is_of_primary && self.awaits_restore() => {
+                hold(explain(own, Divergence::OtherData, true))
+            }
             Relation::Continues => return Ok(ours.history.position(ours.index)),
             Relation::Diverged(divergence) => {
                 let reason = explain(own, divergence, is_of_primary);
@@ -286,9 +292,12 @@ impl Continuity {
             }
             Relation::WeForgotPromotion => forgot(own),
             Relation::TheyForgotPromotion => forgot(from),
-            Relation::PromotionPending => Reason::Refused.status(format!("{own} is to be the primary datacenter, and has not taken over yet")),
+            Relation::PromotionPending => Reason::Refused.status(format!(
+                "{own} is to be the primary datacenter, and has not taken over yet"
+            )),
             Relation::Deposed(primary) => Reason::Refused.status(format!(
-                "{own} is no longer the primary datacenter, and follows {primary}. If this lasts, `causeway federation primary` says what to do"
+                "{own} is no longer the primary datacenter, and follows {primary}. If this lasts, \
+                 `causeway federation primary` says what to do"
             )),
         })
     }

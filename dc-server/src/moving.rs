@@ -127,7 +127,8 @@ impl Mover {
 pub(crate) const NO_MOVE: &str = "no move from Consul is in progress; see `causeway move start`";
 
 /// The error for a move without a source.
-const RESTORED: &str = "the move from Consul was restored from a snapshot, which has no addresses or credentials for Consul; repeat `causeway move start`";
+const RESTORED: &str = "the move from Consul was restored from a snapshot, which has no addresses \
+                        or credentials for Consul; repeat `causeway move start`";
 
 /// Gives a session of Consul the check that its client asked for.
 pub(crate) fn unmirror_checks(session: &mut Session) {

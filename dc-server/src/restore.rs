@@ -139,8 +139,17 @@ pub(crate) async fn restore<F: Future<Output = Result<Outcome, Status>>>(
 
     for drain in drains {
         let datacenter = drain.datacenter.clone();
-        write(Command::Drain(SetDrainRequest { drain: Some(drain), now_ms })).await.map_err(|status| {
-            Reason::Refused.status(format!("the snapshot was restored, but not its drain of {datacenter}: {}. Repeat `causeway federation drain`", status.message()))
+        write(Command::Drain(SetDrainRequest {
+            drain: Some(drain),
+            now_ms,
+        }))
+        .await
+        .map_err(|status| {
+            Reason::Refused.status(format!(
+                "the snapshot was restored, but not its drain of {datacenter}: {}. Repeat \
+                 `causeway federation drain`",
+                status.message()
+            ))
         })?;
     }
     Ok(reply)

@@ -288,10 +288,27 @@ impl Inspector {
     async fn part(&self, request: ReportRequest) -> ReportReply {
         let process = async {
             match self.process.get() {
-                Some(process) => timeout(QUESTION_TIMEOUT, (process.findings)()).await.unwrap_or_else(|_| {
-let summary = format!("the configuration of {} could not be checked in time", self.node);
-vec![Finding::new(Kind::Configuration, Severity::Unknown, &self.node, summary).costs("A mistake in it goes unnoticed", "Run `causeway validate` there, and check the names of its recursors")]
-}),
+                Some(process) => timeout(QUESTION_TIMEOUT, (process.findings)())
+                    .await
+                    .unwrap_or_else(|_| {
+                        let summary = format!(
+                            "the configuration of {} could not be checked in time",
+                            self.node
+                        );
+                        vec![
+                            Finding::new(
+                                Kind::Configuration,
+                                Severity::Unknown,
+                                &self.node,
+                                summary,
+                            )
+                            .costs(
+                                "A mistake in it goes unnoticed",
+                                "Run `causeway validate` there, and check the names of its \
+                                 recursors",
+                            ),
+                        ]
+                    }),
                 None => vec![unhealthy_server(&self.node).because("it is still starting")],
             }
         };
@@ -381,8 +398,8 @@ fn outsider(name: &str, obstacle: Obstacle) -> Finding {
             Severity::Failure,
             "has the data of another cluster",
             "Agents that ask it get that cluster's answers",
-            "If it belongs here, stop it, move its data directory away and start it without `bootstrap`. \
-             Otherwise, give the two clusters different gossip keys",
+            "If it belongs here, stop it, move its data directory away and start it without \
+             `bootstrap`. Otherwise, give the two clusters different gossip keys",
         ),
         Obstacle::Silent => (
             Severity::Warning,
@@ -407,9 +424,16 @@ fn outsider(name: &str, obstacle: Obstacle) -> Finding {
 }
 
 fn unhealthy_server(name: &str) -> Finding {
-    Finding::new(Kind::Server, Severity::Warning, name, format!("the server {name} is down or behind")).costs(
+    Finding::new(
+        Kind::Server,
+        Severity::Warning,
+        name,
+        format!("the server {name} is down or behind"),
+    )
+    .costs(
         "Its datacenter tolerates one server failure less",
-        "Start it, or replace it if it is lost. `causeway operator autopilot state` shows the details",
+        "Start it, or replace it if it is lost. `causeway operator autopilot state` shows the \
+         details",
     )
 }
 

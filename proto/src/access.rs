@@ -27,7 +27,8 @@ pub use tokens::{Secret, TokenKind, Tokens};
 /// Consul's error for an unknown token.
 pub const NOT_FOUND: &str = "ACL not found";
 /// Consul's error for an unknown token before the first one was created.
-pub const NOT_BOOTSTRAPPED: &str = "ACL system must be bootstrapped before making any requests that require authorization: ACL not found";
+pub const NOT_BOOTSTRAPPED: &str = "ACL system must be bootstrapped before making any requests \
+                                    that require authorization: ACL not found";
 /// Consul's error for a token without the needed permission.
 pub const DENIED: &str = "Permission denied";
 /// Replaces secrets that the caller may not see, or that are not stored here.

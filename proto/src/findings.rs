@@ -101,7 +101,8 @@ impl Finding {
         let summary = format!("the servers of {datacenter} have no leader or do not answer");
         Self::new(Kind::Servers, Severity::Failure, datacenter, summary).costs(
             "Writes and current reads fail there, and its catalog no longer changes",
-            "Start the missing servers, which `causeway operator raft list-peers -stale` lists there. If an agent finds none, check its \"retry_join\" and its firewall",
+            "Start the missing servers, which `causeway operator raft list-peers -stale` lists \
+             there. If an agent finds none, check its \"retry_join\" and its firewall",
         )
     }
 
@@ -114,12 +115,18 @@ impl Finding {
 
     /// The finding that stands for those which the caller may not see.
     pub fn hidden(detail: impl Into<String>) -> Self {
-        Self::new(Kind::Hidden, Severity::Unknown, "", "a part of the verdict is hidden")
-            .because(detail)
-            .costs(
-                "Failures may go unnoticed",
-                "Use a global token with operator:read, node:read and service:read. If \"exports\" hide it, ask in that datacenter",
-            )
+        Self::new(
+            Kind::Hidden,
+            Severity::Unknown,
+            "",
+            "a part of the verdict is hidden",
+        )
+        .because(detail)
+        .costs(
+            "Failures may go unnoticed",
+            "Use a global token with operator:read, node:read and service:read. If \"exports\" \
+             hide it, ask in that datacenter",
+        )
     }
 }
 

@@ -21,7 +21,8 @@ pub enum NameError {
     },
     /// A reserved word.
     #[error(
-        "datacenter {name:?} is not allowed: the word asks for the nearest datacenter; choose another name"
+        "datacenter {name:?} is not allowed: the word asks for the nearest datacenter; choose \
+         another name"
     )]
     Reserved {
         /// The name.
@@ -57,7 +58,8 @@ pub fn is_reserved_key(key: &str) -> bool {
 /// A user named a key of the federation's state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the key {0:?} is reserved: gateways keep the federation's state below {FEDERATION_PREFIX}; use another prefix"
+    "the key {0:?} is reserved: gateways keep the federation's state below {FEDERATION_PREFIX}; \
+     use another prefix"
 )]
 pub struct ReservedKey(pub String);
 

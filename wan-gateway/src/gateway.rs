@@ -51,7 +51,8 @@ pub enum StartError {
     },
     /// The list of removed datacenters cannot be read.
     #[error(
-        "{path} cannot be read: {source}; it lists the datacenters that were removed from the federation: restore it, or delete it to readmit them all"
+        "{path} cannot be read: {source}; it lists the datacenters that were removed from the \
+         federation: restore it, or delete it to readmit them all"
     )]
     Removed {
         /// Path of the file.
@@ -62,7 +63,8 @@ pub enum StartError {
     },
     /// The TCP socket cannot be opened.
     #[error(
-        "cannot open TCP {addr}: {source}; choose another address for the gateway or stop what uses it"
+        "cannot open TCP {addr}: {source}; choose another address for the gateway or stop what \
+         uses it"
     )]
     BindTcp {
         /// Address.

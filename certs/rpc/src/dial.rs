@@ -157,7 +157,8 @@ impl Dialer {
                 }
                 Err(_) => {
                     let text = format!(
-                        "{name:?} is not a DNS name, so no certificate can prove it: look at datacenter and domain"
+                        "{name:?} is not a DNS name, so no certificate can prove it: look at \
+                         datacenter and domain"
                     );
                     return Channel::closed(
                         causeway_proto::rejection::Reason::Internal.status(text),
@@ -236,7 +237,8 @@ impl Target {
         if self.tls.is_some() {
             "no response on this connection; the peer may reject our certificate"
         } else {
-            "no response on this connection; the peer may require TLS (ca_file, cert_file, key_file)"
+            "no response on this connection; the peer may require TLS (ca_file, cert_file, \
+             key_file)"
         }
     }
 }

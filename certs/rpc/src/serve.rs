@@ -126,9 +126,11 @@ fn is_tls(first: &[u8]) -> bool {
 /// Error message for a connection with the wrong protocol.
 fn protocol_mismatch(first: &[u8], tls: bool) -> &'static str {
     if is_tls(first) {
-        "the client speaks TLS, but this port does not: configure certificates here (ca_file, cert_file, key_file), or remove them there"
+        "the client speaks TLS, but this port does not: configure certificates here (ca_file, \
+         cert_file, key_file), or remove them there"
     } else if tls && first.starts_with(b"PRI") {
-        "the client does not speak TLS, which this port requires: configure certificates there (ca_file, cert_file, key_file)"
+        "the client does not speak TLS, which this port requires: configure certificates there \
+         (ca_file, cert_file, key_file)"
     } else if [&b"GET "[..], b"PUT ", b"POST", b"HEAD", b"DELE"]
         .iter()
         .any(|m| first.starts_with(m))

@@ -120,7 +120,8 @@ impl Authority {
     ) -> Result<Self, IssueError> {
         let key = PrivateKeyDer::from_pem_slice(key_pem).map_err(|e| {
             IssueError(format!(
-                "the CA's key file holds no private key in PEM form: {e}. If it is encrypted, decrypt it with `openssl pkey`"
+                "the CA's key file holds no private key in PEM form: {e}. If it is encrypted, \
+                 decrypt it with `openssl pkey`"
             ))
         })?;
         let (_, parsed) = x509_parser::parse_x509_certificate(&der)
@@ -137,14 +138,16 @@ impl Authority {
         };
         let key = KeyPair::try_from(&key).map_err(|e| {
             IssueError(format!(
-                "the CA's key cannot be used ({e}): it must belong to the certificate, \
-                 and be P-256, P-384, Ed25519, or RSA of 2048 to 4096 bits"
+                "the CA's key cannot be used ({e}): it must belong to the certificate, and be \
+                 P-256, P-384, Ed25519, or RSA of 2048 to 4096 bits"
             ))
         })?;
 
         if parsed.public_key().subject_public_key.data.as_ref() != key.public_key_raw() {
             return Err(IssueError(
-                "the CA's key does not match the CA's certificate: check that -ca and -key name a pair".to_owned(),
+                "the CA's key does not match the CA's certificate: check that -ca and -key name a \
+                 pair"
+                    .to_owned(),
             ));
         }
 

@@ -151,7 +151,8 @@ impl Authority {
         now: SystemTime,
     ) -> Result<Self, IssueError> {
         if self.is_root() {
-            let text = "it is a root CA, so all certificates below it would be members: name an intermediate CA";
+            let text = "it is a root CA, so all certificates below it would be members: name an \
+                        intermediate CA";
             return Err(IssueError(text.to_owned()));
         }
         if self.not_after()? <= now {

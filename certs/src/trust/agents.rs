@@ -118,7 +118,8 @@ pub fn subject(
                 .is_some_and(|rest| rest.ends_with('.'));
         if lower.is_empty() || lower.contains('*') || under {
             return Err(IssueError(format!(
-                "auto_encrypt.dns_san names {name:?}: neither wildcards nor names of the domain {domain} are given to agents"
+                "auto_encrypt.dns_san names {name:?}: neither wildcards nor names of the domain \
+                 {domain} are given to agents"
             )));
         }
     }

@@ -50,13 +50,21 @@ impl Validity {
     /// As [`Self::notice`], with the reason for which the last renewal failed.
     pub(crate) fn explain(&self, now: SystemTime, obstacle: Option<&str>) -> Option<String> {
         if now + CLOCK_SKEW_TOLERANCE < self.from {
-            return Some("a certificate in use is not valid yet: check this machine's clock. If that is right, `causeway validate` prints how to replace the certificate".to_owned());
+            return Some(
+                "a certificate in use is not valid yet: check this machine's clock. If that is \
+                 right, `causeway validate` prints how to replace the certificate"
+                    .to_owned(),
+            );
         }
         let (what, remedy) = if self.ends_with_authority() {
-            let remedy = "run `causeway federation rotate authority`, which replaces it and all certificates; its key is needed. For a member of a quorum, follow \"Renew the certificates\" in docs/quorum.md instead";
+            let remedy = "run `causeway federation rotate authority`, which replaces it and all \
+                          certificates; its key is needed. For a member of a quorum, follow \
+                          \"Renew the certificates\" in docs/quorum.md instead";
             ("the CA, and all certificates with it,", remedy)
         } else {
-            let remedy = "issue another with `causeway tls cert create` and put it in its place, no restart is needed; or give a gateway the CA key (gateway.ca_key_file), which renews all";
+            let remedy = "issue another with `causeway tls cert create` and put it in its place, \
+                          no restart is needed; or give a gateway the CA key \
+                          (gateway.ca_key_file), which renews all";
             (
                 "a certificate in use, which was not renewed,",
                 obstacle.unwrap_or(remedy),

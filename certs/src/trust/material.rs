@@ -417,7 +417,8 @@ fn require(required: &Identity, has: &[Identity], files: &Files) -> Result<(), L
 
     let has: Vec<_> = has.iter().map(Identity::dns_name).collect();
     Err(LoadError(format!(
-        "{}: speaks for [{}], and {} is needed: issue one with `causeway tls cert create {kind} -dc {datacenter}`",
+        "{}: speaks for [{}], and {} is needed: issue one with `causeway tls cert create {kind} \
+         -dc {datacenter}`",
         cert.display(),
         has.join(", "),
         required.dns_name(),

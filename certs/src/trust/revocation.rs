@@ -93,7 +93,8 @@ impl RevokedCertificates {
                 )
             }) {
                 return Err(LoadError(format!(
-                    "{}: holds a revocation list in the name of {} that it did not sign: take it out, or fetch it anew",
+                    "{}: holds a revocation list in the name of {} that it did not sign: take it \
+                     out, or fetch it anew",
                     path.display(),
                     list.issuer()
                 )));
@@ -191,7 +192,8 @@ impl Authority {
             let cert = webpki::EndEntityCert::try_from(certificate)
                 .map_err(|e| unreadable("a certificate", &e))?;
             if sequence(cert.issuer()) != name {
-                let text = "a certificate is from another CA: name the one that issued it with -ca and -key";
+                let text = "a certificate is from another CA: name the one that issued it with \
+                            -ca and -key";
                 return Err(IssueError(text.to_owned()));
             }
             let id = CertificateId::new(&name, cert.serial());

@@ -40,7 +40,8 @@ pub enum ArchiveError {
     Altered(&'static str),
     /// The state is another product's.
     #[error(
-        "the snapshot is sound, but its state is Consul's ({0}): Causeway cannot read it; export keys with \"kv export\""
+        "the snapshot is sound, but its state is Consul's ({0}): Causeway cannot read it; export \
+         keys with \"kv export\""
     )]
     Foreign(String),
 }

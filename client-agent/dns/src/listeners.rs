@@ -57,12 +57,14 @@ pub enum StartError {
     Config(#[from] ConfigError),
     /// Encrypted listeners are configured without a certificate.
     #[error(
-        "DNS over TLS, HTTPS and QUIC needs a certificate: set cert_file and key_file, or tls.dns.cert_file and tls.dns.key_file"
+        "DNS over TLS, HTTPS and QUIC needs a certificate: set cert_file and key_file, or \
+         tls.dns.cert_file and tls.dns.key_file"
     )]
     NoCertificate,
     /// An address cannot be listened on.
     #[error(
-        "DNS cannot listen on {addr} ({transport}): {source}; set {key} or addresses.dns to a free one"
+        "DNS cannot listen on {addr} ({transport}): {source}; set {key} or addresses.dns to a \
+         free one"
     )]
     Listen {
         /// The address.

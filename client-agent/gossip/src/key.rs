@@ -23,12 +23,14 @@ pub enum KeyError {
     Base64,
     /// A valid length for AES-GCM that our cryptographic library does not support.
     #[error(
-        "the gossip key is 24 bytes long (AES-192), which is not supported; make one of 32 bytes with `causeway keygen`"
+        "the gossip key is 24 bytes long (AES-192), which is not supported; make one of 32 bytes \
+         with `causeway keygen`"
     )]
     Aes192,
     /// Any other length.
     #[error(
-        "the gossip key is {0} bytes long; it must be 16 or 32 bytes in base64; make one with `causeway keygen`"
+        "the gossip key is {0} bytes long; it must be 16 or 32 bytes in base64; make one with \
+         `causeway keygen`"
     )]
     Length(usize),
 }

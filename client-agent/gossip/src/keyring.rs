@@ -60,7 +60,8 @@ pub enum KeyringError {
     File,
     /// Keys would be sent unencrypted.
     #[error(
-        "keys are sent encrypted only: set encrypt_verify_incoming and encrypt_verify_outgoing to true"
+        "keys are sent encrypted only: set encrypt_verify_incoming and encrypt_verify_outgoing to \
+         true"
     )]
     InClear,
     /// The relay does not know the member.
@@ -80,17 +81,21 @@ pub enum KeyringError {
     Unsigned,
     /// The member uses a token that ends, and got no replacement.
     #[error(
-        "it uses a token of the servers, which ends: give it a token of its own in its settings, and run `causeway reload` there"
+        "it uses a token of the servers, which ends: give it a token of its own in its settings, \
+         and run `causeway reload` there"
     )]
     Shared,
     /// The member's gateway signs with the old CA.
     #[error(
-        "its gateway has the key of the old CA: put the new key into the file that gateway.ca_key_file names, and run `causeway reload` there; or restart it without that file"
+        "its gateway has the key of the old CA: put the new key into the file that \
+         gateway.ca_key_file names, and run `causeway reload` there; or restart it without that \
+         file"
     )]
     OldKey,
     /// The member runs release 0.1.0, which does not know the operation.
     #[error(
-        "it runs an earlier release, which cannot take part: upgrade it, or force it out (force-leave) if it is gone"
+        "it runs an earlier release, which cannot take part: upgrade it, or force it out \
+         (force-leave) if it is gone"
     )]
     Earlier,
     /// An operator has to do this on the member.
@@ -433,7 +438,8 @@ mod tests {
 
     #[test]
     fn the_file_is_consuls() {
-        let consul = "[\n  \"YCEL63F62U9atRZnC1IcS6NgtPZ/OObEUD2oYPhGDsM=\",\n  \"AQEBAQEBAQEBAQEBAQEBAQ==\"\n]";
+        let consul = "[\n  \"YCEL63F62U9atRZnC1IcS6NgtPZ/OObEUD2oYPhGDsM=\",\n  \
+                      \"AQEBAQEBAQEBAQEBAQEBAQ==\"\n]";
         let ring = Ring::parse(consul).unwrap();
         assert_eq!((ring.render().as_str(), ring.keys().len()), (consul, 2));
         assert_eq!(ring.keys()[1], key(1));
@@ -448,7 +454,8 @@ mod tests {
             ("[ ]", "there is no key in it"),
             (
                 "[\"AQEB\"]",
-                "the gossip key is 3 bytes long; it must be 16 or 32 bytes in base64; make one with `causeway keygen`",
+                "the gossip key is 3 bytes long; it must be 16 or 32 bytes in base64; make one \
+                 with `causeway keygen`",
             ),
         ] {
             assert_eq!(Ring::parse(text).unwrap_err().to_string(), reason, "{text}");

@@ -119,7 +119,8 @@ pub enum StartError {
     Tags(usize),
     /// The keyring file is unusable.
     #[error(
-        "the gossip keyring {path} cannot be used: {reason}; put back a good copy, or remove it and set \"encrypt\""
+        "the gossip keyring {path} cannot be used: {reason}; put back a good copy, or remove it \
+         and set \"encrypt\""
     )]
     Keyring {
         /// The file.

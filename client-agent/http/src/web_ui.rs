@@ -24,8 +24,10 @@ use crate::message::reply::{Reply, gzip};
 
 /// Content security policy: the page may use only its own files and the API.
 /// `require-trusted-types-for` blocks HTML made from strings.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self'; worker-src 'self'; \
-     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types worker";
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src \
+                      'self'; img-src 'self'; worker-src 'self'; base-uri 'none'; form-action \
+                      'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
+                      trusted-types worker";
 const IMMUTABLE: HeaderValue = HeaderValue::from_static("public, max-age=31536000, immutable");
 const REVALIDATE: HeaderValue = HeaderValue::from_static("no-cache");
 const METHODS: &str = "OPTIONS,GET,HEAD";

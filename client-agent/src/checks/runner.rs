@@ -416,7 +416,8 @@ impl Runner {
             tracing::warn!(
                 service,
                 check,
-                "deregistered a service that was critical for longer than deregister_critical_service_after"
+                "deregistered a service that was critical for longer than \
+                 deregister_critical_service_after"
             );
             if let Err(error) = self.registry.remove_service(&service).await {
                 tracing::error!(service, %error, "cannot deregister a critical service");

@@ -16,9 +16,11 @@ pub struct Policy {
 }
 
 /// Consul's text for a script from a configuration file.
-pub const REFUSED_LOCAL: &str = "Scripts are disabled on this agent; to enable, configure 'enable_script_checks' or 'enable_local_script_checks' to true";
+pub const REFUSED_LOCAL: &str = "Scripts are disabled on this agent; to enable, configure \
+                                 'enable_script_checks' or 'enable_local_script_checks' to true";
 /// Consul's text for a script from the HTTP API.
-pub const REFUSED_REMOTE: &str = "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true";
+pub const REFUSED_REMOTE: &str = "Scripts are disabled on this agent from remote calls; to \
+                                  enable, configure 'enable_script_checks' to true";
 
 impl Policy {
     /// The refusal's text if the policy forbids this check.

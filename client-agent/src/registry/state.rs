@@ -35,7 +35,8 @@ pub enum RegisterError {
     Refused(String),
     /// It is registered, but could not be written to the data directory (HTTP 500).
     #[error(
-        "registered, but it will not survive a restart: {0}; free space in the data directory and register again"
+        "registered, but it will not survive a restart: {0}; free space in the data directory and \
+         register again"
     )]
     Disk(String),
 }
@@ -61,7 +62,8 @@ pub enum ChangeError {
     Running(String),
     /// The change is in effect, but could not be written to the data directory (HTTP 500).
     #[error(
-        "changed, but the change will not survive a restart: {0}; free space in the data directory and try again"
+        "changed, but the change will not survive a restart: {0}; free space in the data \
+         directory and try again"
     )]
     Disk(String),
 }
@@ -537,7 +539,8 @@ impl State {
 
         let notes = if reason.is_empty() {
             format!(
-                "Maintenance mode is enabled for this {what}, but no reason was provided. This is a default message."
+                "Maintenance mode is enabled for this {what}, but no reason was provided. This is \
+                 a default message."
             )
         } else {
             reason.to_owned()

@@ -35,7 +35,8 @@ const MAX_REDIRECTS: usize = 8;
 pub enum RuleError {
     /// The agent has neither read the rules from its servers nor saved any.
     #[error(
-        "this agent has not received the service-resolver entries from its servers yet; check that it reaches them"
+        "this agent has not received the service-resolver entries from its servers yet; check \
+         that it reaches them"
     )]
     NotKnown,
     /// The subset is not defined.

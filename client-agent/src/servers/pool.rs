@@ -295,9 +295,12 @@ impl Inner {
                 || silent_for >= choose::DEFAULT_DEADLINE
             {
                 return answer.map(|response| match doubt {
-                    Some(reason) if choose::leaves_doubt(template.parts.uri.path(), response.headers()) => {
+                    Some(reason)
+                        if choose::leaves_doubt(template.parts.uri.path(), response.headers()) =>
+                    {
                         let text = format!(
-                            "the connection to a server failed while the write was under way ({reason}); it may or may not have happened"
+                            "the connection to a server failed while the write was under way \
+                             ({reason}); it may or may not have happened"
                         );
                         Reason::OutcomeUnknown.status(text).into_http()
                     }

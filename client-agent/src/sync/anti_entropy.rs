@@ -646,7 +646,8 @@ impl Task {
                 if !self.shared.reduces.swap(true, Ordering::Relaxed) {
                     tracing::warn!(
                         why = refused.message(),
-                        "registering this node and its services without localities and named ports until then"
+                        "registering this node and its services without localities and named \
+                         ports until then"
                     );
                 }
                 Ok(index)

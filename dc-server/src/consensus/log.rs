@@ -93,9 +93,9 @@ pub enum LogError {
     },
     /// A file does not contain what was written.
     #[error(
-        "the Raft log is damaged in {path} at byte {offset}: {reason}. Nothing was changed. Restore this server's data directory from \
-         the other servers: stop it, move {dir} away, start it; it will rejoin and fetch everything. Keep the moved directory \
-         until it has"
+        "the Raft log is damaged in {path} at byte {offset}: {reason}. Nothing was changed. \
+         Restore this server's data directory from the other servers: stop it, move {dir} away, \
+         start it; it will rejoin and fetch everything. Keep the moved directory until it has"
     )]
     Damaged {
         /// The file.
@@ -109,7 +109,8 @@ pub enum LogError {
     },
     /// Written by a newer version of Causeway.
     #[error(
-        "{path} has log format {version} and this executable knows {known}: start the version of Causeway that wrote it"
+        "{path} has log format {version} and this executable knows {known}: start the version of \
+         Causeway that wrote it"
     )]
     Version {
         /// The file.

@@ -23,8 +23,9 @@ pub enum SnapshotError {
     },
     /// No sound snapshot includes the entries that the log lacks.
     #[error(
-        "no snapshot in {dir} has what the Raft log lacks ({reason}). Nothing was changed. Restore this server's data directory from the other servers: \
-         stop it, move {data} away, start it; it will rejoin and fetch everything"
+        "no snapshot in {dir} has what the Raft log lacks ({reason}). Nothing was changed. \
+         Restore this server's data directory from the other servers: stop it, move {data} away, \
+         start it; it will rejoin and fetch everything"
     )]
     Damaged {
         /// The directory of the snapshots.

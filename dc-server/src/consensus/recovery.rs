@@ -43,7 +43,8 @@ pub struct RecoveryError {
 pub enum Refusal {
     /// Not the expected JSON.
     #[error(
-        "{0}; wanted is [{{\"id\": \"<node ID>\", \"address\": \"ip:port\", \"non_voter\": false}}, ...] or [\"ip:port\", ...]"
+        "{0}; wanted is [{{\"id\": \"<node ID>\", \"address\": \"ip:port\", \"non_voter\": \
+         false}}, ...] or [\"ip:port\", ...]"
     )]
     Malformed(String),
     /// A server is listed twice.
@@ -51,17 +52,20 @@ pub enum Refusal {
     Twice(String),
     /// This server was never part of a cluster.
     #[error(
-        "this server has no data to recover: put the file into a server that was one of the cluster, and remove it here"
+        "this server has no data to recover: put the file into a server that was one of the \
+         cluster, and remove it here"
     )]
     NoData,
     /// A server is not in the last configuration.
     #[error(
-        "it names {0}, which is not among the servers that this one's data knows ({1}): leave it out; it joins by itself once there is a leader"
+        "it names {0}, which is not among the servers that this one's data knows ({1}): leave it \
+         out; it joins by itself once there is a leader"
     )]
     Unknown(String, String),
     /// This server is not listed.
     #[error(
-        "it does not name this server ({own}): add it, or remove the file and move this server's data away if another is to be recovered"
+        "it does not name this server ({own}): add it, or remove the file and move this server's \
+         data away if another is to be recovered"
     )]
     NotOurs {
         /// Its node ID and address.
@@ -284,7 +288,8 @@ mod tests {
             ),
             (
                 r#"["10.1.0.2:8300"]"#,
-                "it does not name this server (adf4238a-882b-9ddc-4a9d-5b6758e4159e at 10.1.0.1:8300)",
+                "it does not name this server (adf4238a-882b-9ddc-4a9d-5b6758e4159e at \
+                 10.1.0.1:8300)",
             ),
             ("[]", "it does not name this server"),
             (

@@ -233,7 +233,8 @@ async fn complete(
     let digest = digest_to_remember(&message);
     if expected.is_some() && expected != digest.as_ref() {
         *last.lock() = Received::default();
-        let text = "the changes that the source sent do not fit the last response; the next attempt fetches all data";
+        let text = "the changes that the source sent do not fit the last response; the next \
+                    attempt fetches all data";
         return Err(Reason::Internal.status(text));
     }
     if let Some(digest) = digest {

@@ -351,7 +351,8 @@ impl Duty<'_> {
         result.map_err(|_| {
             let seconds = MAX_HOLD.as_secs();
             Reason::Deadline.status(format!(
-                "the last copy took more than {seconds} s, so writes were resumed; try again when the servers are less busy"
+                "the last copy took more than {seconds} s, so writes were resumed; try again when \
+                 the servers are less busy"
             ))
         })??;
 

@@ -187,11 +187,15 @@ impl<'a> Differences<'a> {
         let mut warnings = Vec::new();
         if let Some(names) = names(&self.revoked) {
             warnings.push(format!(
-                "These were deleted in Consul, and are still valid in Causeway: {names}; delete them there, too"
+                "These were deleted in Consul, and are still valid in Causeway: {names}; delete \
+                 them there, too"
             ));
         }
         if let Some(names) = names(&self.lost) {
-            warnings.push(format!("Consul has older data than at the last copy, and lacks {names}; restore its data, or delete these in Causeway"));
+            warnings.push(format!(
+                "Consul has older data than at the last copy, and lacks {names}; restore its \
+                 data, or delete these in Causeway"
+            ));
         }
         if let Some(names) = names(&self.outdated) {
             warnings.push(format!(
@@ -199,7 +203,10 @@ impl<'a> Differences<'a> {
             ));
         }
         if let Some(names) = names(&self.edited).filter(|_| is_moving) {
-            warnings.push(format!("These were changed or deleted in Causeway only: {names}; do the same in Consul, and {remedy}"));
+            warnings.push(format!(
+                "These were changed or deleted in Causeway only: {names}; do the same in Consul, \
+                 and {remedy}"
+            ));
         }
         warnings
     }

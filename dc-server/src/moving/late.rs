@@ -64,10 +64,26 @@ impl Baseline {
             .filter(|(key, (_, was_locked))| !was_locked && !present.contains(key));
 
         let found = [
-some_of(agents.map(|it| &*it.name)).map(|names| format!("Consul agents run again on {names}; switch those machines")),
-some_of(sessions.map(|it| &*it.node)).map(|names| format!("Consul has new sessions of {names}, so a lock may have a second holder; stop those programs")),
-some_of(written.map(|it| &*it.key).chain(deleted.map(|(key, _)| key.as_str()))).map(|names| format!("These keys were changed in Consul only: {names}; repeat the writes in Causeway")),
-];
+            some_of(agents.map(|it| &*it.name))
+                .map(|names| format!("Consul agents run again on {names}; switch those machines")),
+            some_of(sessions.map(|it| &*it.node)).map(|names| {
+                format!(
+                    "Consul has new sessions of {names}, so a lock may have a second holder; stop \
+                     those programs"
+                )
+            }),
+            some_of(
+                written
+                    .map(|it| &*it.key)
+                    .chain(deleted.map(|(key, _)| key.as_str())),
+            )
+            .map(|names| {
+                format!(
+                    "These keys were changed in Consul only: {names}; repeat the writes in \
+                     Causeway"
+                )
+            }),
+        ];
         found.into_iter().flatten().collect()
     }
 }

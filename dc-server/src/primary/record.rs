@@ -58,7 +58,9 @@ pub(crate) fn prevails(record: &PrimaryRecord, known: &[&PrimaryRecord]) -> bool
 /// Describes a disagreement about the primary, and its repair.
 pub(crate) fn two_primaries(one: &str, other: &str) -> String {
     format!(
-        "both {one} and {other} count as the primary, so revocations and rules do not reach every datacenter. Run `causeway federation promote -force` with the name of the right one, in the datacenters that follow the other"
+        "both {one} and {other} count as the primary, so revocations and rules do not reach every \
+         datacenter. Run `causeway federation promote -force` with the name of the right one, in \
+         the datacenters that follow the other"
     )
 }
 

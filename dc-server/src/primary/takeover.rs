@@ -68,7 +68,8 @@ impl Primary {
                 primary = record.datacenter,
                 term = record.term,
                 dropped = stored.dropped.len(),
-                "yielding to a new primary datacenter; `causeway federation primary` lists the dropped writes and deletions"
+                "yielding to a new primary datacenter; `causeway federation primary` lists the \
+                 dropped writes and deletions"
             );
             stored.dropped.truncate(MAX_DROPPED);
         }

@@ -233,7 +233,9 @@ impl<'a> Follower<'a> {
                         self.continuity.set_hold(&list, Some(error));
                     } else if last_reason == reason && self.is_locked_out(&status) {
                         let text = format!(
-                            "{source} no longer accepts its replication token, so revocations do not arrive. `causeway federation doctor` says how to replace the token"
+                            "{source} no longer accepts its replication token, so revocations do \
+                             not arrive. `causeway federation doctor` says how to replace the \
+                             token"
                         );
                         self.continuity.set_hold(&list, Some(&text));
                     }

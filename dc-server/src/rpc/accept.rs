@@ -44,13 +44,19 @@ impl<L: Log> Service<L> {
     ) -> Result<MoveReply, Status> {
         let primary = self.primary()?;
         if self.acls.is_some() && meta.from.is_some() {
-            return Err(Reason::Refused.status(format!("a token that another datacenter forwarded cannot read the replicas: run the command at an agent of {}", self.datacenter)));
+            return Err(Reason::Refused.status(format!(
+                "a token that another datacenter forwarded cannot read the replicas: run the \
+                 command at an agent of {}",
+                self.datacenter
+            )));
         }
         self.log.current().await?;
         let holders = primary.continuity.holders();
         if holders.is_empty() && !primary.started_empty() && !self.is_retry(call) {
             return Err(Reason::Refused.status(format!(
-                "no reachable replica of {} holds, so there is nothing to accept. If another datacenter has lost data, run the command there", self.datacenter
+                "no reachable replica of {} holds, so there is nothing to accept. If another \
+                 datacenter has lost data, run the command there",
+                self.datacenter
             )));
         }
 

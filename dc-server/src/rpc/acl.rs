@@ -54,7 +54,8 @@ impl<L: Log> Service<L> {
         };
         if let Credential::Derived(_) = Credential::of(meta) {
             return Err(Reason::Refused.status(format!(
-                "this is written in the primary datacenter {primary}: send the request there; {} cannot forward your token",
+                "this is written in the primary datacenter {primary}: send the request there; {} \
+                 cannot forward your token",
                 self.datacenter
             )));
         }
@@ -221,8 +222,9 @@ fn may_have_secrets(remote_caller: &Neighbour, state: &State, own: &str) -> Resu
     let to = &remote_caller.datacenter;
     if !remote_caller.secrets {
         return Err(Reason::Denied.status(format!(
-            "{own} sends {to} no secrets of tokens, and a server of {to} knows no other copies: upgrade all servers of {to}, or name it in \
-             gateway.send_tokens_to at the gateways of {own}"
+            "{own} sends {to} no secrets of tokens, and a server of {to} knows no other copies: \
+             upgrade all servers of {to}, or name it in gateway.send_tokens_to at the gateways of \
+             {own}"
         )));
     }
     if state
@@ -230,8 +232,8 @@ fn may_have_secrets(remote_caller: &Neighbour, state: &State, own: &str) -> Resu
         .any(|token| !token.local && token.secret_id.is_empty())
     {
         return Err(Reason::Denied.status(format!(
-            "{own} became the primary datacenter by force and has no secrets of older tokens, and a server of {to} knows no other copies: \
-             upgrade all servers of {to}"
+            "{own} became the primary datacenter by force and has no secrets of older tokens, and \
+             a server of {to} knows no other copies: upgrade all servers of {to}"
         )));
     }
     Ok(())
@@ -317,17 +319,20 @@ impl<L: Log> Acl for Service<L> {
             set: vec![token.clone()],
             ..Change::default()
         };
-        self.write(call, Command::Acl(change)).await.map_err(|status| match Reason::from_status(&status) {
-            Reason::Refused => {
-                tracing::warn!(
-                    reason = status.message(),
-                    file = reset_file.map(|path| path.display().to_string()),
-                    "refused an ACL bootstrap; for another one the file must have the reset index here, at the leader"
-                );
-                Reason::Denied.status(format!("Permission denied: {}", status.message()))
-            }
-            _ => status,
-        })?;
+        self.write(call, Command::Acl(change)).await.map_err(
+            |status| match Reason::from_status(&status) {
+                Reason::Refused => {
+                    tracing::warn!(
+                        reason = status.message(),
+                        file = reset_file.map(|path| path.display().to_string()),
+                        "refused an ACL bootstrap; for another one the file must have the reset \
+                         index here, at the leader"
+                    );
+                    Reason::Denied.status(format!("Permission denied: {}", status.message()))
+                }
+                _ => status,
+            },
+        )?;
         delete_reset_file(reset_file).await;
         self.read_back(&token)
     }
@@ -655,7 +660,8 @@ impl<L: Log> Acl for Service<L> {
         if let Some(primary) = acls.primary().filter(|_| method.token_locality == "global") {
             // This datacenter was the primary when the method was created.
             let text = format!(
-                "auth method {:?} makes tokens for all datacenters: log in at the primary, {primary}",
+                "auth method {:?} makes tokens for all datacenters: log in at the primary, \
+                 {primary}",
                 method.name
             );
             return Err(Reason::Refused.status(text));

@@ -95,10 +95,17 @@ impl<L: Log> Config for Service<L> {
                 ..request.clone()
             };
             request.handed_on = true;
-            let reply =
-                self.log.apply_config(&meta, request, left).await.map_err(|status| match Reason::from_status(&status) {
-                    reason @ (Reason::Unreachable | Reason::OutcomeUnknown | Reason::NoPath | Reason::Deadline) => reason.status(format!(
-                        "config entries are written in the primary datacenter {primary:?}, which cannot be reached: {}",
+            let reply = self
+                .log
+                .apply_config(&meta, request, left)
+                .await
+                .map_err(|status| match Reason::from_status(&status) {
+                    reason @ (Reason::Unreachable
+                    | Reason::OutcomeUnknown
+                    | Reason::NoPath
+                    | Reason::Deadline) => reason.status(format!(
+                        "config entries are written in the primary datacenter {primary:?}, which \
+                         cannot be reached: {}",
                         status.message()
                     )),
                     _ => status,

@@ -142,7 +142,10 @@ impl<L: Log> Handlers<L> {
                 .drains
                 .change(|ledger| ledger.hold(&drain, stamp, headers, now()))
             {
-                return Err(Reason::Refused.status(format!("a datacenter without a leader holds at most {MAX_DRAINS} drains; restore its quorum")));
+                return Err(Reason::Refused.status(format!(
+                    "a datacenter without a leader holds at most {MAX_DRAINS} drains; restore its \
+                     quorum"
+                )));
             }
         } else {
             // Ending a drain that cannot exist must not raise the feature level.

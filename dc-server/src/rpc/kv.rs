@@ -45,7 +45,8 @@ fn copy_entries(prefix: &str, entries: &[Arc<Entry>], room: usize) -> Result<Lis
     let size: usize = entries.iter().map(|entry| entry.encoded_len() + 6).sum();
     if size > room {
         return Err(Reason::TooLarge.status(format!(
-            "the keys below {prefix:?} have {} MiB, and an answer holds {}: read them by longer prefixes, or their names with ?keys",
+            "the keys below {prefix:?} have {} MiB, and an answer holds {}: read them by longer \
+             prefixes, or their names with ?keys",
             size >> 20,
             room >> 20
         )));

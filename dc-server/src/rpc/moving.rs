@@ -94,7 +94,10 @@ impl<L: Log> Handlers<L> {
                         .is_none_or(|row| !row.is_written_by_agent())
             });
             if let Some(names) = some_of(missing.map(|it| it.name.as_str())) {
-                status.warnings.push(format!("These switched machines have not registered in the catalog: {names}; read their logs, and check that their agent tokens may write their nodes"));
+                status.warnings.push(format!(
+                    "These switched machines have not registered in the catalog: {names}; read \
+                     their logs, and check that their agent tokens may write their nodes"
+                ));
             }
             status.machines.extend(switched);
         }
@@ -126,7 +129,8 @@ impl<L: Log> Handlers<L> {
             (Action::Finish(_), _) | (Action::Abort(_), Phase::None) => return Ok(()),
             (Action::Abort(_), Phase::Finished) => {
                 return refuse(
-                    "the move is finished, and Consul's keys are outdated; go back with `causeway import -to`",
+                    "the move is finished, and Consul's keys are outdated; go back with `causeway \
+                     import -to`",
                 );
             }
             (Action::Abort(order), _) => {
@@ -134,7 +138,9 @@ impl<L: Log> Handlers<L> {
                 let agents = machines.iter().filter(|it| !it.is_server);
                 if let Some(names) = some_of(agents.map(|it| it.name.as_str())) {
                     return refuse(&format!(
-                        "these machines still run Causeway, and would get a second, empty KV store: {names}; switch them back to Consul, or remove them with `causeway force-leave`"
+                        "these machines still run Causeway, and would get a second, empty KV \
+                         store: {names}; switch them back to Consul, or remove them with \
+                         `causeway force-leave`"
                     ));
                 }
                 match (order.force, from) {
@@ -284,7 +290,8 @@ impl<L: Log> Handlers<L> {
             Ok(true)
         } else {
             Err(Reason::Refused.status(
-                "during the move from Consul, a transaction may work on keys alone, or on nodes of Causeway alone; split it, or send it to Consul",
+                "during the move from Consul, a transaction may work on keys alone, or on nodes \
+                 of Causeway alone; split it, or send it to Consul",
             ))
         }
     }

@@ -36,7 +36,8 @@ fn require_upgraded(standing: &Standing) -> Result<(), Status> {
         return Ok(());
     }
     Err(refused(format!(
-        "{} has servers of an earlier release, which cannot follow a promotion ({}): upgrade them first",
+        "{} has servers of an earlier release, which cannot follow a promotion ({}): upgrade them \
+         first",
         standing.datacenter,
         standing.outdated.join(", ")
     )))
@@ -84,7 +85,9 @@ fn for_caller(reply: MoveReply, reads_refusals: bool) -> Result<MoveReply, Statu
         return Ok(reply);
     }
     Err(refused(format!(
-        "Nothing was changed. The promotion would undo what other datacenters have of these items: {}. Promote the datacenter with the latest copy, or add -accept-loss at an upgraded agent",
+        "Nothing was changed. The promotion would undo what other datacenters have of these \
+         items: {}. Promote the datacenter with the latest copy, or add -accept-loss at an \
+         upgraded agent",
         named(&reply.differences)
     )))
 }
@@ -148,7 +151,8 @@ impl<L: Log> Service<L> {
         if current.datacenter == *to {
             if current.term > 0 && !current.governs_all {
                 return Err(refused(format!(
-                    "release 0.2.0 moved only the tokens, policies and roles to {to}: add -force to move config entries and prepared queries, too"
+                    "release 0.2.0 moved only the tokens, policies and roles to {to}: add -force \
+                     to move config entries and prepared queries, too"
                 )));
             }
             let done = to == own || primary.wait_for_takeover(&current).await;
@@ -189,12 +193,14 @@ impl<L: Log> Service<L> {
                 .is_none_or(|theirs| theirs.datacenter != *own)
         {
             return Err(refused(format!(
-                "{to} does not replicate from {own}: its servers need primary_datacenter = {own:?}, and the same acl.enabled"
+                "{to} does not replicate from {own}: its servers need primary_datacenter = \
+                 {own:?}, and the same acl.enabled"
             )));
         }
         if !target.copies_queries && concerned.iter().any(|standing| standing.copies_queries) {
             return Err(refused(format!(
-                "{to} has no copies of prepared queries, which would be deleted everywhere: set replicate_prepared_queries = true on its servers"
+                "{to} has no copies of prepared queries, which would be deleted everywhere: set \
+                 replicate_prepared_queries = true on its servers"
             )));
         }
         self.require_complete_copy(&target, meta).await?;
@@ -229,7 +235,8 @@ impl<L: Log> Service<L> {
             .await
             .map_err(|status| {
                 Reason::from_status(&status).status(format!(
-                    "the copies in {to} cannot be compared: {}. Run the command in {own}; with access control, use a token that has acl:write in both",
+                    "the copies in {to} cannot be compared: {}. Run the command in {own}; with \
+                     access control, use a token that has acl:write in both",
                     status.message()
                 ))
             })?;
@@ -237,7 +244,9 @@ impl<L: Log> Service<L> {
             return Ok(());
         }
         Err(refused(format!(
-            "{to} lacks the current form of these items, which would be lost everywhere: {}. Check its replication, the `exports` of {own}, and whether it has queries of the same names. A token whose secret {own} does not have must be replaced",
+            "{to} lacks the current form of these items, which would be lost everywhere: {}. \
+             Check its replication, the `exports` of {own}, and whether it has queries of the \
+             same names. A token whose secret {own} does not have must be replaced",
             named(&lacking)
         )))
     }
@@ -257,7 +266,8 @@ impl<L: Log> Service<L> {
         }
         let (standing, _) = primary.ask(current, false).await.map_err(|status| {
             Reason::from_status(&status).status(format!(
-                "the primary datacenter {current} cannot be asked for a handover: {}. If it is lost, add -force",
+                "the primary datacenter {current} cannot be asked for a handover: {}. If it is \
+                 lost, add -force",
                 status.message()
             ))
         })?;
@@ -289,7 +299,8 @@ impl<L: Log> Service<L> {
         let (own, to) = (&self.datacenter, &request.to);
         if self.acls.is_some() && matches!(Credential::of(meta), Credential::Derived(_)) {
             return Err(refused(format!(
-                "a token that another datacenter forwarded cannot prove a promotion by force: run the command at an agent of {own}"
+                "a token that another datacenter forwarded cannot prove a promotion by force: run \
+                 the command at an agent of {own}"
             )));
         }
         let current = primary.record();
@@ -396,7 +407,8 @@ impl<L: Log> Service<L> {
         }
         if let Some(unread) = unknown.get(unreachable).filter(|_| !request.accept_loss) {
             return Err(refused(format!(
-                "Nothing was changed. {} answers, but its copies cannot be compared with those of {to}: {}. Use a token that has acl:write there, or add -accept-loss",
+                "Nothing was changed. {} answers, but its copies cannot be compared with those of \
+                 {to}: {}. Use a token that has acl:write there, or add -accept-loss",
                 unread.datacenter, unread.error
             )));
         }
@@ -467,7 +479,9 @@ impl<L: Log> Service<L> {
             return Ok(());
         }
         Err(refused(format!(
-            "Nothing was changed. The token lacks 'acl:write' in {}, which would not follow, so there would be two primaries. Use a token that has this permission in all datacenters, or add -accept-split and repeat the command in each of them",
+            "Nothing was changed. The token lacks 'acl:write' in {}, which would not follow, so \
+             there would be two primaries. Use a token that has this permission in all \
+             datacenters, or add -accept-split and repeat the command in each of them",
             Vec::from_iter(refusing).join(", ")
         )))
     }
@@ -581,7 +595,8 @@ impl<L: Log> Service<L> {
         if self.acls.is_some() && from != current.datacenter && !self.is_ordered(&next) {
             primary.note_rival(&next);
             return Err(Reason::Denied.status(format!(
-                "{DENIED}: the token of the promotion is unknown in {own}, or lacks 'acl:write' there. In {own}, run `causeway federation promote -force {}`",
+                "{DENIED}: the token of the promotion is unknown in {own}, or lacks 'acl:write' \
+                 there. In {own}, run `causeway federation promote -force {}`",
                 next.datacenter
             )));
         }

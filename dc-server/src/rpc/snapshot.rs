@@ -28,7 +28,11 @@ impl<L: Log> Snapshots for Service<L> {
             .as_ref()
             .is_some_and(|primary| primary.awaits_restore())
         {
-            return Err(Reason::Refused.status(format!("{} is empty and waiting for a restore, so its snapshot would displace good backups; `causeway federation primary` says what to do", self.datacenter)));
+            return Err(Reason::Refused.status(format!(
+                "{} is empty and waiting for a restore, so its snapshot would displace good \
+                 backups; `causeway federation primary` says what to do",
+                self.datacenter
+            )));
         }
         // An immutable state: later writes do not affect it.
         let state = self.store.state().without_move_source();

@@ -70,13 +70,15 @@ pub(super) const MAX_RECORD_AGE_MS: u64 = 300_000;
 const MAX_TIME_STEP_MS: u64 = 1000;
 
 /// The error for a write with an unknown key, whose record may have expired.
-pub(super) const EXPIRED: &str = "outcome unknown: the record of this write has expired; read the current value before you retry";
+pub(super) const EXPIRED: &str = "outcome unknown: the record of this write has expired; read the \
+                                  current value before you retry";
 /// The error for the retry of a transaction whose response was not recorded.
 pub(super) const RESPONSE_TOO_LARGE: &str =
     "this transaction was applied; its response was too large to keep for a retry";
 
 /// The error for a write with the key of another one.
-pub(super) const KEY_REUSED: &str = "the idempotency key (x-causeway-call) was used for another write: use a new one for each write";
+pub(super) const KEY_REUSED: &str = "the idempotency key (x-causeway-call) was used for another \
+                                     write: use a new one for each write";
 
 /// Digest of a write's request as received. The router attaches it before anything changes the
 /// request.

@@ -182,7 +182,9 @@ impl Writer<'_> {
             Phase::None if is_empty => {}
             Phase::None => {
                 return Err(Refusal::Move(
-                    "this datacenter has keys or sessions of its own, which Consul's would replace; save the keys with `causeway kv export`, delete them, and end the sessions",
+                    "this datacenter has keys or sessions of its own, which Consul's would \
+                     replace; save the keys with `causeway kv export`, delete them, and end the \
+                     sessions",
                 ));
             }
             Phase::Finished => return Err(Refusal::Move("this datacenter has already moved")),

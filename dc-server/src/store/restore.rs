@@ -72,7 +72,8 @@ fn check_move(live: &State, saved: Option<&State>) -> Result<(), Refusal> {
         // The saved state would end the move, and both products would grant locks.
         "a move from Consul is in progress; finish or abort it first"
     } else if saved.is_some_and(State::is_moving) && live.move_phase() == Phase::Finished {
-        "it was saved during the move from Consul, and so lacks the keys; use one that was saved after `causeway move finish`"
+        "it was saved during the move from Consul, and so lacks the keys; use one that was saved \
+         after `causeway move finish`"
     } else {
         return Ok(());
     };

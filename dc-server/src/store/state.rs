@@ -178,8 +178,8 @@ pub enum Refusal {
 /// A conflict with the name of another living node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "Error while renaming Node ID: {id:?}{address}: Node name {name} is reserved by node {owner} with name {owner_name} \
-     ({owner_address})"
+    "Error while renaming Node ID: {id:?}{address}: Node name {name} is reserved by node {owner} \
+     with name {owner_name} ({owner_address})"
 )]
 pub struct NameConflict {
     /// ID of the node to be registered.

@@ -114,10 +114,17 @@ impl Comparison {
                     own,
                     format!("the servers of {own} hold different data"),
                 );
-                Some(finding.because(detail).since(earlier.map_or_else(now_ms, |it| it.since_ms)).costs(
-                    "Answers depend on the server that gives them, and change with the leader",
-                    "Stop the server that differs from the majority, move its data directory aside for a bug report, and start it again",
-                ))
+                Some(
+                    finding
+                        .because(detail)
+                        .since(earlier.map_or_else(now_ms, |it| it.since_ms))
+                        .costs(
+                            "Answers depend on the server that gives them, and change with the \
+                             leader",
+                            "Stop the server that differs from the majority, move its data \
+                             directory aside for a bug report, and start it again",
+                        ),
+                )
             }
             None if missed == 0 => None,
             None => earlier.or_else(|| {

@@ -127,24 +127,32 @@ fn unreachable(primary: &Primary, name: &str, is_cut_off: bool) -> Finding {
     );
     if primary.source().as_deref() != Some(name) {
         return finding.costs(
-"Requests and connections to it fail, and its names are answered from old data or not at all",
-format!("{first} run `causeway federation remove {name}`"),
-);
+            "Requests and connections to it fail, and its names are answered from old data or not \
+             at all",
+            format!("{first} run `causeway federation remove {name}`"),
+        );
     }
     if is_cut_off && primary.standby().as_ref() != Some(own) {
-        return finding.costs(format!("{own} reaches no other datacenter, and answers their names from old data"),
-format!("Check the line of {own} with `causeway federation doctor {name}`, and run `causeway health` in another datacenter"));
+        return finding.costs(
+            format!("{own} reaches no other datacenter, and answers their names from old data"),
+            format!(
+                "Check the line of {own} with `causeway federation doctor {name}`, and run \
+                 `causeway health` in another datacenter"
+            ),
+        );
     }
     let repair = match primary.standby() {
         Some(standby) => {
             format!("run `causeway federation promote -force {standby}` in the standby {standby}")
         }
         None => format!(
-            "promote its standby. Without one, run `causeway federation promote -force {own}` in {own}"
+            "promote its standby. Without one, run `causeway federation promote -force {own}` in \
+             {own}"
         ),
     };
     finding.costs(
-"It is the primary, so no rule or global token can be written, and its names are answered from old data",
-format!("{first} {repair}, with the management token"),
-)
+        "It is the primary, so no rule or global token can be written, and its names are answered \
+         from old data",
+        format!("{first} {repair}, with the management token"),
+    )
 }

@@ -19,7 +19,9 @@ use crate::store::State;
 
 /// The file in the data directory. It has the names of a node and of a service, a line each.
 const FILE_NAME: &str = "dns-published";
-const PUBLISH: &str = "Grant service:read and node:read to the DNS token (\"acl.tokens.dns\", or else the anonymous token), as in \"Publish services by DNS\" in docs/deploying.md";
+const PUBLISH: &str = "Grant service:read and node:read to the DNS token (\"acl.tokens.dns\", or \
+                       else the anonymous token), as in \"Publish services by DNS\" in \
+                       docs/deploying.md";
 
 pub(super) struct Lookups {
     node: String,
@@ -93,9 +95,16 @@ impl Lookups {
             return None;
         }
         Some(match remembered {
-            Some(_) => lost(&format!("{PUBLISH}. If you withdrew them on purpose, delete the file {FILE_NAME} in each server's data directory"))
-                .because(format!("the DNS token of {node} has lost its permissions")),
-            None => finding(Severity::Note, format!("no service is published by DNS in {own}"), PUBLISH),
+            Some(_) => lost(&format!(
+                "{PUBLISH}. If you withdrew them on purpose, delete the file {FILE_NAME} in each \
+                 server's data directory"
+            ))
+            .because(format!("the DNS token of {node} has lost its permissions")),
+            None => finding(
+                Severity::Note,
+                format!("no service is published by DNS in {own}"),
+                PUBLISH,
+            ),
         })
     }
 }

@@ -39,6 +39,7 @@ pub(super) fn no_leader(members: &[Member], own: &str, voters: usize) -> Finding
         "All servers run, so check that they reach each other's \"ports.server\""
             .clone_into(&mut finding.advice);
     }
-    finding.advice += ". If most have lost their disks, write peers.json as in \"Recover a datacenter that lost most servers\" in docs/disasters.md";
+    finding.advice += ". If most have lost their disks, write peers.json as in \"Recover a \
+                       datacenter that lost most servers\" in docs/disasters.md";
     finding
 }

@@ -43,24 +43,48 @@ pub(super) fn findings(primary: &Primary, prefixes: &ReplicatedPrefixes) -> Vec<
     findings.extend(primary.continuity.problem().map(|text| {
         let impact =
             "The replicas keep serving what they have, but no change or revocation reaches them";
-let holders = primary.continuity.holders();
-if holders.is_empty() {
-let source = primary.continuity.held_source().or_else(|| primary.source());
-return explained(Kind::Hold, format!("replication is on hold in {own}"), impact, text).rooted_in(&source.unwrap_or_default());
-}
-let finding = explained(Kind::Hold, format!("{own} has lost data"), impact, text);
-match primary.standby().filter(|_| holders.iter().any(|it| it.progress.term.is_some())) {
-Some(standby) => finding.costs(impact, format!("Run `causeway federation promote -force {standby}` in the standby {standby}, with the management token. docs/disasters.md has other repairs")),
-None => finding,
-}
-}));
+        let holders = primary.continuity.holders();
+        if holders.is_empty() {
+            let source = primary
+                .continuity
+                .held_source()
+                .or_else(|| primary.source());
+            return explained(
+                Kind::Hold,
+                format!("replication is on hold in {own}"),
+                impact,
+                text,
+            )
+            .rooted_in(&source.unwrap_or_default());
+        }
+        let finding = explained(Kind::Hold, format!("{own} has lost data"), impact, text);
+        match primary
+            .standby()
+            .filter(|_| holders.iter().any(|it| it.progress.term.is_some()))
+        {
+            Some(standby) => finding.costs(
+                impact,
+                format!(
+                    "Run `causeway federation promote -force {standby}` in the standby {standby}, \
+                     with the management token. docs/disasters.md has other repairs"
+                ),
+            ),
+            None => finding,
+        }
+    }));
 
     if primary.started_empty() {
         let summary = format!("{own} started empty, and has not been restored");
-        findings.push(Finding::new(Kind::Restore, Severity::Failure, own, summary).costs(
-"It lacks its keys, catalog entries and local tokens, so its services may be unable to register",
-format!("Run `causeway snapshot restore` with its last good snapshot in {own}. To go on without, run `causeway federation accept -accept-loss` there"),
-));
+        findings.push(
+            Finding::new(Kind::Restore, Severity::Failure, own, summary).costs(
+                "It lacks its keys, catalog entries and local tokens, so its services may be \
+                 unable to register",
+                format!(
+                    "Run `causeway snapshot restore` with its last good snapshot in {own}. To go \
+                     on without, run `causeway federation accept -accept-loss` there"
+                ),
+            ),
+        );
     }
 
     let acls = parts.acls.as_ref().map(|acls| acls.replication());
@@ -107,10 +131,21 @@ pub(super) fn standby(primary: &Primary, has_ca_key: bool) -> Option<Finding> {
         .acl_tokens()
         .filter(|it| is_standby && !it.local && it.accessor_id != ANONYMOUS);
     let has_secrets = tokens.map(|it| !it.secret_id.is_empty()).max()?;
-    (!has_secrets).then(|| Finding::new(Kind::Standby, Severity::Warning, own, format!("the standby {own} lacks the secrets of the tokens")).costs(
-"After a promotion by force, they could be neither read nor rotated",
-format!("List {source} and {own} in \"acl.standby_datacenters\" on the servers of both, and restart them one at a time"),
-))
+    (!has_secrets).then(|| {
+        Finding::new(
+            Kind::Standby,
+            Severity::Warning,
+            own,
+            format!("the standby {own} lacks the secrets of the tokens"),
+        )
+        .costs(
+            "After a promotion by force, they could be neither read nor rotated",
+            format!(
+                "List {source} and {own} in \"acl.standby_datacenters\" on the servers of both, \
+                 and restart them one at a time"
+            ),
+        )
+    })
 }
 
 /// The state of one replica.
@@ -159,7 +194,8 @@ impl Replica<'_> {
 
 fn check_link(source: &str, method: &str) -> String {
     format!(
-        "Check the link to {source}. If {source} has \"exports\", it needs a block with methods = [\"{method}\"]"
+        "Check the link to {source}. If {source} has \"exports\", it needs a block with methods = \
+         [\"{method}\"]"
     )
 }
 
@@ -167,7 +203,10 @@ fn tokens(own: &str, reply: &ReplicationReply) -> Finding {
     let source = &reply.source;
     let advice = match reply.refused {
         true => format!(
-            "Set the tokens described {own}-servers and {own}-replication as \"agent\" and \"replication\" of \"acl.tokens\" in the configuration of the servers of {own}, and run `causeway reload` there. In {source}, `causeway acl token list` names them, and `causeway acl token read -id ACCESSOR` shows their secrets"
+            "Set the tokens described {own}-servers and {own}-replication as \"agent\" and \
+             \"replication\" of \"acl.tokens\" in the configuration of the servers of {own}, and \
+             run `causeway reload` there. In {source}, `causeway acl token list` names them, and \
+             `causeway acl token read -id ACCESSOR` shows their secrets"
         ),
         false => check_link(source, "acl"),
     };

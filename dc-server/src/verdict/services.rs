@@ -214,9 +214,16 @@ async fn role(parts: &Parts, state: &State, service: &str, among: &str) -> Findi
         .costs(impact, SEE_CHECKS);
     }
     silent.sort();
-    finding(Severity::Unknown, format!("the holder of {service} is not known in {own}"))
-        .because(format!("no instance can be read in {}", silent.join(", ")))
-        .costs(impact, "Check the links, the exports, and that the servers' DNS token may read the service and its nodes")
+    finding(
+        Severity::Unknown,
+        format!("the holder of {service} is not known in {own}"),
+    )
+    .because(format!("no instance can be read in {}", silent.join(", ")))
+    .costs(
+        impact,
+        "Check the links, the exports, and that the servers' DNS token may read the service and \
+         its nodes",
+    )
 }
 
 /// `None`: that datacenter does not answer, or shows no instance.

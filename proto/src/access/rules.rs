@@ -366,11 +366,14 @@ mod tests {
     #[test]
     fn hcl_and_json_say_the_same() {
         let texts = [
-            "# comment\nkey \"a/b\" { policy = \"read\" } // more\nkey_prefix \"\" { policy = \"list\" }\n/* long\n */ operator = \"write\"",
-            "key = { \"a/b\" = { policy = \"read\" } }\nkey_prefix = { \"\" { policy = \"list\" } } operator=\"write\"",
+            "# comment\nkey \"a/b\" { policy = \"read\" } // more\nkey_prefix \"\" { policy = \
+             \"list\" }\n/* long\n */ operator = \"write\"",
+            "key = { \"a/b\" = { policy = \"read\" } }\nkey_prefix = { \"\" { policy = \"list\" } \
+             } operator=\"write\"",
             r#"{"key": {"a/b": {"policy": "read"}}, "key_prefix": {"": {"policy": "list"}}, "operator": "write"}"#,
             r#"{"key": [{"a/b": [{"policy": "read"}]}], "key_prefix": {"": {"policy": "list"}}, "operator": "write",}"#,
-            "key \"a/b\" {\n  policy = \"read\"\n}\nkey_prefix \"\" {\n  policy = \"list\"\n}\noperator = \"write\"\nmesh = \"read\"\n",
+            "key \"a/b\" {\n  policy = \"read\"\n}\nkey_prefix \"\" {\n  policy = \
+             \"list\"\n}\noperator = \"write\"\nmesh = \"read\"\n",
         ];
         for text in texts {
             let rules = Ruleset::parse(text).unwrap_or_else(|e| panic!("{text}: {e}"));

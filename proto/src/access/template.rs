@@ -21,7 +21,8 @@ pub struct Template {
 pub enum TemplateError {
     /// Unknown name.
     #[error(
-        "no such ACL templated policy with Name {0:?}: `causeway acl templated-policy list` shows them"
+        "no such ACL templated policy with Name {0:?}: `causeway acl templated-policy list` shows \
+         them"
     )]
     Unknown(String),
     /// The value has characters that could inject rules.
@@ -59,7 +60,8 @@ service "{{.Name}}" {
     Template {
         name: "builtin/dns",
         id: "00000000-0000-0000-0000-000000000005",
-        description: "Gives the token or role permissions for the Consul DNS to query services in the network",
+        description: "Gives the token or role permissions for the Consul DNS to query services in \
+                      the network",
         rules: r#"node_prefix "" {
 	policy = "read"
 }
@@ -73,7 +75,8 @@ query_prefix "" {
     Template {
         name: "builtin/node",
         id: "00000000-0000-0000-0000-000000000004",
-        description: "Gives the token or role permissions to register a node and to discover services",
+        description: "Gives the token or role permissions to register a node and to discover \
+                      services",
         rules: r#"node "{{.Name}}" {
 	policy = "write"
 }
@@ -84,7 +87,8 @@ service_prefix "" {
     Template {
         name: "builtin/nomad-client",
         id: "00000000-0000-0000-0000-000000000009",
-        description: "Gives the token or role permissions required for integration with a nomad client",
+        description: "Gives the token or role permissions required for integration with a nomad \
+                      client",
         rules: r#"agent "{{.Name}}" {
 	policy = "read"
 }
@@ -98,7 +102,8 @@ service_prefix "" {
     Template {
         name: "builtin/nomad-server",
         id: "00000000-0000-0000-0000-000000000006",
-        description: "Gives the token or role permissions required for integration with a nomad server",
+        description: "Gives the token or role permissions required for integration with a nomad \
+                      server",
         rules: r#"acl = "write"
 agent_prefix "" {
 	policy = "read"
@@ -113,7 +118,8 @@ service_prefix "" {
     Template {
         name: "builtin/service",
         id: "00000000-0000-0000-0000-000000000003",
-        description: "Gives the token or role permissions to register a service and to discover services and nodes",
+        description: "Gives the token or role permissions to register a service and to discover \
+                      services and nodes",
         rules: r#"service "{{.Name}}" {
 	policy = "write"
 }

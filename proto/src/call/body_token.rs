@@ -57,8 +57,8 @@ impl BodyToken {
     /// The refusal to send it to another datacenter.
     pub fn refusal(&self, to: &str) -> Status {
         Reason::Invalid.status(format!(
-            "the {} is valid in this datacenter, so it is not sent to {to}, and nothing was written: leave it out, or send this request to an \
-             agent of {to}",
+            "the {} is valid in this datacenter, so it is not sent to {to}, and nothing was \
+             written: leave it out, or send this request to an agent of {to}",
             self.field
         ))
     }

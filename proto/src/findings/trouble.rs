@@ -63,22 +63,48 @@ impl Outcome {
     pub fn finding(self, node: &str, reason: &str) -> Finding {
         let agent = |severity, summary| Finding::new(Kind::Agent, severity, node, summary);
         let finding = match self {
-            Self::Unsynced => agent(Severity::Failure, format!("the catalog does not have the state of {node}")).because(reason).costs(
+            Self::Unsynced => agent(
+                Severity::Failure,
+                format!("the catalog does not have the state of {node}"),
+            )
+            .because(reason)
+            .costs(
                 "Lookups may return its dead instances, and miss its new ones",
-                "Its log names the registration or the server that fails. Correct the token, the certificate or the firewall, and run `causeway reload` there",
+                "Its log names the registration or the server that fails. Correct the token, the \
+                 certificate or the firewall, and run `causeway reload` there",
             ),
-            Self::Stale => agent(Severity::Failure, format!("{node} answers for {reason} from old data")).rooted_in(reason).costs(
+            Self::Stale => agent(
+                Severity::Failure,
+                format!("{node} answers for {reason} from old data"),
+            )
+            .rooted_in(reason)
+            .costs(
                 "Its programs may get dead instances, and miss new ones",
-                "Check that it reaches its servers, as its log says, and run `causeway federation doctor` there",
+                "Check that it reaches its servers, as its log says, and run `causeway federation \
+                 doctor` there",
             ),
-            Self::Certificate => Finding::certificate(node, "Every command on that machine prints what to renew"),
-            Self::Disk => Finding::new(Kind::Disk, Severity::Warning, node, format!("the disk of {node} is nearly full")).costs(
+            Self::Certificate => {
+                Finding::certificate(node, "Every command on that machine prints what to renew")
+            }
+            Self::Disk => Finding::new(
+                Kind::Disk,
+                Severity::Warning,
+                node,
+                format!("the disk of {node} is nearly full"),
+            )
+            .costs(
                 "On a full disk, a server takes no writes, and an agent saves no registrations",
                 "Free space on the disk of its data directory",
             ),
-            Self::Limit => agent(Severity::Warning, format!("{node} has reached a limit on lookups")).because(reason).costs(
+            Self::Limit => agent(
+                Severity::Warning,
+                format!("{node} has reached a limit on lookups"),
+            )
+            .because(reason)
+            .costs(
                 "Lookups of further names may fail there",
-                "Find the program that looks up so many names. \"Limits\" in docs/sizing.md has the numbers",
+                "Find the program that looks up so many names. \"Limits\" in docs/sizing.md has \
+                 the numbers",
             ),
         };
         Finding {

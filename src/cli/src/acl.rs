@@ -394,7 +394,8 @@ fn token_create(input: &Input) -> ExitCode {
         .all(|grants| grants.is_empty())
     {
         return fail(
-            "Cannot create a token without specifying -policy-name, -policy-id, -role-name, -role-id, -service-identity, or -node-identity at least once",
+            "Cannot create a token without specifying -policy-name, -policy-id, -role-name, \
+             -role-id, -service-identity, or -node-identity at least once",
         );
     }
 
@@ -601,7 +602,8 @@ fn role_create(input: &Input) -> ExitCode {
         .all(|grants| grants.is_empty())
     {
         return fail(
-            "Cannot create a role without specifying -policy-name, -policy-id, -service-identity, or -node-identity at least once",
+            "Cannot create a role without specifying -policy-name, -policy-id, -service-identity, \
+             or -node-identity at least once",
         );
     }
     let body = json!({
@@ -687,8 +689,8 @@ mod tests {
         });
         assert_eq!(
             document::<Role>(&role).unwrap().format(false, false),
-            "ID:           2\nName:         clir\nDescription:  \nPolicies:\n   1 - cli\nService Identities:\n   web (Datacenters: dc1)\n\
-             Node Identities:\n   n1 (Datacenter: dc1)\n\n"
+            "ID:           2\nName:         clir\nDescription:  \nPolicies:\n   1 - cli\nService \
+             Identities:\n   web (Datacenters: dc1)\nNode Identities:\n   n1 (Datacenter: dc1)\n\n"
         );
         let token = json!({
             "AccessorID": "a", "SecretID": "s", "Description": "t", "Local": false, "CreateTime": "2026-11-22T02:18:38.380136768Z",
@@ -696,9 +698,10 @@ mod tests {
         });
         assert_eq!(
             document::<Token>(&token).unwrap().format(false, false),
-            "AccessorID:       a\nSecretID:         s\nDescription:      t\nLocal:            false\n\
-             Create Time:      2026-11-22 02:18:38.380136768 +0000 UTC\nExpiration Time:  2026-11-22 03:18:38.380136768 +0000 UTC\n\
-             Service Identities:\n   web (Datacenters: all)\n\n"
+            "AccessorID:       a\nSecretID:         s\nDescription:      t\nLocal:            \
+             false\nCreate Time:      2026-11-22 02:18:38.380136768 +0000 UTC\nExpiration Time:  \
+             2026-11-22 03:18:38.380136768 +0000 UTC\nService Identities:\n   web (Datacenters: \
+             all)\n\n"
         );
     }
 }

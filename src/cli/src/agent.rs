@@ -14,8 +14,8 @@ pub static COMMAND: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Run an agent, server or gateway",
-    more: "Read configuration files and directories in the order given, then flags; later values win. The agent runs until SIGINT or\n\
-           SIGTERM; SIGHUP reloads the configuration.",
+    more: "Read configuration files and directories in the order given, then flags; later values \
+           win. The agent runs until SIGINT or\nSIGTERM; SIGHUP reloads the configuration.",
     flags: &[
         flag(
             "config-file",
@@ -38,7 +38,8 @@ pub static COMMAND: Command = Command {
 pub(super) const CONFIG_FORMAT: Flag = flag(
     "config-format",
     "json|hcl",
-    "Format of files without a .json or .hcl extension, which are skipped in directories otherwise.",
+    "Format of files without a .json or .hcl extension, which are skipped in directories \
+     otherwise.",
 );
 
 /// Collects files and flags of a command line.
@@ -82,7 +83,8 @@ pub(super) fn config_format(input: &Input) -> Result<Option<Format>, ConfigError
 fn run(input: &Input) -> ExitCode {
     if let Some(stray) = input.operands.first() {
         eprintln!(
-            "==> Unexpected extra argument {stray:?}: flags begin with a dash (`causeway agent -help`)"
+            "==> Unexpected extra argument {stray:?}: flags begin with a dash (`causeway agent \
+             -help`)"
         );
         return ExitCode::FAILURE;
     }

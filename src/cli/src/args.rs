@@ -118,7 +118,8 @@ pub static HTTP_FLAGS: &[Flag] = &[
     flag(
         "http-addr",
         "address",
-        "Address of the agent: host:port, http://, https:// or unix:// (CONSUL_HTTP_ADDR). Default: 127.0.0.1:8500.",
+        "Address of the agent: host:port, http://, https:// or unix:// (CONSUL_HTTP_ADDR). \
+         Default: 127.0.0.1:8500.",
     ),
     flag(
         "token",
@@ -133,17 +134,20 @@ pub static HTTP_FLAGS: &[Flag] = &[
     flag(
         "datacenter",
         "name",
-        "Datacenter to query. Default: that of the agent. Commands that concern the agent itself, such as maint, refuse another one.",
+        "Datacenter to query. Default: that of the agent. Commands that concern the agent itself, \
+         such as maint, refuse another one.",
     ),
     flag(
         "stale",
         "",
-        "Allow stale reads from any server. Commands that the agent answers itself, such as members, refuse it.",
+        "Allow stale reads from any server. Commands that the agent answers itself, such as \
+         members, refuse it.",
     ),
     flag(
         "ca-file",
         "path",
-        "PEM file with the CA certificate that verifies the agent (CONSUL_CACERT). Default: the CAs of the operating system. CONSUL_HTTP_SSL_VERIFY=false disables verification.",
+        "PEM file with the CA certificate that verifies the agent (CONSUL_CACERT). Default: the \
+         CAs of the operating system. CONSUL_HTTP_SSL_VERIFY=false disables verification.",
     ),
     flag(
         "ca-path",

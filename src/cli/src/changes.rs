@@ -16,21 +16,24 @@ pub static COMMAND: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Show what changed lately in a datacenter",
-    more: "Shows checks whose status changed, nodes and services that were registered or deregistered, keys that were written (without\n\
-           values), changes of ACLs, config entries and drains, new leaders, and links to other datacenters that went up, down or to\n\
-           another transport, with the reason. The servers keep the last few thousand changes; each gateway keeps those of its links\n\
-           for a day.",
+    more: "Shows checks whose status changed, nodes and services that were registered or \
+           deregistered, keys that were written (without\nvalues), changes of ACLs, config \
+           entries and drains, new leaders, and links to other datacenters that went up, down or \
+           to\nanother transport, with the reason. The servers keep the last few thousand \
+           changes; each gateway keeps those of its links\nfor a day.",
     flags: &[
         flag(
             "authors",
             "",
-            "Add the accessor ID of the token that made each change, and its source. Needs acl:read.",
+            "Add the accessor ID of the token that made each change, and its source. Needs \
+             acl:read.",
         ),
         flag("follow", "", "Go on with new changes. Stop with Ctrl-C."),
         flag(
             "kind",
             "kind",
-            "Only changes of this kind: health, registration, key, leader, acl, config, drain or link; repeatable.",
+            "Only changes of this kind: health, registration, key, leader, acl, config, drain or \
+             link; repeatable.",
         ),
         flag(
             "limit",
@@ -234,7 +237,8 @@ fn explain_missing(authors: Option<Authors>) {
     let reason = match authors {
         Some(Authors::Shown) => return,
         Some(Authors::Hidden) => {
-            "the token needs acl:read, and another datacenter with exports must grant the method \"acl\""
+            "the token needs acl:read, and another datacenter with exports must grant the method \
+             \"acl\""
         }
         None => "the agent or the server runs an earlier release; upgrade it",
     };

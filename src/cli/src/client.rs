@@ -279,7 +279,8 @@ impl Api {
                     let material = if ca.is_empty() && cert.is_none() {
                         Material::system().map_err(|e| failed(&e))?
                     } else if ca.is_empty() {
-                        let text = "a client certificate needs -ca-file (CONSUL_CACERT), too, to verify the agent with";
+                        let text = "a client certificate needs -ca-file (CONSUL_CACERT), too, to \
+                                    verify the agent with";
                         return Err(ApiError::Settings(text.to_owned()));
                     } else {
                         Material::load(Files { ca, cert, key }, "consul").map_err(|e| failed(&e))?
@@ -605,7 +606,8 @@ impl Api {
     }
 }
 
-const NO_TLS: &str = "the agent does not speak TLS on this port: use http:// (CONSUL_HTTP_SSL=false), or its HTTPS port";
+const NO_TLS: &str = "the agent does not speak TLS on this port: use http:// \
+                      (CONSUL_HTTP_SSL=false), or its HTTPS port";
 
 /// Hint for a connection that the agent closed after the handshake, as it does for unacceptable
 /// certificates.
@@ -624,9 +626,12 @@ fn certificate_advice(error: &(dyn std::error::Error + 'static)) -> &'static str
         )
     });
     if is_unknown_authority {
-        "the agent does not know the CA of the client certificate. If certificates were just replaced, it may not have loaded them yet: try again in 10 s. Otherwise compare the CA that issued -client-cert (CONSUL_CLIENT_CERT) with those in the agent's ca_file"
+        "the agent does not know the CA of the client certificate. If certificates were just \
+         replaced, it may not have loaded them yet: try again in 10 s. Otherwise compare the CA \
+         that issued -client-cert (CONSUL_CLIENT_CERT) with those in the agent's ca_file"
     } else {
-        "it may require a client certificate: set -client-cert and -client-key (CONSUL_CLIENT_CERT, CONSUL_CLIENT_KEY)"
+        "it may require a client certificate: set -client-cert and -client-key \
+         (CONSUL_CLIENT_CERT, CONSUL_CLIENT_KEY)"
     }
 }
 
@@ -637,7 +642,8 @@ fn handshake_advice(error: &std::io::Error) -> Option<String> {
             Some(NO_TLS.to_owned())
         }
         rustls::Error::InvalidCertificate(_) => Some(format!(
-            "{error}; check that the agent's certificate is current, comes from the CA in -ca-file (CONSUL_CACERT), and names this address or -tls-server-name"
+            "{error}; check that the agent's certificate is current, comes from the CA in \
+             -ca-file (CONSUL_CACERT), and names this address or -tls-server-name"
         )),
         _ => None,
     }

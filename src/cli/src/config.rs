@@ -33,13 +33,12 @@ pub static WRITE: Command = Command {
     operands: "FILE",
     rest: Rest::Flags,
     about: "Create or update a config entry",
-    more: "FILE holds the entry in HCL or JSON; - reads standard input. For example, to answer `web` from the nearest other\n\
-           datacenter when it is not healthy here, and from here again once it has been healthy for 10 s:\n\n\
-           Kind = \"service-resolver\"\n\
-           Name = \"web\"\n\
-           Failover = { \"*\" = { Nearest = true } }\n\
-           Hysteresis = \"10s\"\n\n\
-           Datacenters = [\"dc2\", \"dc3\"] lists them in order; with Nearest = true, the order is that of the round trip.",
+    more: "FILE holds the entry in HCL or JSON; - reads standard input. For example, to answer \
+           `web` from the nearest other\ndatacenter when it is not healthy here, and from here \
+           again once it has been healthy for 10 s:\n\nKind = \"service-resolver\"\nName = \
+           \"web\"\nFailover = { \"*\" = { Nearest = true } }\nHysteresis = \
+           \"10s\"\n\nDatacenters = [\"dc2\", \"dc3\"] lists them in order; with Nearest = true, \
+           the order is that of the round trip.",
     flags: &[
         flag(
             "cas",
@@ -242,8 +241,10 @@ mod tests {
 
     #[test]
     fn either_language() {
-        let hcl = "Kind = \"service-resolver\"\nName = \"web\"\nFailover = { \"*\" = { Datacenters = [\"dc2\"] } }\n";
-        let block = "Kind = \"service-resolver\"\nName = \"web\"\nFailover {\n  \"*\" = {\n    Datacenters = [\"dc2\"]\n  }\n}\n";
+        let hcl = "Kind = \"service-resolver\"\nName = \"web\"\nFailover = { \"*\" = { \
+                   Datacenters = [\"dc2\"] } }\n";
+        let block = "Kind = \"service-resolver\"\nName = \"web\"\nFailover {\n  \"*\" = {\n    \
+                     Datacenters = [\"dc2\"]\n  }\n}\n";
         let json =
             r#"{"Kind":"service-resolver","Name":"web","Failover":{"*":{"Datacenters":["dc2"]}}}"#;
         let read =

@@ -27,8 +27,9 @@ pub static COMMAND: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Record a debugging archive",
-    more: "Writes information about the agent, its host and its datacenter, with metrics and log over time, to OUTPUT.tar.gz. Tokens, keys and\n\
-           passwords are removed. Profiles (pprof) are recorded from Consul agents only.",
+    more: "Writes information about the agent, its host and its datacenter, with metrics and log \
+           over time, to OUTPUT.tar.gz. Tokens, keys and\npasswords are removed. Profiles (pprof) \
+           are recorded from Consul agents only.",
     flags: &[
         flag(
             "archive",
@@ -209,7 +210,9 @@ fn record(api: &Api, input: &Input) -> Result<String, DebugError> {
 
     let version = agent.config.version;
     print_out(&format!(
-        "==> Starting debugger and capturing static information...\n     Agent Version: '{version}'\n          Interval: '{}'\n          Duration: '{}'\n            Output: '{}'\n           Capture: '{}'\n",
+        "==> Starting debugger and capturing static information...\n     Agent Version: \
+         '{version}'\n          Interval: '{}'\n          Duration: '{}'\n            Output: \
+         '{}'\n           Capture: '{}'\n",
         go(options.interval),
         go(options.duration),
         options.target(),

@@ -18,8 +18,8 @@ pub static COMMAND: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Run a federation with sample services on this machine",
-    more: "Each datacenter has three servers, a gateway and an agent, each in its own process. Agents answer DNS at 8600, 8601, ... and HTTP\n\
-           at 8500, 8501, ... Stop with Ctrl-C.",
+    more: "Each datacenter has three servers, a gateway and an agent, each in its own process. \
+           Agents answer DNS at 8600, 8601, ... and HTTP\nat 8500, 8501, ... Stop with Ctrl-C.",
     flags: &[
         flag(
             "datacenters",
@@ -29,7 +29,8 @@ pub static COMMAND: Command = Command {
         flag(
             "data-dir",
             "path",
-            "Directory for state, found again by the next start. Default: a directory that is removed at the end.",
+            "Directory for state, found again by the next start. Default: a directory that is \
+             removed at the end.",
         ),
         flag(
             "port-base",

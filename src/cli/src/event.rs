@@ -13,8 +13,9 @@ pub static COMMAND: Command = Command {
     operands: "[PAYLOAD]",
     rest: Rest::Flags,
     about: "Fire a user event",
-    more: "Every live agent of the datacenter receives the event; `curl localhost:8500/v1/event/list` shows what an agent received. With\n\
-           -datacenter, the event is fired there only. Filters are regular expressions.",
+    more: "Every live agent of the datacenter receives the event; `curl \
+           localhost:8500/v1/event/list` shows what an agent received. With\n-datacenter, the \
+           event is fired there only. Filters are regular expressions.",
     flags: &[
         flag("name", "string", "Name of the event."),
         flag("node", "regexp", "Send only to nodes with a matching name."),

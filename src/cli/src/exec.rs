@@ -26,8 +26,9 @@ pub static COMMAND: Command = Command {
     operands: "[-|COMMAND...]",
     rest: Rest::Child,
     about: "Execute a command on Consul nodes",
-    more: "Only agents with `disable_remote_exec = false` take part. Filters are regular expressions. With `-`, the script is read from\n\
-           standard input. Exit code 2: the command failed on a node, or did not finish.",
+    more: "Only agents with `disable_remote_exec = false` take part. Filters are regular \
+           expressions. With `-`, the script is read from\nstandard input. Exit code 2: the \
+           command failed on a node, or did not finish.",
     flags: &[
         flag("node", "regexp", "Run only on nodes with a matching name."),
         flag(
@@ -525,7 +526,8 @@ mod tests {
             (
                 &[("node", "(")],
                 &["x"],
-                "Failed to compile node filter regexp: error parsing regexp: missing closing ): `(`",
+                "Failed to compile node filter regexp: error parsing regexp: missing closing ): \
+                 `(`",
             ),
             (
                 &[("wait", "x")],

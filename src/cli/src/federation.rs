@@ -36,9 +36,11 @@ pub static TOKEN: Command = Command {
     name: "federation token",
     operands: "create",
     rest: Rest::Flags,
-    about: "Create a join token for a new datacenter (`federation token create`); run it on a gateway",
-    more: "The token can be used once: run `causeway federation join TOKEN` in the new datacenter. The gateway needs the CA key\n\
-           (\"gateway.ca_key_file\"). With access control, the caller needs operator:write and acl:write.",
+    about: "Create a join token for a new datacenter (`federation token create`); run it on a \
+            gateway",
+    more: "The token can be used once: run `causeway federation join TOKEN` in the new \
+           datacenter. The gateway needs the CA key\n(\"gateway.ca_key_file\"). With access \
+           control, the caller needs operator:write and acl:write.",
     flags: &[
         flag("datacenter", "name", "Name of the new datacenter."),
         flag(
@@ -64,7 +66,8 @@ pub static TOKEN: Command = Command {
         flag(
             "address",
             "host:port",
-            "Address for the new datacenter to connect to; repeatable. Default: those that the gateway advertises.",
+            "Address for the new datacenter to connect to; repeatable. Default: those that the \
+             gateway advertises.",
         ),
         FORMAT,
     ],
@@ -88,13 +91,15 @@ pub static STATUS: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Show the path, round-trip time, clock skew and last error of each datacenter",
-    more: "Links are those of the gateway that answers, or of another gateway of its datacenter where it has none. Unknown values are shown\n\
-           as \"-\", such as packet loss of TCP. -format=json prints all fields.",
+    more: "Links are those of the gateway that answers, or of another gateway of its datacenter \
+           where it has none. Unknown values are shown\nas \"-\", such as packet loss of TCP. \
+           -format=json prints all fields.",
     flags: &[
         flag(
             "detailed",
             "",
-            "Show every link: transport and reason, loss, MTU, migrations, fallbacks, bytes per class.",
+            "Show every link: transport and reason, loss, MTU, migrations, fallbacks, bytes per \
+             class.",
         ),
         FORMAT,
     ],
@@ -118,10 +123,11 @@ pub static REMOVE: Command = Command {
     operands: "DATACENTER",
     rest: Rest::Flags,
     about: "Remove a datacenter: reject its certificates and close its links; run it on a gateway",
-    more: "With the CA key (\"gateway.ca_key_file\"), it applies to all gateways of all datacenters, and deletes the ACL tokens\n\
-           that were made for the datacenter; -undo creates others. Without the key, it applies to this gateway only. It survives restarts.\n\
-           Exit code 2 if other gateways still accept the datacenter, or if the ACL tokens could not be changed for another reason\n\
-           than a lack of permission.",
+    more: "With the CA key (\"gateway.ca_key_file\"), it applies to all gateways of all \
+           datacenters, and deletes the ACL tokens\nthat were made for the datacenter; -undo \
+           creates others. Without the key, it applies to this gateway only. It survives \
+           restarts.\nExit code 2 if other gateways still accept the datacenter, or if the ACL \
+           tokens could not be changed for another reason\nthan a lack of permission.",
     flags: &[
         flag(
             "force",
@@ -136,7 +142,8 @@ pub static REMOVE: Command = Command {
         flag(
             "old-certificates",
             "",
-            "With -undo, also where that was done before: accept those from before the removal, too. For a removal by mistake.",
+            "With -undo, also where that was done before: accept those from before the removal, \
+             too. For a removal by mistake.",
         ),
     ],
     http: true,
@@ -159,14 +166,16 @@ pub static DOCTOR: Command = Command {
     operands: "[DATACENTER]",
     rest: Rest::Flags,
     about: "Check DNS, UDP, TCP, proxy, MTU, certificates and clocks at both ends",
-    more: "The other end checks, too, if there is a link. Exit code 2 if a check fails. Changes nothing.",
+    more: "The other end checks, too, if there is a link. Exit code 2 if a check fails. Changes \
+           nothing.",
     flags: &[
         flag("json", "", "Print JSON."),
         FORMAT,
         flag(
             "config-dir",
             "dir",
-            "Without a running agent, check the paths to gateway.peers with the configuration and certificate of a gateway in this directory.",
+            "Without a running agent, check the paths to gateway.peers with the configuration and \
+             certificate of a gateway in this directory.",
         ),
     ],
     http: true,
@@ -217,12 +226,14 @@ fn token(input: &Input) -> ExitCode {
         let without = |error: client::ApiError| {
             if !error.is_denied() {
                 eprintln!(
-                    "The ACL tokens for {datacenter} could not be created. Run the command again when this datacenter and the primary answer"
+                    "The ACL tokens for {datacenter} could not be created. Run the command again \
+                     when this datacenter and the primary answer"
                 );
                 return Err(error);
             }
             eprintln!(
-                "{datacenter} gets no ACL tokens with this join token: {error}. `federation join` will print the commands that create them"
+                "{datacenter} gets no ACL tokens with this join token: {error}. `federation join` \
+                 will print the commands that create them"
             );
             Ok(())
         };
@@ -456,7 +467,8 @@ fn explain(input: &Input) -> ExitCode {
                 .map(|status| status.datacenter.as_str())
                 .collect();
             return Ok(fail(&format!(
-                "No path to datacenter {name}: it is unknown or was removed (see `causeway federation doctor {name}`). Known: {}",
+                "No path to datacenter {name}: it is unknown or was removed (see `causeway \
+                 federation doctor {name}`). Known: {}",
                 known.join(", ")
             )));
         };
@@ -597,7 +609,8 @@ fn remove(input: &Input) -> ExitCode {
             // For the other gateways it is still a member, and needs its tokens.
             (false, false) => {
                 eprintln!(
-                    "All other gateways still accept {name}, and its ACL tokens stay valid. Run the command on a gateway that has the CA key"
+                    "All other gateways still accept {name}, and its ACL tokens stay valid. Run \
+                     the command on a gateway that has the CA key"
                 );
                 return Ok(ExitCode::from(2));
             }
@@ -613,13 +626,18 @@ fn remove(input: &Input) -> ExitCode {
         match since {
             _ if !undo => {}
             None => eprintln!(
-                "Its old certificates are accepted again. If one of its keys was stolen, revoke them: causeway tls cert revoke"
+                "Its old certificates are accepted again. If one of its keys was stolen, revoke \
+                 them: causeway tls cert revoke"
             ),
             Some(since) if old => eprintln!(
-                "Certificates that it got before {since} stay refused: it was removed and readmitted without them then, too. Make others: {renew}"
+                "Certificates that it got before {since} stay refused: it was removed and \
+                 readmitted without them then, too. Make others: {renew}"
             ),
             Some(since) => eprintln!(
-                "Certificates that it got before {since} are refused. Make others: {renew}\nFor a new datacenter of this name instead: causeway federation token create -datacenter {name}\nIf the removal was a mistake, accept the old ones again: causeway federation remove -undo -old-certificates {name}"
+                "Certificates that it got before {since} are refused. Make others: {renew}\nFor a \
+                 new datacenter of this name instead: causeway federation token create \
+                 -datacenter {name}\nIf the removal was a mistake, accept the old ones again: \
+                 causeway federation remove -undo -old-certificates {name}"
             ),
         }
         Ok(match tokens {
@@ -638,7 +656,8 @@ fn remove_tokens(api: &client::Api, name: &str) -> Result<(), client::ApiError> 
             "Deleted {count} ACL tokens that were made for it\n"
         )),
         Err(error) => eprintln!(
-            "ACL tokens that were made for it may still be valid: {error}. Run the command again, with a token that may write ACLs"
+            "ACL tokens that were made for it may still be valid: {error}. Run the command again, \
+             with a token that may write ACLs"
         ),
     }
     deleted.map(drop)
@@ -650,13 +669,16 @@ fn readmit_tokens(api: &client::Api, name: &str) -> Result<(), client::ApiError>
     match &renewed {
         Ok(None) => {}
         Ok(Some(tokens)) => print_out(&format!(
-            "Its ACL tokens were deleted. Put these new tokens into the configuration of its servers, and run `causeway reload`:\n\n\
-             \x20 \"acl\": {{ \"tokens\": {{ \"agent\": \"{}\", \"replication\": \"{}\" }} }}\n\n\
-             For its operators (the file token): {}\n",
+            "Its ACL tokens were deleted. Put these new tokens into the configuration of its \
+             servers, and run `causeway reload`:\n\n\x20 \"acl\": {{ \"tokens\": {{ \"agent\": \
+             \"{}\", \"replication\": \"{}\" }} }}\n\nFor its operators (the file token): {}\n",
             tokens.agent, tokens.replication, tokens.operators
         )),
         Err(error) => eprintln!(
-            "New ACL tokens for it could not be created: {error}. Where you may write ACLs, create tokens with the policies {name}-servers and {name}-replication, for \"acl.tokens.agent\" and \"acl.tokens.replication\" in the configuration of its servers"
+            "New ACL tokens for it could not be created: {error}. Where you may write ACLs, \
+             create tokens with the policies {name}-servers and {name}-replication, for \
+             \"acl.tokens.agent\" and \"acl.tokens.replication\" in the configuration of its \
+             servers"
         ),
     }
     renewed.map(drop)
@@ -725,7 +747,8 @@ fn doctor(input: &Input) -> ExitCode {
     });
     if is_shut_out {
         eprintln!(
-            "A datacenter knows no token before its first link. On a gateway's machine, `causeway federation doctor -config-dir DIR` needs neither a token nor an agent."
+            "A datacenter knows no token before its first link. On a gateway's machine, `causeway \
+             federation doctor -config-dir DIR` needs neither a token nor an agent."
         );
     }
     code

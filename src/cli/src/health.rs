@@ -20,10 +20,12 @@ pub static COMMAND: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Show what is failing in all datacenters, and what to do",
-    more: "Each datacenter is healthy, failing (it has a failure or a warning), unavailable (it is unreachable or has no leader),\n\
-           or hidden (something could not be checked). Drains, maintenance and notes are listed, but are not failures. -datacenter\n\
-           selects one datacenter. With ACLs, the token needs operator:read, node:read and service:read in every datacenter. The exit\n\
-           code is 2 unless every datacenter is healthy. For a token that sees only its own datacenter, that one and its links count.",
+    more: "Each datacenter is healthy, failing (it has a failure or a warning), unavailable (it \
+           is unreachable or has no leader),\nor hidden (something could not be checked). Drains, \
+           maintenance and notes are listed, but are not failures. -datacenter\nselects one \
+           datacenter. With ACLs, the token needs operator:read, node:read and service:read in \
+           every datacenter. The exit\ncode is 2 unless every datacenter is healthy. For a token \
+           that sees only its own datacenter, that one and its links count.",
     flags: &[FORMAT],
     http: true,
     run,
@@ -38,7 +40,8 @@ fn run(input: &Input) -> ExitCode {
     }
     if input.bool("stale") {
         return fail(
-            "`causeway health` does not support -stale, because old data cannot show that a datacenter is healthy. Remove the flag",
+            "`causeway health` does not support -stale, because old data cannot show that a \
+             datacenter is healthy. Remove the flag",
         );
     }
     let is_json = match input.value("format") {
@@ -56,7 +59,8 @@ fn run(input: &Input) -> ExitCode {
             }],
             Err(ApiError::Refused { code: 404, .. }) => {
                 return Ok(fail(
-                    "This agent has no health verdict, because it runs Consul or release 0.3.0 or earlier. Ask an upgraded agent, or use the agent's own executable",
+                    "This agent has no health verdict, because it runs Consul or release 0.3.0 or \
+                     earlier. Ask an upgraded agent, or use the agent's own executable",
                 ));
             }
             reports => reports?,

@@ -35,11 +35,13 @@ pub static COMMAND: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Copy keys, tokens, queries and more from a Consul datacenter, or to one",
-    more: "Copies ACL policies, roles, auth methods, binding rules and tokens (with their secrets), keys, prepared queries, config entries\n\
-           and external services. Services of agents come with their agents; sessions and locks are not copied. Both tokens must be able\n\
-           to read everything and need acl = \"write\". Repeat it until your clients use the destination. An item that import did not write,\n\
-           or that has changed at the destination since, is listed as a conflict and left as it is.\n\
-           Exit code 1: a conflict or an error. Exit code 2: -diff found a difference.",
+    more: "Copies ACL policies, roles, auth methods, binding rules and tokens (with their \
+           secrets), keys, prepared queries, config entries\nand external services. Services of \
+           agents come with their agents; sessions and locks are not copied. Both tokens must be \
+           able\nto read everything and need acl = \"write\". Repeat it until your clients use \
+           the destination. An item that import did not write,\nor that has changed at the \
+           destination since, is listed as a conflict and left as it is.\nExit code 1: a conflict \
+           or an error. Exit code 2: -diff found a difference.",
     flags: FLAGS,
     http: true,
     run,
@@ -75,7 +77,8 @@ const FLAGS: &[Flag] = &[
     flag(
         "overwrite",
         "",
-        "Resolve conflicts in favour of the source. With -delete, also delete data that only the destination has.",
+        "Resolve conflicts in favour of the source. With -delete, also delete data that only the \
+         destination has.",
     ),
     flags::OVERWRITE_SHARED,
     flags::VALID_DATACENTER,

@@ -17,11 +17,13 @@ pub static COMMAND: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Manage gossip keys",
-    more: "Each datacenter has gossip keys of its own: without -datacenter, changes are for that of the agent alone.\n\
-           To change the key without an outage: -rotate. It makes a new key, keeps it in a file, has all members install and use it, and\n\
-           remove the old one. -datacenter may be repeated: each datacenter gets its own key. It ends with 1 where a member did not do it,\n\
-           did not answer, is down or has left, and says which; the same command with the same file goes on from there. By hand: -install the new\n\
-           key, then -use it, then -remove the old one.",
+    more: "Each datacenter has gossip keys of its own: without -datacenter, changes are for that \
+           of the agent alone.\nTo change the key without an outage: -rotate. It makes a new key, \
+           keeps it in a file, has all members install and use it, and\nremove the old one. \
+           -datacenter may be repeated: each datacenter gets its own key. It ends with 1 where a \
+           member did not do it,\ndid not answer, is down or has left, and says which; the same \
+           command with the same file goes on from there. By hand: -install the new\nkey, then \
+           -use it, then -remove the old one.",
     flags: &[
         flag(
             "install",
@@ -31,7 +33,8 @@ pub static COMMAND: Command = Command {
         flag(
             "list",
             "",
-            "List all keys, with the number of members that have each. Without a token: also those of datacenters that export them.",
+            "List all keys, with the number of members that have each. Without a token: also \
+             those of datacenters that export them.",
         ),
         flag("list-primary", "", "List the keys used for encryption."),
         flag("local-only", "", "List the keys of this datacenter only."),
@@ -48,7 +51,8 @@ pub static COMMAND: Command = Command {
         flag(
             "rotate",
             "file",
-            "Replace the gossip key of a datacenter. The file keeps the new key, and is created if it is missing.",
+            "Replace the gossip key of a datacenter. The file keeps the new key, and is created \
+             if it is missing.",
         ),
         flag(
             "use",
@@ -206,7 +210,8 @@ mod tests {
         assert_eq!(out, "\ndc1 (LAN):\n  a= [2/3]\n  b= [3/3]\n");
         assert_eq!(
             missing,
-            "dc1 (LAN) error: 2/3 nodes reported success\n  n3: late\\x07\ndc2 (LAN) error: No path to datacenter\n"
+            "dc1 (LAN) error: 2/3 nodes reported success\n  n3: late\\x07\ndc2 (LAN) error: No \
+             path to datacenter\n"
         );
         assert_eq!(format_keys(&keyrings, true).0, "\ndc1 (LAN):\n  b= [3/3]\n");
     }

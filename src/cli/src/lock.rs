@@ -23,8 +23,9 @@ pub static COMMAND: Command = Command {
     operands: "PREFIX CHILD...",
     rest: Rest::Child,
     about: "Run a command while holding a lock",
-    more: "Waits for the lock at PREFIX, runs the command, and releases the lock. If the lock is lost, or `lock` dies or is suspended,\n\
-           the command gets SIGTERM, and SIGKILL after 5 s. Flags behind PREFIX belong to the command.",
+    more: "Waits for the lock at PREFIX, runs the command, and releases the lock. If the lock is \
+           lost, or `lock` dies or is suspended,\nthe command gets SIGTERM, and SIGKILL after 5 \
+           s. Flags behind PREFIX belong to the command.",
     flags: &[
         flag(
             "child-exit-code",

@@ -25,9 +25,11 @@ pub static COMMAND: Command = Command {
 const INTRODUCTION: &str = "\
 Service discovery for many datacenters behind many firewalls. The command
 .B agent
-runs a node: a server, a gateway, or the agent of a machine with services. The others ask an agent, by its HTTP API.
+runs a node: a server, a gateway, or the agent of a machine with services. The others ask an \
+                            agent, by its HTTP API.
 .PP
-Flags have one dash or two, and come before the operands. They exit with 0 where it was done, 1 where it failed, and 127 where there is
+Flags have one dash or two, and come before the operands. They exit with 0 where it was done, 1 \
+                            where it failed, and 127 where there is
 no such command.
 .SH FILES
 .TP
@@ -45,8 +47,9 @@ What a node keeps.
 /// Generates the page.
 fn page(commands: &[&Command]) -> String {
     let mut page = format!(
-        ".TH CAUSEWAY 1 \"\" \"Causeway {}\" \"Causeway\"\n.SH NAME\ncauseway \\- service discovery for many datacenters\n\
-         .SH SYNOPSIS\n.B causeway\n.I command\n[options] [operands]\n.SH DESCRIPTION\n{INTRODUCTION}.SH COMMANDS\n",
+        ".TH CAUSEWAY 1 \"\" \"Causeway {}\" \"Causeway\"\n.SH NAME\ncauseway \\- service \
+         discovery for many datacenters\n.SH SYNOPSIS\n.B causeway\n.I command\n[options] \
+         [operands]\n.SH DESCRIPTION\n{INTRODUCTION}.SH COMMANDS\n",
         version::CAUSEWAY
     );
     for command in commands {

@@ -23,7 +23,8 @@ pub static COMMAND: Command = Command {
         flag(
             "release",
             "",
-            "Add a column with each member's release of Causeway. The Build column has the version of Consul that it is compatible with.",
+            "Add a column with each member's release of Causeway. The Build column has the \
+             version of Consul that it is compatible with.",
         ),
         flag(
             "status",
@@ -45,7 +46,8 @@ fn run(input: &Input) -> ExitCode {
     client::run(input, "Error retrieving members", |api| {
         if input.bool("release") && input.bool("wan") {
             eprintln!(
-                "-release cannot be combined with -wan, because other datacenters do not report their releases. Run `causeway members -release` in each datacenter."
+                "-release cannot be combined with -wan, because other datacenters do not report \
+                 their releases. Run `causeway members -release` in each datacenter."
             );
             return Ok(ExitCode::FAILURE);
         }

@@ -28,14 +28,16 @@ pub static COMMAND: Command = Command {
     operands: "[FILE_OR_DIRECTORY ...]",
     rest: Rest::Flags,
     about: "Report what a move from Consul would not carry over",
-    more: "Reads the datacenter of the Consul agent at -http-addr, and the configuration of one Consul agent in the given files and\n\
-           directories. It changes nothing. The token must be able to read everything and needs acl = \"write\".\n\
-           Exit code 1: an error. Exit code 2: something blocks the move.",
+    more: "Reads the datacenter of the Consul agent at -http-addr, and the configuration of one \
+           Consul agent in the given files and\ndirectories. It changes nothing. The token must \
+           be able to read everything and needs acl = \"write\".\nExit code 1: an error. Exit \
+           code 2: something blocks the move.",
     flags: &[
         flag(
             "agent",
             "address",
-            "HTTP API of a further Consul agent to ask for its operating system, with the same token; repeatable.",
+            "HTTP API of a further Consul agent to ask for its operating system, with the same \
+             token; repeatable.",
         ),
         CONFIG_FORMAT,
     ],
@@ -63,7 +65,8 @@ fn check(input: &Input, api: &Api) -> Result<ExitCode, ImportError> {
     let is_other = |name: &str| !name.is_empty() && !name.eq_ignore_ascii_case(&consul.datacenter);
     if input.value("datacenter").is_some_and(is_other) {
         return refuse(
-            "an agent lists only the members of its own datacenter. Set -http-addr to an agent in the other one instead of using -datacenter",
+            "an agent lists only the members of its own datacenter. Set -http-addr to an agent in \
+             the other one instead of using -datacenter",
         );
     }
 

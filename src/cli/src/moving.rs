@@ -40,10 +40,12 @@ pub static START: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Start the move of a running datacenter from Consul",
-    more: "Copies Consul's ACLs, prepared queries and config entries. Then the servers mirror the catalog in both directions, and forward\n\
-           keys, sessions and transactions to Consul, so that machines can be switched one by one. The servers store the token and the TLS\n\
-           files for Consul until the move ends. Repeat the command to copy later changes, or to replace addresses or credentials.\n\
-           Both tokens need the policy global-management. `causeway move abort` goes back.",
+    more: "Copies Consul's ACLs, prepared queries and config entries. Then the servers mirror the \
+           catalog in both directions, and forward\nkeys, sessions and transactions to Consul, so \
+           that machines can be switched one by one. The servers store the token and the \
+           TLS\nfiles for Consul until the move ends. Repeat the command to copy later changes, \
+           or to replace addresses or credentials.\nBoth tokens need the policy \
+           global-management. `causeway move abort` goes back.",
     flags: &[
         FROM,
         flags::TOKEN,
@@ -59,7 +61,8 @@ pub static START: Command = Command {
         flag(
             "ignore-blockers",
             "",
-            "Start although `causeway move check` would report blockers, the default policies differ, or Consul's other datacenters are not ready.",
+            "Start although `causeway move check` would report blockers, the default policies \
+             differ, or Consul's other datacenters are not ready.",
         ),
     ],
     http: true,
@@ -72,8 +75,8 @@ pub static STATUS: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Show the machines that still run Consul, and the state of the mirror",
-    more: "Exit code 2: the mirror or a copy is not current, a switched machine is missing from the catalog, or Consul was used after\n\
-           the move was finished.",
+    more: "Exit code 2: the mirror or a copy is not current, a switched machine is missing from \
+           the catalog, or Consul was used after\nthe move was finished.",
     flags: &[FORMAT],
     http: true,
     run: |input| run(input, "Error reading the state of the move", status),
@@ -85,9 +88,11 @@ pub static FINISH: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Take over Consul's keys and sessions, and end the move",
-    more: "Copies ACLs, prepared queries and config entries once more, so it takes the flags of `causeway move start`. Then the servers hold\n\
-           writes for a moment, take over keys with their indexes and sessions with their IDs, and end the mirror. It is refused while a\n\
-           Consul agent is left. Afterwards machines cannot go back one by one, and locks cannot go back at all.",
+    more: "Copies ACLs, prepared queries and config entries once more, so it takes the flags of \
+           `causeway move start`. Then the servers hold\nwrites for a moment, take over keys with \
+           their indexes and sessions with their IDs, and end the mirror. It is refused while \
+           a\nConsul agent is left. Afterwards machines cannot go back one by one, and locks \
+           cannot go back at all.",
     flags: &[
         FROM,
         flags::TOKEN,
@@ -108,7 +113,8 @@ pub static FINISH: Command = Command {
         flag(
             "ignore-blockers",
             "",
-            "Finish although other datacenters of Consul's federation still have Consul agents, or do not answer.",
+            "Finish although other datacenters of Consul's federation still have Consul agents, \
+             or do not answer.",
         ),
     ],
     http: true,
@@ -121,8 +127,9 @@ pub static ABORT: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "End an unfinished move, and leave the datacenter with Consul",
-    more: "Removes the mirrored nodes from both catalogs. Consul has all keys and sessions already. It is refused until every switched\n\
-           machine runs Consul again. Copied ACLs, prepared queries and config entries stay.",
+    more: "Removes the mirrored nodes from both catalogs. Consul has all keys and sessions \
+           already. It is refused until every switched\nmachine runs Consul again. Copied ACLs, \
+           prepared queries and config entries stay.",
     flags: &[flag(
         "force",
         "",
@@ -148,11 +155,13 @@ enum MoveError {
     )]
     TooLate,
     #[error(
-        "some items were not copied, and their clients would fail. Resolve the conflicts above and repeat the command, or add -ignore-conflicts"
+        "some items were not copied, and their clients would fail. Resolve the conflicts above \
+         and repeat the command, or add -ignore-conflicts"
     )]
     Conflicts,
     #[error(
-        "something would stop working. Resolve the blockers above and repeat the command, or add -ignore-blockers"
+        "something would stop working. Resolve the blockers above and repeat the command, or add \
+         -ignore-blockers"
     )]
     Blockers,
     #[error("{0}. Consul still owns the keys and sessions, and the command can be repeated")]
@@ -317,7 +326,8 @@ fn print_status(status: &MoveStatus) {
         MovePhase::Finished => print_finished(status),
         MovePhase::Aborting if status.error.is_empty() => say("The move is being aborted."),
         MovePhase::Aborting => say(&format!(
-            "The move is being aborted, and has failed so far: {}\nIf Consul is gone, use `causeway move abort -force`.",
+            "The move is being aborted, and has failed so far: {}\nIf Consul is gone, use \
+             `causeway move abort -force`.",
             cell(&status.error)
         )),
         MovePhase::Finishing => say("The servers are taking over Consul's keys and sessions."),
@@ -334,12 +344,15 @@ fn print_finished(status: &MoveStatus) {
         say(&format!("WARNING: {}.", cell(late)));
     }
     say(if status.addresses.is_empty() {
-        "Stop Consul's servers now, and keep their data. In a WAN federation, finish the other datacenters first."
+        "Stop Consul's servers now, and keep their data. In a WAN federation, finish the other \
+         datacenters first."
     } else {
-        "Consul's servers are asked for their lock delays for one minute. Stop them when `causeway move status` says so."
+        "Consul's servers are asked for their lock delays for one minute. Stop them when `causeway \
+         move status` says so."
     });
     say(
-        "To go back, stop all programs that use locks, and copy the data with `causeway import -to`.",
+        "To go back, stop all programs that use locks, and copy the data with `causeway import \
+         -to`.",
     );
 }
 
@@ -395,6 +408,7 @@ fn print_mirroring(status: &MoveStatus) {
         say("No Consul agent is left. Run `causeway move finish`.");
     }
     say(
-        "To go back, stop Causeway and start Consul on each switched machine, and then run `causeway move abort`.",
+        "To go back, stop Causeway and start Consul on each switched machine, and then run \
+         `causeway move abort`.",
     );
 }

@@ -30,8 +30,9 @@ pub static REMOVE_PEER: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Remove a server from the Raft configuration",
-    more: "For a server that is gone for good. A live server is added again after a minute: let it leave, or use force-leave. Rejected if\n\
-           the live servers would not be a majority of those that remain.",
+    more: "For a server that is gone for good. A live server is added again after a minute: let \
+           it leave, or use force-leave. Rejected if\nthe live servers would not be a majority of \
+           those that remain.",
     flags: &[
         flag("address", "string", "RPC address of the server."),
         flag("id", "string", "Node ID of the server."),
@@ -127,13 +128,14 @@ pub static FEATURE_LEVEL: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Show or raise the feature level of the datacenter",
-    more: "A feature that earlier releases lack raises the level when it is first used, once all servers support it. Until then, each server\n\
-           can go back to the release before.",
+    more: "A feature that earlier releases lack raises the level when it is first used, once all \
+           servers support it. Until then, each server\ncan go back to the release before.",
     flags: &[
         flag(
             "raise",
             "",
-            "Raise it to the highest level that all servers support. Servers of earlier releases cannot join afterwards.",
+            "Raise it to the highest level that all servers support. Servers of earlier releases \
+             cannot join afterwards.",
         ),
         FORMAT,
     ],

@@ -23,7 +23,9 @@ pub static LIST: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "List services and nodes of other datacenters that programs on this machine connect to",
-    more: "A datacenter exports a service with the operation \"connect\" (`causeway reference config`, \"exports\"). A name is listed\nafter the first DNS query for it. Exit code 2 if the agent cannot listen on a port.",
+    more: "A datacenter exports a service with the operation \"connect\" (`causeway reference \
+           config`, \"exports\"). A name is listed\nafter the first DNS query for it. Exit code 2 \
+           if the agent cannot listen on a port.",
     flags: &[FORMAT],
     http: true,
     run: list,
@@ -35,19 +37,24 @@ pub static ENABLE: Command = Command {
     name: "reach enable",
     operands: "",
     rest: Rest::Flags,
-    about: "Set the firewall rule that leads connections to services of other datacenters to the agent",
-    more: "Run it as root after each boot; needs nft. Without it, the agent listens at an address of its own for each service. With it, ports\nbelow 1024 work, and programs may listen at the same ports of all addresses (0.0.0.0). Agents notice it within seconds.",
+    about: "Set the firewall rule that leads connections to services of other datacenters to the \
+            agent",
+    more: "Run it as root after each boot; needs nft. Without it, the agent listens at an address \
+           of its own for each service. With it, ports\nbelow 1024 work, and programs may listen \
+           at the same ports of all addresses (0.0.0.0). Agents notice it within seconds.",
     flags: &[
         PRINT,
         flag(
             "except",
             "NETWORK",
-            "Leave this address or network in 127.64.0.0/10 to the programs of this machine. May be given several times.",
+            "Leave this address or network in 127.64.0.0/10 to the programs of this machine. May \
+             be given several times.",
         ),
         flag(
             "force",
             "",
-            "Set the rule although programs listen in that network, such as an agent in another container.",
+            "Set the rule although programs listen in that network, such as an agent in another \
+             container.",
         ),
     ],
     http: false,
@@ -73,7 +80,9 @@ fn rule(excepted: &[Network]) -> String {
         .map(|network| format!("        ip daddr {} return\n", network.trunc()))
         .collect();
     format!(
-        "table ip {TABLE} {{\n    chain output {{\n        type nat hook output priority -100; policy accept;\n{exceptions}        ip daddr {} meta l4proto tcp redirect to :{REDIRECT_PORT}\n    }}\n}}\n",
+        "table ip {TABLE} {{\n    chain output {{\n        type nat hook output priority -100; \
+         policy accept;\n{exceptions}        ip daddr {} meta l4proto tcp redirect to \
+         :{REDIRECT_PORT}\n    }}\n}}\n",
         network()
     )
 }
@@ -88,7 +97,8 @@ fn enable(input: &Input) -> ExitCode {
         }) {
             Some(parsed) if parsed.contains(&IpAddr::V4(PROBE_ADDRESS)) => {
                 return fail(&format!(
-                    "-except {text:?} contains {PROBE_ADDRESS}, at which agents look for the rule; name a smaller network"
+                    "-except {text:?} contains {PROBE_ADDRESS}, at which agents look for the \
+                     rule; name a smaller network"
                 ));
             }
             Some(parsed) => excepted.push(parsed),
@@ -114,7 +124,8 @@ fn enable(input: &Input) -> ExitCode {
     if let Some(first) = others.first().filter(|_| !input.bool("force")) {
         let addresses: Vec<String> = others.iter().map(ToString::to_string).collect();
         return fail(&format!(
-            "The rule is not set, because it would cut off the programs that listen at {}. Leave their addresses out, as with -except {}, or use -force if that is the agent",
+            "The rule is not set, because it would cut off the programs that listen at {}. Leave \
+             their addresses out, as with -except {}, or use -force if that is the agent",
             addresses.join(", "),
             first.ip()
         ));

@@ -97,7 +97,10 @@ fn dns_page() -> String {
 /// Generates the page on all commands, in Markdown. Common options are listed once.
 fn page(commands: &[&Command]) -> String {
     let mut page = String::from(
-        "# Commands\n\nMade from the command table by `causeway reference commands`; do not edit.\n\nOptions have one dash or two, and their value behind `=` or a space. Exit codes: 0 success, 1 failure, 2 as described, 127 unknown command.\n\n## HTTP options\n\nOptions of all commands that ask an agent, marked with * below.\n\n",
+        "# Commands\n\nMade from the command table by `causeway reference commands`; do not \
+         edit.\n\nOptions have one dash or two, and their value behind `=` or a space. Exit \
+         codes: 0 success, 1 failure, 2 as described, 127 unknown command.\n\n## HTTP \
+         options\n\nOptions of all commands that ask an agent, marked with * below.\n\n",
     );
     page.push_str(&table(HTTP_FLAGS));
     for command in commands {
@@ -167,7 +170,8 @@ mod tests {
             let stored = std::fs::read_to_string(&path).unwrap_or_default();
             assert!(
                 stored == page,
-                "docs/reference/{name}.md is old: causeway reference {name} > docs/reference/{name}.md"
+                "docs/reference/{name}.md is old: causeway reference {name} > \
+                 docs/reference/{name}.md"
             );
         }
     }

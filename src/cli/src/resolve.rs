@@ -17,9 +17,11 @@ pub static COMMAND: Command = Command {
     operands: "NAME",
     rest: Rest::Flags,
     about: "Explain which instances stand behind the name of a service",
-    more: "NAME is a service (web) or its DNS name (primary.db.service.dc2.consul). The command prints the rules that apply, each\n\
-           datacenter and instance with the reason why it is left out, the age of the data, and the address that a program on the\n\
-           agent's machine gets. It needs operator:read and service:read. Exit code 2 if a program gets no address.",
+    more: "NAME is a service (web) or its DNS name (primary.db.service.dc2.consul). The command \
+           prints the rules that apply, each\ndatacenter and instance with the reason why it is \
+           left out, the age of the data, and the address that a program on the\nagent's machine \
+           gets. It needs operator:read and service:read. Exit code 2 if a program gets no \
+           address.",
     flags: &[
         flag(
             "tag",

@@ -16,8 +16,9 @@ pub static COMMAND: Command = Command {
     operands: "node1 [node2]",
     rest: Rest::Flags,
     about: "Estimate the round-trip time between nodes",
-    more: "Nodes are named as in `causeway members`; without the second one, it is the node of this agent. With -wan, they are servers with\n\
-           their datacenter (myserver.dc1), and the time is that between the gateways.",
+    more: "Nodes are named as in `causeway members`; without the second one, it is the node of \
+           this agent. With -wan, they are servers with\ntheir datacenter (myserver.dc1), and the \
+           time is that between the gateways.",
     flags: &[flag("wan", "", "Estimate between datacenters.")],
     http: true,
     run,

@@ -30,17 +30,20 @@ pub static SAVE: Command = Command {
     operands: "FILE",
     rest: Rest::Flags,
     about: "Save a snapshot of the servers' state",
-    more: "The snapshot is verified before it replaces FILE. With - as FILE, it goes to standard output.",
+    more: "The snapshot is verified before it replaces FILE. With - as FILE, it goes to standard \
+           output.",
     flags: &[
         flag(
             "retain",
             "number",
-            "Take FILE for a directory: add a snapshot that is named after the time, and then delete all but this many of those.",
+            "Take FILE for a directory: add a snapshot that is named after the time, and then \
+             delete all but this many of those.",
         ),
         flag(
             "metrics-file",
             "path",
-            "After a success, write its time to this file, for the textfile collector of Prometheus's node exporter.",
+            "After a success, write its time to this file, for the textfile collector of \
+             Prometheus's node exporter.",
         ),
     ],
     http: true,
@@ -52,10 +55,12 @@ pub static RESTORE: Command = Command {
     operands: "FILE",
     rest: Rest::Flags,
     about: "Restore a snapshot of the servers' state",
-    more: "Replaces the catalog, keys, sessions, and the datacenter's own tokens, queries and config entries. It keeps the primary,\n\
-           removals, drains, the CA, and the tokens of machines and operators. A summary goes to standard error. A damaged file\n\
-           changes nothing. With - as FILE, the snapshot comes from standard input. With a directory of `snapshot save -retain`,\n\
-           it is the latest one there, unless that was saved after a loss of data: the command then lists the files to choose from.",
+    more: "Replaces the catalog, keys, sessions, and the datacenter's own tokens, queries and \
+           config entries. It keeps the primary,\nremovals, drains, the CA, and the tokens of \
+           machines and operators. A summary goes to standard error. A damaged file\nchanges \
+           nothing. With - as FILE, the snapshot comes from standard input. With a directory of \
+           `snapshot save -retain`,\nit is the latest one there, unless that was saved after a \
+           loss of data: the command then lists the files to choose from.",
     flags: &[
         flag(
             "dry-run",
@@ -70,7 +75,8 @@ pub static RESTORE: Command = Command {
         flag(
             "data-dir",
             "path",
-            "Prepare this empty data directory of a stopped server, so that an empty datacenter starts from the snapshot. This needs no agent and no token.",
+            "Prepare this empty data directory of a stopped server, so that an empty datacenter \
+             starts from the snapshot. This needs no agent and no token.",
         ),
     ],
     http: true,
@@ -106,7 +112,8 @@ pub static DECODE: Command = Command {
     operands: "FILE",
     rest: Rest::Flags,
     about: "Print the contents of a snapshot file as JSON, one record a line",
-    more: "Each line has the \"Type\" of the record and its \"Data\" as the API shows it. Tokens are printed with their secrets.",
+    more: "Each line has the \"Type\" of the record and its \"Data\" as the API shows it. Tokens \
+           are printed with their secrets.",
     flags: &[],
     http: false,
     run: decode,
@@ -164,7 +171,8 @@ fn save(input: &Input) -> ExitCode {
         Some(Ok(count @ 1..)) if path.is_dir() => Some(count),
         Some(Ok(1..)) => {
             return fail(&format!(
-                "-retain needs a directory, and {} is not one. Create it, or check that its disk is mounted",
+                "-retain needs a directory, and {} is not one. Create it, or check that its disk \
+                 is mounted",
                 path.display()
             ));
         }
@@ -173,7 +181,8 @@ fn save(input: &Input) -> ExitCode {
     let is_piped = path == Path::new("-") && retain.is_none();
     if is_piped && std::io::stdout().is_terminal() {
         return fail(
-            "A snapshot is not written to a terminal. Redirect the output to a file, and leave out -t of kubectl or docker",
+            "A snapshot is not written to a terminal. Redirect the output to a file, and leave \
+             out -t of kubectl or docker",
         );
     }
     client::run(input, "Error saving snapshot", |api| {

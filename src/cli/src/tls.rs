@@ -14,7 +14,8 @@ pub static CA_CREATE: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Create a certificate authority",
-    more: "Writes DOMAIN-agent-ca.pem and DOMAIN-agent-ca-key.pem to the current directory. One CA serves all datacenters.",
+    more: "Writes DOMAIN-agent-ca.pem and DOMAIN-agent-ca-key.pem to the current directory. One \
+           CA serves all datacenters.",
     flags: &[
         flag(
             "domain",
@@ -42,7 +43,8 @@ pub static CERT_CREATE: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Create a certificate",
-    more: "Writes DC-KIND-DOMAIN-N.pem and its key to the current directory, signed by the CA in that directory.",
+    more: "Writes DC-KIND-DOMAIN-N.pem and its key to the current directory, signed by the CA in \
+           that directory.",
     flags: &[
         flag("server", "", "Create it for a server: server.DC.DOMAIN."),
         flag("gateway", "", "Create it for a gateway: gateway.DC.DOMAIN."),
@@ -87,8 +89,9 @@ pub static CERT_REVOKE: Command = Command {
     operands: "CERTIFICATE...",
     rest: Rest::Flags,
     about: "Revoke certificates",
-    more: "Adds the certificates to the revocation list in the CA file. Copy that file to every machine that has it as ca_file: within\n\
-           seconds, the certificates are rejected and their connections closed. Revocation lists of other tools (PEM) work, too.",
+    more: "Adds the certificates to the revocation list in the CA file. Copy that file to every \
+           machine that has it as ca_file: within\nseconds, the certificates are rejected and \
+           their connections closed. Revocation lists of other tools (PEM) work, too.",
     flags: &[
         flag("domain", "name", "Domain. Default: consul."),
         flag(

@@ -28,14 +28,17 @@ refused! {
 
 fn mesh(_: &Input) -> ExitCode {
     eprintln!(
-        "The service mesh (connect, intentions) is not in this product: services are found, not proxied. See docs/reference/differences.md."
+        "The service mesh (connect, intentions) is not in this product: services are found, not \
+         proxied. See docs/reference/differences.md."
     );
     ExitCode::FAILURE
 }
 
 fn peering(_: &Input) -> ExitCode {
     eprintln!(
-        "Cluster peering cannot be changed here: gateways link datacenters. Use `causeway federation join | token | remove`, and `exports` in the configuration of the servers. Nothing was changed."
+        "Cluster peering cannot be changed here: gateways link datacenters. Use `causeway \
+         federation join | token | remove`, and `exports` in the configuration of the servers. \
+         Nothing was changed."
     );
     ExitCode::FAILURE
 }

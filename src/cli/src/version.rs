@@ -34,7 +34,8 @@ pub static COMMAND: Command = Command {
             .is_some_and(|s| s == "consul");
         if as_consul {
             print_out(&format!(
-                "Consul v{CONSUL}\nProtocol 2 spoken by default, understands 2 to 3 (Causeway v{CAUSEWAY}, speaking Consul's interfaces)\n"
+                "Consul v{CONSUL}\nProtocol 2 spoken by default, understands 2 to 3 (Causeway \
+                 v{CAUSEWAY}, speaking Consul's interfaces)\n"
             ));
         } else {
             print_out(&format!(

@@ -21,8 +21,9 @@ pub static COMMAND: Command = Command {
     operands: "[CHILD...]",
     rest: Rest::Child,
     about: "Run a command when data changes",
-    more: "The command runs at the start and after each change, with the state as JSON on standard input and the index in CONSUL_INDEX. Flags\n\
-           behind its name belong to it. If it fails, the watch ends. Without a command, the state is printed once.",
+    more: "The command runs at the start and after each change, with the state as JSON on \
+           standard input and the index in CONSUL_INDEX. Flags\nbehind its name belong to it. If \
+           it fails, the watch ends. Without a command, the state is printed once.",
     flags: &[
         flag(
             "type",

@@ -331,7 +331,9 @@ fn standby_warning(s: &Settings, server: bool) -> Option<String> {
     let primary = s.optional_string(&t::PRIMARY_DATACENTER)?;
     s.optional_string(&t::GATEWAY_CA_KEY_FILE)?;
     let is_secondary = !primary.eq_ignore_ascii_case(&s.string(&t::DATACENTER));
-    let text = "makes this datacenter a standby, but a promotion by force would leave it without the secrets of tokens; list it and the primary in \"acl.standby_datacenters\" on the servers of both";
+    let text = "makes this datacenter a standby, but a promotion by force would leave it without \
+                the secrets of tokens; list it and the primary in \"acl.standby_datacenters\" on \
+                the servers of both";
     (server && is_secondary && s.bool(&t::ACL_ENABLED) && !s.is_set(&t::ACL_STANDBY_DATACENTERS))
         .then(|| s.error(&t::GATEWAY_CA_KEY_FILE, text).to_string())
 }
@@ -339,7 +341,9 @@ fn standby_warning(s: &Settings, server: bool) -> Option<String> {
 /// Warns if any client of the HTTP API can run commands.
 fn script_checks_warning(s: &Settings) -> Option<String> {
     let open = !s.bool(&t::ACL_ENABLED) && s.list(&t::HTTP_ALLOW_WRITE_FROM).is_empty();
-    let text = "without access control and without \"http_config.allow_write_http_from\" lets any client of the HTTP API run commands on this machine; use \"enable_local_script_checks\", which is for files alone";
+    let text = "without access control and without \"http_config.allow_write_http_from\" lets any \
+                client of the HTTP API run commands on this machine; use \
+                \"enable_local_script_checks\", which is for files alone";
     (s.bool(&t::ENABLE_SCRIPT_CHECKS)
         && open
         && s.optional_string(&t::LEGACY_ACL_DATACENTER).is_none())

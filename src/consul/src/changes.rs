@@ -257,7 +257,8 @@ async fn follow(consul: Arc<Consul>, shared: Arc<Shared>) {
             Err(error) => {
                 tracing::warn!(
                     error = error.message(),
-                    "cannot follow Consul's catalog; until that works again, changes of services and nodes may arrive 30 s late"
+                    "cannot follow Consul's catalog; until that works again, changes of services \
+                     and nodes may arrive 30 s late"
                 );
                 // Every watch now reads for itself, and so learns whether the agent is gone.
                 shared.latest.send_replace(None);

@@ -38,7 +38,8 @@ const TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
 pub enum AddressError {
     /// Unsupported or missing scheme.
     #[error(
-        "write it as http://127.0.0.1:8500: the gateway asks an agent of Consul on its own machine, without TLS"
+        "write it as http://127.0.0.1:8500: the gateway asks an agent of Consul on its own \
+         machine, without TLS"
     )]
     Address,
     /// The token has characters that are invalid in headers.
@@ -144,7 +145,9 @@ impl Consul {
         if bases.iter().any(|base| base.starts_with("https:")) {
             if source.ca_pem.is_empty() {
                 return Err(invalid(
-                    "the servers need Consul's CA certificate for HTTPS; name it with -other-ca-file".to_owned(),
+                    "the servers need Consul's CA certificate for HTTPS; name it with \
+                     -other-ca-file"
+                        .to_owned(),
                 ));
             }
             let tls = https_client_from_pem(&source.ca_pem, &source.cert_pem, &source.key_pem);

@@ -67,7 +67,8 @@ const SUPPORTED_METHODS: [&str; 6] = [
 /// Error for unsupported methods.
 fn refused(datacenter: &str) -> Status {
     Reason::Refused.status(format!(
-        "{datacenter} runs Consul, and its gateway answers reads of services, nodes, health, keys and prepared queries only: ask an agent there for anything else"
+        "{datacenter} runs Consul, and its gateway answers reads of services, nodes, health, keys \
+         and prepared queries only: ask an agent there for anything else"
     ))
 }
 

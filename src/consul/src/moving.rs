@@ -63,7 +63,8 @@ impl Servers {
         let found = self.watches.answer(read, meta).await?;
         if found.is_incomplete {
             return Err(Reason::Refused.status(
-                "Consul hides data from the token of the move; repeat `causeway move start` with a token that has the policy global-management",
+                "Consul hides data from the token of the move; repeat `causeway move start` with \
+                 a token that has the policy global-management",
             ));
         }
         Ok((self.consul.parse(found.content)?, found.meta))
@@ -152,7 +153,9 @@ impl ConsulServers for Servers {
         };
         if !is_management {
             return refuse(
-                "the token for Consul lacks the policy global-management; give `causeway move start` one that has it".to_owned(),
+                "the token for Consul lacks the policy global-management; give `causeway move \
+                 start` one that has it"
+                    .to_owned(),
             );
         }
 
@@ -164,12 +167,14 @@ impl ConsulServers for Servers {
             let config = agent.config;
             if config.revision.starts_with("causeway") || !config.server {
                 return refuse(format!(
-                    "{address} is not a server of Consul; name its servers, since they run until the move is finished"
+                    "{address} is not a server of Consul; name its servers, since they run until \
+                     the move is finished"
                 ));
             }
             if !config.datacenter.eq_ignore_ascii_case(own) {
                 return refuse(format!(
-                    "{address} belongs to the datacenter {}, and these servers to {own}; machines keep their configuration, so both need the same name",
+                    "{address} belongs to the datacenter {}, and these servers to {own}; machines \
+                     keep their configuration, so both need the same name",
                     config.datacenter
                 ));
             }
@@ -180,7 +185,9 @@ impl ConsulServers for Servers {
         if servers.len() > self.addresses {
             let names: Vec<_> = servers.into_iter().map(|it| it.name).collect();
             return refuse(format!(
-                "Consul has the servers {}, and the move knows only {} of them; repeat `causeway move start` with one -from for each, since every server must forget the switched machines",
+                "Consul has the servers {}, and the move knows only {} of them; repeat `causeway \
+                 move start` with one -from for each, since every server must forget the switched \
+                 machines",
                 names.join(", "),
                 self.addresses
             ));
@@ -206,7 +213,8 @@ impl ConsulServers for Servers {
         // Consul 1.8 does not say when it filters a list, and these always have its servers.
         if nodes.is_empty() || members.is_empty() {
             return Err(Reason::Refused.status(
-                "Consul lists no nodes or no members; check that the token of the move still has the policy global-management",
+                "Consul lists no nodes or no members; check that the token of the move still has \
+                 the policy global-management",
             ));
         }
 

@@ -140,7 +140,8 @@ impl<F: FnMut(&str, &str, String) -> Result<Response, String>> Catalog for HttpC
         let response = (self.request)("GET", &path, String::new()).map_err(CatalogError::Failed)?;
         if response.is_filtered {
             return Err(CatalogError::Failed(format!(
-                "the token may not read all of the node {node}; it needs node:write for it, and service:write for all services"
+                "the token may not read all of the node {node}; it needs node:write for it, and \
+                 service:write for all services"
             )));
         }
         match response.code {

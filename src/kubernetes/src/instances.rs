@@ -111,7 +111,8 @@ impl Desired {
             let owner = *owners.entry(name.as_str()).or_insert(namespace.as_str());
             if owner != namespace.as_str() {
                 self.problems.push(format!(
-                    "{namespace}/{service} is not synced: a Service in the namespace {owner} has the name {name:?}; choose another one with {PREFIX}name."
+                    "{namespace}/{service} is not synced: a Service in the namespace {owner} has \
+                     the name {name:?}; choose another one with {PREFIX}name."
                 ));
             }
         }
@@ -261,7 +262,8 @@ fn read_annotations(service: &Object<Service>) -> Result<Option<Marked<'_>>, Str
     let name = template.name.to_ascii_lowercase();
     if !name::is_dns(&name) || name.contains('.') || ["consul", OWN_SERVICE].contains(&&*name) {
         return Err(format!(
-            "its name in the catalog must be a DNS label of up to 63 characters, other than consul and {OWN_SERVICE}; set {PREFIX}name"
+            "its name in the catalog must be a DNS label of up to 63 characters, other than \
+             consul and {OWN_SERVICE}; set {PREFIX}name"
         ));
     }
     let namespace = metadata.namespace.clone();

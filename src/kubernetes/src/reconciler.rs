@@ -58,7 +58,8 @@ impl Reconciler {
             // otherwise find none, although the pods still run.
             Knowledge::Stale(reason) => {
                 let text = format!(
-                    "The instances of this node are stale, because the API server of Kubernetes cannot be watched: {reason}"
+                    "The instances of this node are stale, because the API server of Kubernetes \
+                     cannot be watched: {reason}"
                 );
                 round.report(true, "critical", &[text])?;
             }
@@ -110,9 +111,13 @@ impl Round<'_> {
         let refused = self.refused.iter();
         problems.extend(refused.map(|(name, reason)| format!("{name} is not synced: {reason}.")));
         let stale = Vec::from_iter(desired.gaps.iter().filter_map(|(namespace, gap)| {
-let reason = gap.reason()?;
-Some(format!("The instances of the namespace {namespace} are stale. Remove it from sync.namespaces if it is gone, and run `helm upgrade`. It cannot be watched: {reason}"))
-}));
+            let reason = gap.reason()?;
+            Some(format!(
+                "The instances of the namespace {namespace} are stale. Remove it from \
+                 sync.namespaces if it is gone, and run `helm upgrade`. It cannot be watched: \
+                 {reason}"
+            ))
+        }));
         if !stale.is_empty() {
             self.report(true, "critical", &[stale, problems].concat())
         } else if !desired.gaps.is_empty() {

@@ -156,7 +156,8 @@ pub(super) async fn start(
         && !(plan.definitions.services.is_empty() && plan.definitions.checks.is_empty())
     {
         tracing::warn!(
-            "the services and checks in this configuration are not in the catalog, which is Consul's: define them for its agent"
+            "the services and checks in this configuration are not in the catalog, which is \
+             Consul's: define them for its agent"
         );
     }
 

@@ -72,7 +72,8 @@ fn definitions(plan: &Plan) -> Result<Vec<String>, ConfigError> {
     let off = defined.scripts
         && !s.bool(&t::ENABLE_SCRIPT_CHECKS)
         && !s.bool(&t::ENABLE_LOCAL_SCRIPT_CHECKS);
-    let text = "a check runs a command, and no agent starts with it unless \"enable_local_script_checks\" is true";
+    let text = "a check runs a command, and no agent starts with it unless \
+                \"enable_local_script_checks\" is true";
     let of_services = defined.services.iter().flat_map(|service| {
         service
             .checks
@@ -192,7 +193,8 @@ fn check_distinct_addresses(plan: &Plan) -> Result<(), ConfigError> {
     for (name, addr) in all.filter(|(_, addr)| addr.port() != 0) {
         if let Some(other) = taken.insert(addr, name).filter(|other| *other != name) {
             let text = format!(
-                "{name} address {addr} already configured for {other}: give one of them another port"
+                "{name} address {addr} already configured for {other}: give one of them another \
+                 port"
             );
             return Err(ConfigError::new("configuration", text));
         }

@@ -35,7 +35,8 @@ impl ConsulMember {
             .filter(|primary| *primary != plan.datacenter);
         if primary.is_none() {
             tracing::warn!(
-                "each calling datacenter decides which tokens may read this Consul datacenter; set primary_datacenter to the primary of the federation"
+                "each calling datacenter decides which tokens may read this Consul datacenter; \
+                 set primary_datacenter to the primary of the federation"
             );
         }
 

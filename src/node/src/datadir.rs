@@ -15,7 +15,8 @@ use causeway_util::{files, uuid};
 pub enum DataDirError {
     /// An I/O error.
     #[error(
-        "data_dir {path}: {what}: {source}; check that it exists on a writable disk and belongs to the user causeway runs as"
+        "data_dir {path}: {what}: {source}; check that it exists on a writable disk and belongs \
+         to the user causeway runs as"
     )]
     Io {
         /// File or directory.
@@ -27,7 +28,10 @@ pub enum DataDirError {
     },
     /// It belongs to another node.
     #[error(
-        "data_dir {path} belongs to node {has:?} of datacenter {has_dc:?}, and this configuration is of node {wants:?} of {wants_dc:?}: set another data_dir, or correct node_name and datacenter. If it was copied from the machine of {has:?}, remove {path}; to rename the node for good, remove {path}/identity"
+        "data_dir {path} belongs to node {has:?} of datacenter {has_dc:?}, and this configuration \
+         is of node {wants:?} of {wants_dc:?}: set another data_dir, or correct node_name and \
+         datacenter. If it was copied from the machine of {has:?}, remove {path}; to rename the \
+         node for good, remove {path}/identity"
     )]
     Foreign {
         /// The directory.
@@ -43,7 +47,8 @@ pub enum DataDirError {
     },
     /// The node's UUID differs.
     #[error(
-        "data_dir {path} belongs to node ID {has}, and the configuration says node_id {wants}: set another data_dir or correct node_id"
+        "data_dir {path} belongs to node ID {has}, and the configuration says node_id {wants}: \
+         set another data_dir or correct node_id"
     )]
     OtherId {
         /// The directory.
@@ -55,7 +60,8 @@ pub enum DataDirError {
     },
     /// It belongs to a Consul server.
     #[error(
-        "data_dir {path} holds the Raft store of HashiCorp Consul (raft/raft.db), which Causeway cannot read: set another data_dir"
+        "data_dir {path} holds the Raft store of HashiCorp Consul (raft/raft.db), which Causeway \
+         cannot read: set another data_dir"
     )]
     Consul {
         /// The directory.
@@ -63,7 +69,8 @@ pub enum DataDirError {
     },
     /// Damaged.
     #[error(
-        "{path} is damaged ({what}): restore it from a backup, or move the data directory away to start as a new node"
+        "{path} is damaged ({what}): restore it from a backup, or move the data directory away to \
+         start as a new node"
     )]
     Damaged {
         /// The file.

@@ -239,7 +239,8 @@ fn proxy(
 /// Warns if the file with the authority's key is missing.
 pub(super) fn missing_key_warning(plan: &GatewayPlan) -> Option<String> {
     let path = plan.ca_key.as_ref().filter(|path| !path.exists())?;
-    let text = "until it is back and this gateway was restarted, it renews no certificates and admits no datacenters";
+    let text = "until it is back and this gateway was restarted, it renews no certificates and \
+                admits no datacenters";
     Some(format!(
         "\"gateway.ca_key_file\" names {}, which is not there: {text}",
         path.display()
@@ -306,7 +307,8 @@ fn unknown(datacenter: &str, known: &[&str]) -> String {
     let near = closest_match(&datacenter.to_ascii_lowercase(), known.iter().copied());
     let near = near.map_or_else(|| ".".to_owned(), |name| format!("; did you mean {name}?"));
     format!(
-        "unknown datacenter {datacenter}{near} Known: {}. If it exists although this datacenter has never seen it, add -forgotten",
+        "unknown datacenter {datacenter}{near} Known: {}. If it exists although this datacenter \
+         has never seen it, add -forgotten",
         known.join(", ")
     )
 }
@@ -333,7 +335,13 @@ impl FederationBackend for GatewayAdapter {
             && self.0.is_federated_with(&request.datacenter)
         {
             let text = format!(
-                "there is a datacenter {0} already, and a new one of that name would take its place. To add a machine to it, start an agent with its settings; for another gateway with certificates of its own, say -gateway; for new certificates of its machines, say -renew. If it runs Consul behind a gateway, run `causeway leave` on that gateway, after starting it if it is stopped. If it is lost, free its name with `causeway federation remove {0}` and then `causeway federation remove -undo {0}`",
+                "there is a datacenter {0} already, and a new one of that name would take its \
+                 place. To add a machine to it, start an agent with its settings; for another \
+                 gateway with certificates of its own, say -gateway; for new certificates of its \
+                 machines, say -renew. If it runs Consul behind a gateway, run `causeway leave` \
+                 on that gateway, after starting it if it is stopped. If it is lost, free its \
+                 name with `causeway federation remove {0}` and then `causeway federation remove \
+                 -undo {0}`",
                 request.datacenter
             );
             return Box::pin(std::future::ready(Err(BackendError::Invalid(text))));

@@ -183,7 +183,8 @@ pub fn start(settings: &Settings) -> Result<Level, ConfigError> {
         .map_err(|e| settings.error(&t::LOG_LEVEL, format!("the log cannot be started: {e}")))?;
     if missing_syslog {
         tracing::warn!(
-            "enable_syslog is on, but no socket answers at /dev/log or /var/run/syslog; logging without syslog"
+            "enable_syslog is on, but no socket answers at /dev/log or /var/run/syslog; logging \
+             without syslog"
         );
     }
     Ok(Level {

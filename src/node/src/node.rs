@@ -205,7 +205,8 @@ impl Node {
         {
             tracing::info!(
                 ?time,
-                "closed the TCP port; forwarding for the other gateways until a load balancer has noticed"
+                "closed the TCP port; forwarding for the other gateways until a load balancer has \
+                 noticed"
             );
             let _ = tokio::time::timeout(time, self.wait_for_shutdown(signals)).await;
         }

@@ -186,7 +186,10 @@ impl Reloader {
         if let Some(exports) = &self.exports {
             if plan.exports.rules.is_none() && exports.watch().borrow().rules.is_some() {
                 tracing::warn!(
-                    "other datacenters may now read and write all data that their tokens allow, because no block of \"exports\" limits requests any more; blocks with only \"connect\" do not. To close this datacenter again, add a file with exports = []"
+                    "other datacenters may now read and write all data that their tokens allow, \
+                     because no block of \"exports\" limits requests any more; blocks with only \
+                     \"connect\" do not. To close this datacenter again, add a file with exports \
+                     = []"
                 );
             }
             exports.set(plan.exports.clone());
@@ -209,7 +212,8 @@ impl Reloader {
                 .is_some_and(|desired| desired.ca_key.is_some())
             {
                 tracing::warn!(
-                    "gateway.ca_key_file is gone: a key that was read from it stays in use until this gateway stops"
+                    "gateway.ca_key_file is gone: a key that was read from it stays in use until \
+                     this gateway stops"
                 );
             }
         }

@@ -173,7 +173,9 @@ impl Rotation {
             .and_then(|gateway| gateway.ca_key.as_ref());
         let key = key.map_or_else(String::new, |path| path.display().to_string());
         let text = format!(
-            "its gateway signs with the key of the old CA, which holds up the rotation: put the new key into {key} (gateway.ca_key_file) and run `causeway reload`, or restart it without that file"
+            "its gateway signs with the key of the old CA, which holds up the rotation: put the \
+             new key into {key} (gateway.ca_key_file) and run `causeway reload`, or restart it \
+             without that file"
         );
 
         let is_new = shared
@@ -299,7 +301,8 @@ impl Rotation {
         }
 
         if !causeway_certs::verify::is_timely(&new, std::time::SystemTime::now()) {
-            let text = "the new CA is not valid by its clock: check that, and the clock of the machine that runs the rotation";
+            let text = "the new CA is not valid by its clock: check that, and the clock of the \
+                        machine that runs the rotation";
             return Err(KeyringError::ByHand(text.into()));
         }
 

@@ -242,7 +242,8 @@ mod tests {
             config_of("data_dir = \"/d\" server = true"),
             (Duration::from_secs(7), Duration::from_secs(10), 10_000)
         );
-        let own = "data_dir = \"/d\" server = true session_ttl_min = \"1s\" performance { rpc_hold_timeout = \"2s\" } limits { rpc_client_timeout = \"60s\" }";
+        let own = "data_dir = \"/d\" server = true session_ttl_min = \"1s\" performance { \
+                   rpc_hold_timeout = \"2s\" } limits { rpc_client_timeout = \"60s\" }";
         assert_eq!(
             config_of(own),
             (Duration::from_secs(2), Duration::from_secs(60), 1000)

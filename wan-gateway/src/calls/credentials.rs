@@ -92,16 +92,17 @@ pub(crate) fn recipients(
         let warning = if sent {
             all.secrets.insert(dc.to_owned());
             format!(
-                "{dc} runs an older release, or may go back to it, and is sent ACL tokens themselves: upgrade its servers and gateways and run \
-                 `causeway operator feature-level -raise` there, or end it with gateway.send_tokens_to = []"
+                "{dc} runs an older release, or may go back to it, and is sent ACL tokens \
+                 themselves: upgrade its servers and gateways and run `causeway operator \
+                 feature-level -raise` there, or end it with gateway.send_tokens_to = []"
             )
         } else if once {
             // It is restarting, or was downgraded.
             continue;
         } else {
             format!(
-                "{dc} runs an older release, which refuses calls with ACL tokens that are derived for it: upgrade its servers and gateways, or \
-                 name it in gateway.send_tokens_to"
+                "{dc} runs an older release, which refuses calls with ACL tokens that are derived \
+                 for it: upgrade its servers and gateways, or name it in gateway.send_tokens_to"
             )
         };
         all.warnings.insert(dc.to_owned(), warning);

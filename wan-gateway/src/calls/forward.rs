@@ -171,7 +171,8 @@ async fn attempt_all(
             ];
             metrics::counter!("causeway_gateway_refused_total", &labels).increment(1);
             Reason::Overloaded.status(format!(
-                "{target} has reached the limit \"calls_out\" of this gateway: too many calls to {target} are in flight"
+                "{target} has reached the limit \"calls_out\" of this gateway: too many calls to \
+                 {target} are in flight"
             ))
         })?
     };

@@ -87,7 +87,8 @@ fn certificate(
             Severity::Failure,
             "it has expired".to_owned(),
             format!(
-                "issue a new one with `causeway tls cert create -gateway -dc {subject}`, and put it in its place; the running gateway loads it automatically"
+                "issue a new one with `causeway tls cert create -gateway -dc {subject}`, and put \
+                 it in its place; the running gateway loads it automatically"
             ),
         ),
         Some(days) => {
@@ -122,14 +123,18 @@ fn firewall_advice(protocol: &str, from: &str, to: &str) -> String {
     };
     let (host, port) = host_and_port(to);
     format!(
-        "ask the firewall's administrators: let {protocol} out from {from} to {host} port {port}, and the answers back in; no inbound rule is needed"
+        "ask the firewall's administrators: let {protocol} out from {from} to {host} port {port}, \
+         and the answers back in; no inbound rule is needed"
     )
 }
 
 /// Advice to renew the certificates of a datacenter, if others reject them.
 pub(crate) fn needs_certificate(datacenter: &str) -> String {
     format!(
-        "{datacenter} needs new certificates: in a datacenter whose gateway has the CA key, run `causeway federation token create -renew -datacenter {datacenter}`; in {datacenter}, `causeway federation join -out DIR TOKEN`, which replaces those in DIR/{datacenter}, and copy them to the other machines there"
+        "{datacenter} needs new certificates: in a datacenter whose gateway has the CA key, run \
+         `causeway federation token create -renew -datacenter {datacenter}`; in {datacenter}, \
+         `causeway federation join -out DIR TOKEN`, which replaces those in DIR/{datacenter}, and \
+         copy them to the other machines there"
     )
 }
 
@@ -147,7 +152,8 @@ pub(crate) fn valid_until(not_after: SystemTime, now: SystemTime) -> Option<Stri
 pub(crate) fn rejected_certificate(own: &str, valid_until: Option<&str>) -> String {
     match valid_until {
         Some(end) => format!(
-            "a clock is wrong: by this machine's, the certificate is valid until {end}. Set the clocks of both machines (NTP)"
+            "a clock is wrong: by this machine's, the certificate is valid until {end}. Set the \
+             clocks of both machines (NTP)"
         ),
         None => needs_certificate(own),
     }
@@ -235,7 +241,8 @@ impl Address {
         let datacenter = self.datacenter.as_deref().unwrap_or_default();
         let found = if self.is_on_demand {
             format!(
-                "{error}; not needed while a relay reaches {datacenter}. Not checked: whether its gateway can dial this one"
+                "{error}; not needed while a relay reaches {datacenter}. Not checked: whether its \
+                 gateway can dial this one"
             )
         } else if self.has_known_path {
             format!(
@@ -253,7 +260,8 @@ impl Address {
         let renewed = || needs_certificate(self.datacenter.as_deref().unwrap_or("NAME"));
         match fault {
             Fault::Removed => format!(
-                "to readmit {0}, run `causeway federation remove -undo {0}` in a datacenter whose gateway has the CA key; then {0} needs new certificates",
+                "to readmit {0}, run `causeway federation remove -undo {0}` in a datacenter whose \
+                 gateway has the CA key; then {0} needs new certificates",
                 self.own
             ),
             Fault::NameTaken => NAME_TAKEN_ADVICE.to_owned(),
@@ -261,59 +269,121 @@ impl Address {
             Fault::Untimely => rejected_certificate(&self.own, self.valid_until.as_deref()),
             Fault::Readmitted => renewed(),
             Fault::TwoAuthorities if self.is_behind => {
-                format!("the CA was rotated while {datacenter} was removed or cut off: {}", renewed())
+                format!(
+                    "the CA was rotated while {datacenter} was removed or cut off: {}",
+                    renewed()
+                )
             }
             Fault::TwoAuthorities => format!(
-                "{} and {datacenter} have different CAs: one of them was removed or cut off while the CA was rotated. That one needs new certificates: in the other one, run `causeway federation token create -renew -datacenter NAME`; there, `causeway federation join -out DIR TOKEN`, which replaces those in DIR/NAME",
+                "{} and {datacenter} have different CAs: one of them was removed or cut off while \
+                 the CA was rotated. That one needs new certificates: in the other one, run \
+                 `causeway federation token create -renew -datacenter NAME`; there, `causeway \
+                 federation join -out DIR TOKEN`, which replaces those in DIR/NAME",
                 self.own
             ),
             Fault::Mute => format!(
-                "the machine takes connections, and no gateway answers on them: look in {datacenter} whether it hangs, and restart it; else something on the way answers in its place"
+                "the machine takes connections, and no gateway answers on them: look in \
+                 {datacenter} whether it hangs, and restart it; else something on the way answers \
+                 in its place"
             ),
             Fault::Interrupted => format!(
-                "a firewall or proxy does not allow this TLS server name, or the load balancer of {datacenter} has no gateway for it: check that one runs there, then ask for the rule"
+                "a firewall or proxy does not allow this TLS server name, or the load balancer of \
+                 {datacenter} has no gateway for it: check that one runs there, then ask for the \
+                 rule"
             ),
             Fault::BeyondProxy => format!(
-                "the way to the proxy works: check that a gateway runs in {datacenter}, then that the proxy resolves and reaches it"
+                "the way to the proxy works: check that a gateway runs in {datacenter}, then that \
+                 the proxy resolves and reaches it"
             ),
-            Fault::ProxyProtocol => format!("turn the PROXY protocol off at the load balancer of {datacenter} (send-proxy, proxy_protocol)"),
-            Fault::OuterCertificate => "put the CA of the reverse proxy, or of the proxy that inspects TLS, into gateway.websocket_ca_file, and reload. If it is there, have the certificate corrected".to_owned(),
+            Fault::ProxyProtocol => format!(
+                "turn the PROXY protocol off at the load balancer of {datacenter} (send-proxy, \
+                 proxy_protocol)"
+            ),
+            Fault::OuterCertificate => "put the CA of the reverse proxy, or of the proxy that \
+                                        inspects TLS, into gateway.websocket_ca_file, and reload. \
+                                        If it is there, have the certificate corrected"
+                .to_owned(),
             Fault::Upgrade => format!(
-                "every proxy on the way, and the reverse proxy of {datacenter}, must pass WebSockets for this URL (Squid: http_upgrade_request_protocols; nginx: proxy_set_header Upgrade)"
+                "every proxy on the way, and the reverse proxy of {datacenter}, must pass \
+                 WebSockets for this URL (Squid: http_upgrade_request_protocols; nginx: \
+                 proxy_set_header Upgrade)"
             ),
             Fault::BrokenOff => format!(
-                "a connection is made and closed at once: the log of the gateway in {datacenter} says why, or something on the way closes it"
+                "a connection is made and closed at once: the log of the gateway in {datacenter} \
+                 says why, or something on the way closes it"
             ),
-            Fault::Authority => "something on the way opens TLS (inspection), or the two gateways have different CAs: exempt this address from inspection, or give its gateways a wss:// address and add that to gateway.peers here. If nothing inspects TLS, one of the two datacenters missed a rotation of the CA, and needs new certificates (`causeway federation token create -renew`)".to_owned(),
+            Fault::Authority => "something on the way opens TLS (inspection), or the two gateways \
+                                 have different CAs: exempt this address from inspection, or give \
+                                 its gateways a wss:// address and add that to gateway.peers \
+                                 here. If nothing inspects TLS, one of the two datacenters missed \
+                                 a rotation of the CA, and needs new certificates (`causeway \
+                                 federation token create -renew`)"
+                .to_owned(),
             Fault::Time => format!(
-                "a certificate has expired, or a clock is wrong. Where both machines show the same time, {}", renewed()
+                "a certificate has expired, or a clock is wrong. Where both machines show the \
+                 same time, {}",
+                renewed()
             ),
             Fault::Certificate if self.is_behind => renewed(),
-            Fault::Certificate => "packets pass, but one end does not trust the other's certificate: both need a gateway certificate of the same CA that has neither expired nor been revoked".to_owned(),
-            Fault::Protocol => format!("something other than a gateway answers there: correct gateway.advertise at {datacenter}, or what forwards the port"),
-            Fault::Name => format!("correct the name, or use an address in its place (gateway.advertise at {datacenter}, gateway.peers here)"),
+            Fault::Certificate => "packets pass, but one end does not trust the other's \
+                                   certificate: both need a gateway certificate of the same CA \
+                                   that has neither expired nor been revoked"
+                .to_owned(),
+            Fault::Protocol => format!(
+                "something other than a gateway answers there: correct gateway.advertise at \
+                 {datacenter}, or what forwards the port"
+            ),
+            Fault::Name => format!(
+                "correct the name, or use an address in its place (gateway.advertise at \
+                 {datacenter}, gateway.peers here)"
+            ),
             _ if self.retired => format!(
-                "the other gateways of {datacenter} do not know {0} any more: it was retired, or is down; nothing is in the way. Remove its record there: `causeway federation gateway remove {0}`",
+                "the other gateways of {datacenter} do not know {0} any more: it was retired, or \
+                 is down; nothing is in the way. Remove its record there: `causeway federation \
+                 gateway remove {0}`",
                 self.gateway.as_deref().unwrap_or("it")
             ),
             Fault::Refused if self.is_proven => {
                 format!("the host answers, and no gateway listens there: start it in {datacenter}")
             }
             // Only our configuration names it.
-            Fault::Refused if self.datacenter.is_none() => "the host answers, and no gateway listens there: start it or, if it is gone for good, remove the address from gateway.peers here".to_owned(),
-            Fault::Refused if self.private && self.text.rsplit_once(':').is_some_and(|(host, _)| host == self.from) => format!(
-                "this machine has that private address itself: {datacenter} uses the same range in another network, and is not reached by it. If there is no link, look at the other checks; else set gateway.advertise there to the address that others reach"
+            Fault::Refused if self.datacenter.is_none() => {
+                "the host answers, and no gateway listens there: start it or, if it is gone for \
+                 good, remove the address from gateway.peers here"
+                    .to_owned()
+            }
+            Fault::Refused
+                if self.private
+                    && self
+                        .text
+                        .rsplit_once(':')
+                        .is_some_and(|(host, _)| host == self.from) =>
+            {
+                format!(
+                    "this machine has that private address itself: {datacenter} uses the same \
+                     range in another network, and is not reached by it. If there is no link, \
+                     look at the other checks; else set gateway.advertise there to the address \
+                     that others reach"
+                )
+            }
+            Fault::Refused => format!(
+                "the host answers, and no gateway listens there: start it, or correct \
+                 gateway.advertise at {datacenter}"
             ),
-            Fault::Refused => format!("the host answers, and no gateway listens there: start it, or correct gateway.advertise at {datacenter}"),
             _ if self.datacenter.is_none() && self.has_links => format!(
-                "{}. No datacenter advertises this address: if it is an old one, replace it in gateway.peers here instead",
+                "{}. No datacenter advertises this address: if it is an old one, replace it in \
+                 gateway.peers here instead",
                 self.network_advice(protocol, fault)
             ),
-            _ if self.private && !self.is_proven && (self.is_linked || fault != Fault::NoRoute) => format!(
-                "{} is a private address. Where {datacenter} is not on one private network with this gateway, set gateway.advertise there to the address that others reach; else {}",
-                self.text,
-                self.network_advice(protocol, fault)
-            ),
+            _ if self.private && !self.is_proven && (self.is_linked || fault != Fault::NoRoute) => {
+                format!(
+                    "{} is a private address. Where {datacenter} is not on one private network \
+                     with this gateway, set gateway.advertise there to the address that others \
+                     reach; else {}",
+                    self.text,
+                    self.network_advice(protocol, fault)
+                )
+            }
             _ => self.network_advice(protocol, fault),
         }
     }
@@ -325,7 +395,8 @@ impl Address {
         }
         let (host, _) = host_and_port(&self.text);
         format!(
-            "look at this machine's interfaces and routes (`ip route get {host}`), then at the routers on the way"
+            "look at this machine's interfaces and routes (`ip route get {host}`), then at the \
+             routers on the way"
         )
     }
 }
@@ -399,7 +470,8 @@ fn link(
             "none for {since}; it advertises no address, so only its own gateways can open a link"
         );
         let advice = format!(
-            "look in {dc}: does its gateway run, and what does `causeway federation doctor {own}` say there?"
+            "look in {dc}: does its gateway run, and what does `causeway federation doctor {own}` \
+             say there?"
         );
         return finding(Severity::Failure, found, &advice);
     }
@@ -417,11 +489,13 @@ fn link(
         );
         let advice = if results.contains(&Err(Fault::Mute)) {
             format!(
-                "this machine's network works. Look in {dc} whether its gateway hangs, and restart it"
+                "this machine's network works. Look in {dc} whether its gateway hangs, and \
+                 restart it"
             )
         } else {
             format!(
-                "this machine's network works. Look in {dc} first: does its gateway run, and is its network up? If so, see the failed checks below"
+                "this machine's network works. Look in {dc} first: does its gateway run, and is \
+                 its network up? If so, see the failed checks below"
             )
         };
         return finding(Severity::Failure, found, &advice);
@@ -429,11 +503,13 @@ fn link(
 
     let advice = if results.contains(&Ok(())) {
         format!(
-            "its gateway answers now: ask again in a minute; if there is none then, `causeway federation why {dc}`"
+            "its gateway answers now: ask again in a minute; if there is none then, `causeway \
+             federation why {dc}`"
         )
     } else if results.is_empty() {
         format!(
-            "see the failed checks below. If there are none, check that a gateway runs in {dc}, and run `causeway federation doctor {own}` there"
+            "see the failed checks below. If there are none, check that a gateway runs in {dc}, \
+             and run `causeway federation doctor {own}` there"
         )
     } else {
         "see the failed checks below".to_owned()
@@ -456,13 +532,17 @@ fn uplink(dialled: &[DialResult], linked: &BTreeSet<String>) -> Option<Finding> 
         "none of {} connection attempts to other gateways got an answer",
         dialled.len()
     );
-    let advice = "check this machine's own network first: cable, interface, default route (`ip route`); then check its firewall";
+    let advice = "check this machine's own network first: cable, interface, default route (`ip \
+                  route`); then check its firewall";
     Some(Finding::new(Kind::Line, Severity::Failure, "-", found).advises(advice))
 }
 
 /// Advice at the end of a conflict between two datacenters of one name.
-pub(crate) const RENAME_ADVICE: &str = "If it was just rebuilt, wait a few seconds; otherwise give one of the two another name, or stop it";
-const NAME_TAKEN_ADVICE: &str = "give one of the two datacenters another name, or stop it; this check passes within two minutes after that. If the datacenter was just rebuilt, wait a few seconds instead";
+pub(crate) const RENAME_ADVICE: &str = "If it was just rebuilt, wait a few seconds; otherwise \
+                                        give one of the two another name, or stop it";
+const NAME_TAKEN_ADVICE: &str = "give one of the two datacenters another name, or stop it; this \
+                                 check passes within two minutes after that. If the datacenter \
+                                 was just rebuilt, wait a few seconds instead";
 /// Advice at the end of a conflict between two processes of one gateway.
 pub(crate) const CLONE_ADVICE: &str = "Stop the copy, and delete its data directory";
 
@@ -483,7 +563,8 @@ fn name_taken(datacenter: &str, text: &str) -> Finding {
 /// was requested by name, which `is_requested` says.
 fn removed(datacenter: &str, is_requested: bool) -> Finding {
     let advice = format!(
-        "`causeway federation remove -undo {datacenter}` takes that back; it needs new certificates then"
+        "`causeway federation remove -undo {datacenter}` takes that back; it needs new \
+         certificates then"
     );
     let found = "it was removed from the federation: its certificates are refused".to_owned();
     let verdict = if is_requested {
@@ -507,7 +588,8 @@ fn refused_caller(datacenter: &str, reason: &DialError) -> Finding {
 
 /// Reports a datacenter whose gateways have different servers: two clusters use its name.
 fn split(datacenter: &str, clusters: &str) -> Finding {
-    let advice = "two clusters use one name, and requests reach either: stop the one that is not wanted, and have it join under another name";
+    let advice = "two clusters use one name, and requests reach either: stop the one that is not \
+                  wanted, and have it join under another name";
     Finding::new(
         Kind::Name,
         Severity::Failure,
@@ -625,20 +707,26 @@ fn proxy(
         }
         Err(error) => {
             let advice = match error.fault {
-                Fault::ProxyLogin => {
-                    "correct user and password in gateway.proxy or HTTPS_PROXY, with / as %2F and % as %25, and reload".to_owned()
-                }
+                Fault::ProxyLogin => "correct user and password in gateway.proxy or HTTPS_PROXY, \
+                                      with / as %2F and % as %25, and reload"
+                    .to_owned(),
                 Fault::ProxyScheme => format!(
-                    "gateways log in by Basic only: ask the administrators of the proxy {proxy} to let this gateway through without a login or by Basic, or run a local proxy that speaks NTLM (cntlm, px) and name that in gateway.proxy"
+                    "gateways log in by Basic only: ask the administrators of the proxy {proxy} \
+                     to let this gateway through without a login or by Basic, or run a local \
+                     proxy that speaks NTLM (cntlm, px) and name that in gateway.proxy"
                 ),
                 Fault::ProxyDown => PROXY_ADVICE.to_owned(),
-                fault if !matches!(fault, Fault::ProxyDenied | Fault::Other) => address.advice("TCP", fault),
+                fault if !matches!(fault, Fault::ProxyDenied | Fault::Other) => {
+                    address.advice("TCP", fault)
+                }
                 _ if address::is_websocket(&address.text) => format!(
-                    "ask the administrators of the proxy {proxy}: allow HTTPS with WebSockets to {}",
+                    "ask the administrators of the proxy {proxy}: allow HTTPS with WebSockets to \
+                     {}",
                     address.text
                 ),
                 _ => format!(
-                    "ask the administrators of the proxy {proxy}: allow CONNECT to {} from this gateway, without opening TLS, and let the tunnel stand when idle",
+                    "ask the administrators of the proxy {proxy}: allow CONNECT to {} from this \
+                     gateway, without opening TLS, and let the tunnel stand when idle",
                     address.text
                 ),
             };

@@ -61,12 +61,15 @@ impl std::fmt::Debug for Secret {
 pub enum CreateError {
     /// This gateway does not have the authority's key.
     #[error(
-        "this gateway cannot sign certificates: set \"gateway.ca_key_file\" to the key of the CA in \"ca_file\", and restart it"
+        "this gateway cannot sign certificates: set \"gateway.ca_key_file\" to the key of the CA \
+         in \"ca_file\", and restart it"
     )]
     NoAuthority,
     /// There is no address to dial.
     #[error(
-        "this gateway does not listen (\"gateway.listen\" is \"none\"), so a new datacenter cannot reach it: create the token at a gateway that listens, or name its public address with -address host:port"
+        "this gateway does not listen (\"gateway.listen\" is \"none\"), so a new datacenter \
+         cannot reach it: create the token at a gateway that listens, or name its public address \
+         with -address host:port"
     )]
     NoAddress,
     /// An address is invalid.
@@ -77,12 +80,14 @@ pub enum CreateError {
     Name(#[from] causeway_proto::name::NameError),
     /// It is the name of this datacenter.
     #[error(
-        "{0} is this gateway's own datacenter: name the one that is to join. For another gateway of {0}, add -gateway; for new certificates of its machines, -renew"
+        "{0} is this gateway's own datacenter: name the one that is to join. For another gateway \
+         of {0}, add -gateway; for new certificates of its machines, -renew"
     )]
     Own(String),
     /// The datacenter was removed.
     #[error(
-        "{0} was removed from the federation: take that back first with `causeway federation remove -undo {0}`"
+        "{0} was removed from the federation: take that back first with `causeway federation \
+         remove -undo {0}`"
     )]
     Removed(String),
     /// The lifetime is out of range.
@@ -115,7 +120,8 @@ pub enum JoinError {
     },
     /// No gateway answered.
     #[error(
-        "no gateway answered: {reasons}. The token stays valid: repeat the command before it expires.{advice}"
+        "no gateway answered: {reasons}. The token stays valid: repeat the command before it \
+         expires.{advice}"
     )]
     Unreachable {
         /// The error of each dial.
@@ -176,7 +182,8 @@ impl JoinGrant {
         let theirs = ours.saturating_add_signed(skew);
         let tolerated_minutes = causeway_certs::verify::CLOCK_SKEW_TOLERANCE.as_secs() / 60;
         Some(format!(
-            "the clocks differ by {} min: this machine's says {}, that of the gateway {}. Set them (NTP): certificates allow for {tolerated_minutes} min",
+            "the clocks differ by {} min: this machine's says {}, that of the gateway {}. Set \
+             them (NTP): certificates allow for {tolerated_minutes} min",
             skew.unsigned_abs() / 60_000,
             at(ours),
             at(theirs)

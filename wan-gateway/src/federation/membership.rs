@@ -30,7 +30,8 @@ pub enum GatewayError {
     Alive(String),
     /// It is not a known gateway of our datacenter.
     #[error(
-        "unknown gateway {0}: it has left or was removed already, or it belongs to another datacenter; then run this at a gateway of its own datacenter"
+        "unknown gateway {0}: it has left or was removed already, or it belongs to another \
+         datacenter; then run this at a gateway of its own datacenter"
     )]
     Unknown(String),
     /// There is no certificate to sign with.
@@ -49,12 +50,19 @@ pub enum RemoveError {
     Own(String),
     /// It is unknown.
     #[error(
-        "unknown datacenter {0}, and no token for it was used: `causeway federation list` shows the known ones"
+        "unknown datacenter {0}, and no token for it was used: `causeway federation list` shows \
+         the known ones"
     )]
     Unknown(String),
     /// It is not removed.
     #[error(
-        "{0} is not removed. If its certificates are refused, since they are from before it was readmitted, create others (`causeway federation token create -renew -datacenter {0}`), or accept them again (`causeway federation remove -undo -old-certificates {0}`). If its ACL tokens were lost, `causeway acl token list` in the primary datacenter names them, described {0}-servers and {0}-replication, and `causeway acl token read -id ACCESSOR` shows their secrets, for \"acl.tokens\" in the configuration of its servers; if there are none, create tokens with the policies of these names"
+        "{0} is not removed. If its certificates are refused, since they are from before it was \
+         readmitted, create others (`causeway federation token create -renew -datacenter {0}`), \
+         or accept them again (`causeway federation remove -undo -old-certificates {0}`). If its \
+         ACL tokens were lost, `causeway acl token list` in the primary datacenter names them, \
+         described {0}-servers and {0}-replication, and `causeway acl token read -id ACCESSOR` \
+         shows their secrets, for \"acl.tokens\" in the configuration of its servers; if there \
+         are none, create tokens with the policies of these names"
     )]
     Member(String),
     /// The name is invalid.
@@ -62,7 +70,8 @@ pub enum RemoveError {
     Name(#[from] causeway_proto::name::NameError),
     /// A signed notice overrides the change.
     #[error(
-        "what happened to {0} was signed with the CA key: undo that at a gateway that has the key (\"gateway.ca_key_file\")"
+        "what happened to {0} was signed with the CA key: undo that at a gateway that has the key \
+         (\"gateway.ca_key_file\")"
     )]
     Signed(String),
     /// The change could not be saved.

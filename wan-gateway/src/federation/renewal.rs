@@ -40,7 +40,8 @@ impl Renewal {
 
         let certificate = CertificateDer::from(request.certificate.as_slice());
         if !self.material.accepts(&certificate, now) {
-            let text = "the certificate is not accepted any more: it was revoked, has expired, is from another CA, or is from before its datacenter was readmitted";
+            let text = "the certificate is not accepted any more: it was revoked, has expired, is \
+                        from another CA, or is from before its datacenter was readmitted";
             return Err(Reason::Denied.status(text));
         }
 
@@ -66,7 +67,9 @@ impl Renewal {
             // With this reason the caller asks other gateways, and then its operators. Release
             // 0.2.0 does so, too.
             return Err(Reason::NoPath.status(
-                "the certificate is from another CA than this gateway's: only `causeway federation rotate authority` renews it, for a member that runs a later release than 0.2.0",
+                "the certificate is from another CA than this gateway's: only `causeway \
+                 federation rotate authority` renews it, for a member that runs a later release \
+                 than 0.2.0",
             ));
         }
 

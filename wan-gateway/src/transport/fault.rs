@@ -236,7 +236,8 @@ impl DialError {
     pub(crate) fn of_handshake(error: io::Error, name: &ServerName<'_>) -> Self {
         if let Some(rustls::Error::AlertReceived(AlertDescription::DecodeError)) = tls_error(&error)
         {
-            let text = "the gateway cannot read the handshake: a load balancer seems to send it the PROXY protocol";
+            let text = "the gateway cannot read the handshake: a load balancer seems to send it \
+                        the PROXY protocol";
             return Self::new(Fault::ProxyProtocol, text);
         }
         let error = Self::from(error);
@@ -261,7 +262,8 @@ impl DialError {
             Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => (
                 Fault::OuterCertificate,
                 format!(
-                    "the HTTPS certificate of {name} is issued by a CA that this machine does not trust"
+                    "the HTTPS certificate of {name} is issued by a CA that this machine does not \
+                     trust"
                 ),
             ),
             Some(rustls::Error::InvalidCertificate(reason)) => (
@@ -271,7 +273,8 @@ impl DialError {
             Some(rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol)) => (
                 Fault::Protocol,
                 format!(
-                    "{name} does not speak HTTPS: a wss:// address needs a reverse proxy that ends TLS"
+                    "{name} does not speak HTTPS: a wss:// address needs a reverse proxy that \
+                     ends TLS"
                 ),
             ),
             _ => (
@@ -300,7 +303,8 @@ impl From<io::Error> for DialError {
         let text = match fault {
             Fault::Authority => {
                 format!(
-                    "the peer's certificate is issued by another CA ({error}); a firewall or proxy may inspect TLS"
+                    "the peer's certificate is issued by another CA ({error}); a firewall or \
+                     proxy may inspect TLS"
                 )
             }
             fault if fault.is_distrust() => format!("the peer rejects our certificate ({error})"),

@@ -47,12 +47,13 @@ pub(crate) fn network_request(
             .is_none()
             .then(|| format!(" The TLS server name is {}.", to.host()));
         format!(
-            "Please allow TLS over TCP {way}.{} Exempt it from TLS inspection, \
-             because both ends present certificates of their own CA.",
+            "Please allow TLS over TCP {way}.{} Exempt it from TLS inspection, because both ends \
+             present certificates of their own CA.",
             name.unwrap_or_default()
         )
     };
     Some(format!(
-        "{rule}{login} The connections stay open, and no inbound rule is needed. Today they fail with: {error}."
+        "{rule}{login} The connections stay open, and no inbound rule is needed. Today they fail \
+         with: {error}."
     ))
 }

@@ -47,7 +47,8 @@ pub enum ProxyError {
     Scheme,
     /// Not a host and port.
     #[error(
-        "write the proxy as \"http://host:port\" or \"http://user:password@host:port\", with / as %2F and % as %25 in the login"
+        "write the proxy as \"http://host:port\" or \"http://user:password@host:port\", with / as \
+         %2F and % as %25 in the login"
     )]
     Form,
 }

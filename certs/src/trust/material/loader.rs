@@ -65,7 +65,11 @@ pub fn read_authorities(path: &Path) -> Result<String, LoadError> {
 
 pub(super) fn system_bundle() -> Result<PathBuf, LoadError> {
     system_bundles().next().ok_or_else(|| {
-        LoadError("this system has no bundle of CAs in a known place: install ca-certificates, or name one in SSL_CERT_FILE".to_owned())
+        LoadError(
+            "this system has no bundle of CAs in a known place: install ca-certificates, or name \
+             one in SSL_CERT_FILE"
+                .to_owned(),
+        )
     })
 }
 

@@ -192,18 +192,20 @@ fn add_own_certificate(
             key_path.display()
         ))
     })?;
-    let certified = CertifiedKey::from_der(chain, key, &verify::provider()).map_err(|e| match e {
-        rustls::Error::InconsistentKeys(_) => LoadError(format!(
-            "{}: the key does not belong to the certificate in {}: look whether the two were issued together",
-            key_path.display(),
-            cert_path.display()
-        )),
-        e => LoadError(format!(
-            "{}: the key or the certificate in {} cannot be used: {e}",
-            key_path.display(),
-            cert_path.display()
-        )),
-    })?;
+    let certified =
+        CertifiedKey::from_der(chain, key, &verify::provider()).map_err(|e| match e {
+            rustls::Error::InconsistentKeys(_) => LoadError(format!(
+                "{}: the key does not belong to the certificate in {}: look whether the two were \
+                 issued together",
+                key_path.display(),
+                cert_path.display()
+            )),
+            e => LoadError(format!(
+                "{}: the key or the certificate in {} cannot be used: {e}",
+                key_path.display(),
+                cert_path.display()
+            )),
+        })?;
 
     let (leaf, intermediates) = certified.cert.split_first().ok_or_else(|| {
         LoadError(format!(
@@ -222,12 +224,19 @@ fn add_own_certificate(
 
     if own_is_trusted && !current.roots.is_empty() {
         let unix = unix_time(now);
-        current.verify_server(leaf, intermediates, unix)
+        current
+            .verify_server(leaf, intermediates, unix)
             .or_else(|_| current.verify_client(leaf, intermediates, unix))
             .map_err(|e| {
-                let trusted: Vec<_> = raw.ca.iter().take(5).map(|(p, _)| p.display().to_string()).collect();
+                let trusted: Vec<_> = raw
+                    .ca
+                    .iter()
+                    .take(5)
+                    .map(|(p, _)| p.display().to_string())
+                    .collect();
                 LoadError(format!(
-                    "{}: is not signed by a CA in {} ({e}): issue one with `causeway tls cert create`, or name its CA in ca_file",
+                    "{}: is not signed by a CA in {} ({e}): issue one with `causeway tls cert \
+                     create`, or name its CA in ca_file",
                     cert_path.display(),
                     trusted.join(", ")
                 ))
@@ -276,7 +285,9 @@ fn authorities(
     let mut validity = (SystemTime::UNIX_EPOCH, SystemTime::UNIX_EPOCH);
     let mut reason = None;
     let new_ca = || {
-        "copy the current CA file from another machine. If there is none, start again with `causeway tls ca create`, as in \"The CA key is lost\" in docs/disasters.md".to_owned()
+        "copy the current CA file from another machine. If there is none, start again with \
+         `causeway tls ca create`, as in \"The CA key is lost\" in docs/disasters.md"
+            .to_owned()
     };
 
     for (path, pem) in files {
@@ -374,7 +385,8 @@ fn check_time(
         return Ok(());
     };
     Err(LoadError(format!(
-        "{}: the certificate ({}) {fault}. Check this machine's clock, which shows {}. If that is right, {}",
+        "{}: the certificate ({}) {fault}. Check this machine's clock, which shows {}. If that is \
+         right, {}",
         path.display(),
         parsed.subject(),
         verify::format_time(unix_time(now)),
@@ -393,8 +405,8 @@ fn replacement(path: &Path, der: &CertificateDer<'_>, domain: &str) -> String {
         let directory = path.parent().filter(|it| it.ends_with(&datacenter))?;
         let out = Path::new(".").join(directory.parent()?);
         Some(format!(
-            "run `causeway federation token create -renew -datacenter {datacenter}` in the primary, and \
-             `causeway federation join -out {} TOKEN` here. Or {by_hand}",
+            "run `causeway federation token create -renew -datacenter {datacenter}` in the \
+             primary, and `causeway federation join -out {} TOKEN` here. Or {by_hand}",
             out.display()
         ))
     };
@@ -408,7 +420,8 @@ fn check_is_authority(path: &Path, der: &CertificateDer<'_>) -> Result<(), LoadE
         return Ok(());
     }
     Err(LoadError(format!(
-        "{}: the certificate ({}) is not a CA certificate: name the file that `causeway tls ca create` made",
+        "{}: the certificate ({}) is not a CA certificate: name the file that `causeway tls ca \
+         create` made",
         path.display(),
         parsed.subject()
     )))

@@ -40,7 +40,12 @@ impl MinHealthy {
                 .map(Self::Percent),
             None => text.parse().ok().filter(|n| *n > 0).map(Self::Count),
         };
-        parsed.ok_or_else(|| DecodeError(format!("MinHealthy must be a positive number, or a percentage from \"1%\" to \"100%\", not {value}")))
+        parsed.ok_or_else(|| {
+            DecodeError(format!(
+                "MinHealthy must be a positive number, or a percentage from \"1%\" to \"100%\", \
+                 not {value}"
+            ))
+        })
     }
 
     /// The part of its lookups that a target with so many instances takes, from 0 to 1.

@@ -99,7 +99,9 @@ pub const FORMS: &[Form] = &[
         "[<tag>.]<service>.service[.<datacenter>[.dc]].<domain>",
         "v1.web.service.dc2.consul.",
         ADDRESSES,
-        "Instances of a service that are not critical (`only_passing`: none in warning), in random order. A tag may hold dots. `any` as the datacenter: the nearest with healthy ones.",
+        "Instances of a service that are not critical (`only_passing`: none in warning), in \
+         random order. A tag may hold dots. `any` as the datacenter: the nearest with healthy \
+         ones.",
     ),
     form(
         "<port>.port.<service>.service[.<datacenter>[.dc]].<domain>",
@@ -111,7 +113,8 @@ pub const FORMS: &[Form] = &[
         "<subset>.subset.<service>.service[.<datacenter>[.dc]].<domain>",
         "v1.subset.web.service.consul.",
         ADDRESSES,
-        "The instances in a subset of the service's `service-resolver`. Without a subset of that name, the labels are a tag.",
+        "The instances in a subset of the service's `service-resolver`. Without a subset of that \
+         name, the labels are a tag.",
     ),
     form(
         "_<service>._<tag>[.service][.<datacenter>[.dc]].<domain>",
@@ -128,13 +131,15 @@ pub const FORMS: &[Form] = &[
             RecordType::CNAME,
             RecordType::TXT,
         ],
-        "A node's address, and its metadata as TXT (`key=value`; `rfc1035-` keys as the value alone).",
+        "A node's address, and its metadata as TXT (`key=value`; `rfc1035-` keys as the value \
+         alone).",
     ),
     form(
         "<query>.query[.<datacenter>[.dc]].<domain>",
         "nearest-web.query.consul.",
         ADDRESSES,
-        "What a prepared query finds, by name, ID or template; the TTL is the query's own, if it has one.",
+        "What a prepared query finds, by name, ID or template; the TTL is the query's own, if it \
+         has one.",
     ),
     form(
         "_<query>._tcp.query[.<datacenter>[.dc]].<domain>",
@@ -146,7 +151,8 @@ pub const FORMS: &[Form] = &[
         "<service>.virtual.<datacenter>[.dc].<domain>",
         "db.virtual.dc2.consul.",
         &[RecordType::A],
-        "The address on this machine at which programs connect to a service of another datacenter, where that exports it with `connect`.",
+        "The address on this machine at which programs connect to a service of another \
+         datacenter, where that exports it with `connect`.",
     ),
     form(
         "<name>.service, .node or .query.<datacenter>.peer.<domain>",
@@ -158,7 +164,8 @@ pub const FORMS: &[Form] = &[
         "<hexadecimal digits>.addr.<datacenter>.<domain>",
         "0a000001.addr.dc1.consul.",
         &[RecordType::A, RecordType::AAAA],
-        "The address that the digits spell: the target of an SRV record of an instance with an address of its own.",
+        "The address that the digits spell: the target of an SRV record of an instance with an \
+         address of its own.",
     ),
     form(
         "<reversed address>.in-addr.arpa, .ip6.arpa",
@@ -182,7 +189,8 @@ pub const FORMS: &[Form] = &[
         "<domain>",
         "consul.",
         &[RecordType::SOA, RecordType::NS],
-        "The zone: its SOA, which is given for any name below it, too; its name servers (three at most) with addresses.",
+        "The zone: its SOA, which is given for any name below it, too; its name servers (three at \
+         most) with addresses.",
     ),
 ];
 

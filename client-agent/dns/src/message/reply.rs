@@ -28,13 +28,15 @@ pub mod ede {
             OTHER,
             "Other Error",
             "SERVFAIL",
-            "The name needs a virtual address that the agent cannot give, or its `service-resolver` leads nowhere. The text says why.",
+            "The name needs a virtual address that the agent cannot give, or its \
+             `service-resolver` leads nowhere. The text says why.",
         ),
         (
             STALE_ANSWER,
             "Stale Answer",
             "NOERROR",
-            "The datacenter's servers cannot be reached: this is what was known last, and the text says how old it is.",
+            "The datacenter's servers cannot be reached: this is what was known last, and the \
+             text says how old it is.",
         ),
         (
             PROHIBITED,

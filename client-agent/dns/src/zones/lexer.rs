@@ -208,7 +208,8 @@ impl<'a> Lexer<'a> {
                 [b'!'..=b'~', ..] => end += 1,
                 _ => {
                     return Err(self.error(
-                        "a character outside of quotes is not printable ASCII: use plain quotes and spaces, and write international names in Punycode (xn--)",
+                        "a character outside of quotes is not printable ASCII: use plain quotes \
+                         and spaces, and write international names in Punycode (xn--)",
                     ));
                 }
             }

@@ -49,7 +49,8 @@ pub(super) fn parse(
         .sets
         .contains_key(&RrKey::new(LowerName::new(apex), RecordType::SOA))
     {
-        let reason = "has no SOA record: begin the file with one such as \"@ IN SOA ns hostmaster 1 1h 10m 1d 1m\"";
+        let reason = "has no SOA record: begin the file with one such as \"@ IN SOA ns hostmaster \
+                      1 1h 10m 1d 1m\"";
         return Err(invalid_record(apex, reason).at(1));
     }
     Ok(zone.sets)

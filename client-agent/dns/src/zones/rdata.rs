@@ -13,8 +13,9 @@ use super::lexer::{LineError, Problem, Token};
 /// Maximum length of a character string in bytes.
 const MAX_STRING_BYTES: usize = 255;
 
-const SUPPORTED_TYPES: &str = "the record types are A, AAAA, CAA, CNAME, HINFO, HTTPS, MX, NAPTR, NS, PTR, SOA, SRV, SSHFP, SVCB, TLSA \
-     and TXT, and a record's name must be at the very start of its line";
+const SUPPORTED_TYPES: &str = "the record types are A, AAAA, CAA, CNAME, HINFO, HTTPS, MX, NAPTR, \
+                               NS, PTR, SOA, SRV, SSHFP, SVCB, TLSA and TXT, and a record's name \
+                               must be at the very start of its line";
 
 /// The unread fields of an entry.
 pub(super) struct Fields<'a> {

@@ -158,7 +158,8 @@ impl Owner {
                         let name = &theirs.from.name;
                         tracing::warn!(%name, %owner, %id, "refused a node: its node ID is in use");
                         OfferReply::Foreign(format!(
-                            "Member '{name}' has conflicting node ID '{id}' with member '{owner}': remove its node-id file, or set another node_id"
+                            "Member '{name}' has conflicting node ID '{id}' with member \
+                             '{owner}': remove its node-id file, or set another node_id"
                         ))
                     }
                     StateOffer::Foreign(datacenter) => OfferReply::Foreign(format!(

@@ -70,7 +70,8 @@ impl Gossip {
             };
             let name = &away.name;
             format!(
-                "it {is} and could not come back after the change: start it or, if it is gone for good, run `causeway force-leave -prune {name}` in its datacenter"
+                "it {is} and could not come back after the change: start it or, if it is gone for \
+                 good, run `causeway force-leave -prune {name}` in its datacenter"
             )
         };
         let away: BTreeMap<_, _> = members

@@ -687,7 +687,8 @@ fn a_crowd_holds() {
     let seed = setting("SEED", 1);
     let selected: String = setting("ROWS", String::new());
     println!(
-        "{nodes} nodes, {seconds} s each, SEED={seed}; times in s: median longest; false failures per node-hour"
+        "{nodes} nodes, {seconds} s each, SEED={seed}; times in s: median longest; false failures \
+         per node-hour"
     );
     println!(
         "{:24} {:>12} {:>12} {:>8} {:>12} {:>12} {:>12} {:>8}",

@@ -108,7 +108,8 @@ fn one_of_many() {
             .for_each(|packet| one.handle_packet(s(2), packet).unwrap())
     });
     println!(
-        "one of {many}: joined with {} bytes of state in {joined:?}, another exchange {exchanged:?}, a packet {:?}",
+        "one of {many}: joined with {} bytes of state in {joined:?}, another exchange \
+         {exchanged:?}, a packet {:?}",
         bytes.len(),
         packet_time / u32::from(many)
     );

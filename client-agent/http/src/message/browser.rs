@@ -84,7 +84,8 @@ impl Browsers {
             return Err(Failure::new(
                 StatusCode::FORBIDDEN,
                 format!(
-                    "Requests by web pages of {from:?} are refused; http_config.response_headers with Access-Control-Allow-Origin admits them"
+                    "Requests by web pages of {from:?} are refused; http_config.response_headers \
+                     with Access-Control-Allow-Origin admits them"
                 ),
             ));
         }
@@ -93,7 +94,8 @@ impl Browsers {
             return Err(Failure::new(
                 StatusCode::FORBIDDEN,
                 format!(
-                    "Browsers may not ask for the host {host:?}; use an address, or name it in http_config.allowed_hosts"
+                    "Browsers may not ask for the host {host:?}; use an address, or name it in \
+                     http_config.allowed_hosts"
                 ),
             ));
         }

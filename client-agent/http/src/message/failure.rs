@@ -78,7 +78,8 @@ impl Failure {
         };
         let message = match (status.code(), status.message()) {
             (tonic::Code::Unimplemented, "") => {
-                "the server that got this request runs an earlier release and does not know it: upgrade all servers"
+                "the server that got this request runs an earlier release and does not know it: \
+                 upgrade all servers"
             }
             (_, message) => message,
         };

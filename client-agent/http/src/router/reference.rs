@@ -7,23 +7,37 @@ const HEAD: &str = "# HTTP API
 
 Made from the table of endpoints by `causeway reference http`; do not edit.
 
-A path that ends in `/` is followed by a name. Responses and their fields are those of Consul 1.8.7.
+A path that ends in `/` is followed by a name. Responses and their fields are those of Consul \
+                    1.8.7.
 
-* **Every request** accepts `pretty` (indented JSON) and a token (`X-Consul-Token`, `Authorization: Bearer`, `?token=`). `OPTIONS` lists the
+* **Every request** accepts `pretty` (indented JSON) and a token (`X-Consul-Token`, \
+                    `Authorization: Bearer`, `?token=`). `OPTIONS` lists the
   methods of a path in `Allow`.
-* **dc**: datacenter to ask. Default: the agent's own. For services, `any` selects the nearest one with healthy instances.
-* **Modes**, for paths that have them: by default the leader answers. `consistent`: the leader, after a majority has confirmed its leadership.
-  `stale`: any server; `max_stale` limits the staleness. `X-Consul-KnownLeader` and `X-Consul-LastContact` (ms) show how current a response is.
-  `discovery_max_stale` changes the default. `cached`: the agent's live copy, if there is one (`Age`, `X-Cache`).
-* **Waits** are blocking queries: with the `index` of the last response (`X-Consul-Index`), the next one comes after a change, or after `wait`
-  (`default_query_time`, at most `max_query_time`, and up to a sixteenth more). A query waits as long as the index of its result is not higher than
+* **dc**: datacenter to ask. Default: the agent's own. For services, `any` selects the nearest one \
+                    with healthy instances.
+* **Modes**, for paths that have them: by default the leader answers. `consistent`: the leader, \
+                    after a majority has confirmed its leadership.
+  `stale`: any server; `max_stale` limits the staleness. `X-Consul-KnownLeader` and \
+                    `X-Consul-LastContact` (ms) show how current a response is.
+  `discovery_max_stale` changes the default. `cached`: the agent's live copy, if there is one \
+                    (`Age`, `X-Cache`).
+* **Waits** are blocking queries: with the `index` of the last response (`X-Consul-Index`), the \
+                    next one comes after a change, or after `wait`
+  (`default_query_time`, at most `max_query_time`, and up to a sixteenth more). A query waits as \
+                    long as the index of its result is not higher than
   `index`; restoring a snapshot wakes it. `hash` waits for another `X-Consul-ContentHash`.
-* **filter** is an expression in Consul's language (`Service.Tags contains \"a\"`, `and`, `or`, `not`, `matches`, ...).
-* **ns** and **partition**, or their headers, are refused with 400 by the paths marked so: there is one namespace.
-* **Codes** of all paths: 200; 400 invalid request; 403 refused by the rights of the token or by the configuration
-  (`http_config.block_endpoints`, `allow_write_http_from`); 404 unknown path; 405 method not allowed; 413 body too large; 429 limit reached
-  (`limits`); 431 request header too large; 500 any other failure, with Consul's text. `X-Causeway-Reason` gives the reason in one word.
-* **Notice**: `X-Causeway-Notice` has a notice for operators, such as the parts of a write that have no effect, or a certificate of this agent
+* **filter** is an expression in Consul's language (`Service.Tags contains \"a\"`, `and`, `or`, \
+                    `not`, `matches`, ...).
+* **ns** and **partition**, or their headers, are refused with 400 by the paths marked so: there \
+                    is one namespace.
+* **Codes** of all paths: 200; 400 invalid request; 403 refused by the rights of the token or by \
+                    the configuration
+  (`http_config.block_endpoints`, `allow_write_http_from`); 404 unknown path; 405 method not \
+                    allowed; 413 body too large; 429 limit reached
+  (`limits`); 431 request header too large; 500 any other failure, with Consul's text. \
+                    `X-Causeway-Reason` gives the reason in one word.
+* **Notice**: `X-Causeway-Notice` has a notice for operators, such as the parts of a write that \
+                    have no effect, or a certificate of this agent
   that expires and was not renewed. Commands print it as a warning.
 ";
 
@@ -41,7 +55,8 @@ pub fn page() -> String {
                 format!("/v1/{segment}")
             };
             page.push_str(&format!(
-                "\n## `{title}`\n\n| methods | path | parameters | modes | waits | ns | codes | description |\n|---|---|---|---|---|---|---|---|\n"
+                "\n## `{title}`\n\n| methods | path | parameters | modes | waits | ns | codes | \
+                 description |\n|---|---|---|---|---|---|---|---|\n"
             ));
         }
         page.push_str(&line(row));

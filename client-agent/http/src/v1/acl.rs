@@ -263,7 +263,8 @@ async fn set(call: &Call<'_>, item: Item, create: bool) -> Result<Reply, Failure
     // The release of the servers that write is unknown here: they may be in another datacenter.
     if requested > 0 && templated(&written) == 0 {
         return Err(Failure::internal(format!(
-            "{} was written without its templated policies, which the release of the primary datacenter's servers does not know: upgrade them, and write it again",
+            "{} was written without its templated policies, which the release of the primary \
+             datacenter's servers does not know: upgrade them, and write it again",
             id_of(&written)
         )));
     }

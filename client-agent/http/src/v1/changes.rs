@@ -37,7 +37,8 @@ fn kind(name: &str) -> Result<i32, Failure> {
     let known = KINDS.iter().find(|(known, _)| *known == name);
     known.map(|(_, kind)| i32::from(*kind)).ok_or_else(|| {
         Failure::bad(format!(
-            "unknown kind {name:?}: health, registration, key, leader, acl, config and drain are known, separated by commas, and link alone"
+            "unknown kind {name:?}: health, registration, key, leader, acl, config and drain are \
+             known, separated by commas, and link alone"
         ))
     })
 }
@@ -263,7 +264,8 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
         journal::Authors::Hidden => Some(Authors::Hidden),
         journal::Authors::Unsupported if names_later_kind => {
             return Err(Failure::internal(
-                "the server runs release 0.2.0, which does not record the kinds acl, config and drain: upgrade it",
+                "the server runs release 0.2.0, which does not record the kinds acl, config and \
+                 drain: upgrade it",
             ));
         }
         journal::Authors::Unsupported => None,

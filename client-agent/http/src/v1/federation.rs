@@ -231,7 +231,9 @@ pub(crate) async fn remove(call: &Call<'_>) -> Result<Reply, Failure> {
     let datacenter = call.named("Missing the name of the datacenter")?.to_owned();
     if !call.params.has("force") && is_primary(call, &datacenter).await {
         return Err(Failure::bad(format!(
-            "{datacenter} is the primary: without it, no token, policy or config entry can be written. Promote another datacenter first (`causeway federation promote`), or add -force to cut it off at once"
+            "{datacenter} is the primary: without it, no token, policy or config entry can be \
+             written. Promote another datacenter first (`causeway federation promote`), or add \
+             -force to cut it off at once"
         )));
     }
     let everywhere = port.remove(datacenter).await?;
@@ -399,7 +401,8 @@ pub(crate) async fn peerings(call: &Call<'_>) -> Result<Reply, Failure> {
 
 pub(crate) async fn peering(call: &Call<'_>) -> Result<Reply, Failure> {
     if call.method != Method::GET {
-        let text = "use `causeway federation` to link and remove datacenters, not cluster peering; nothing was changed";
+        let text = "use `causeway federation` to link and remove datacenters, not cluster \
+                    peering; nothing was changed";
         return Err(Failure::internal(text));
     }
     let name = call.named("Missing peer name")?;

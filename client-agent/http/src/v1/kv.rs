@@ -183,7 +183,8 @@ fn portability_warning(key: &str) -> Option<String> {
         None => return None,
     };
     Some(format!(
-        "key contains {what}, which Consul 1.22 and later refuse; letters, digits and ,-_./ are accepted everywhere"
+        "key contains {what}, which Consul 1.22 and later refuse; letters, digits and ,-_./ are \
+         accepted everywhere"
     ))
 }
 

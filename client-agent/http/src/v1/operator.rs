@@ -60,7 +60,8 @@ pub(crate) async fn remove_peer(call: &Call<'_>) -> Result<Reply, Failure> {
     let has_address = call.params.has("address");
     if !has_id && !has_address {
         return Err(Failure::bad(
-            "Bad request: Must specify either ?id with the server's ID or ?address with IP:port of peer to remove",
+            "Bad request: Must specify either ?id with the server's ID or ?address with IP:port \
+             of peer to remove",
         ));
     }
     if has_id && has_address {

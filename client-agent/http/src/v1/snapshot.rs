@@ -212,7 +212,8 @@ async fn check_secrets(call: &Call<'_>, to: &str, mut state: &[u8]) -> Result<()
         };
         if is_secret {
             return Err(Failure::bad(format!(
-                "the snapshot has secrets of {}, and is not sent to {to}: restore it through an agent of {to}",
+                "the snapshot has secrets of {}, and is not sent to {to}: restore it through an \
+                 agent of {to}",
                 if origin.is_empty() { own } else { &origin }
             )));
         }

@@ -121,7 +121,8 @@ pub(super) async fn ask(call: &Call<'_>, name: &str, request: ReportRequest) -> 
             let summary =
                 format!("{name}, or a node on the way there, runs release 0.3.0 or earlier");
             Finding::new(Kind::Release, Severity::Unknown, name, summary).costs(
-                "Only its leader and its health checks are known. Replicas in or of such a release are not protected from a source that comes back empty",
+                "Only its leader and its health checks are known. Replicas in or of such a \
+                 release are not protected from a source that comes back empty",
                 "Upgrade the servers and gateways",
             )
         }
@@ -261,10 +262,13 @@ async fn of_all(call: &Call<'_>, request: ReportRequest) -> BTreeMap<String, Ans
                 "{name} has the primary {}, and {own} has {primary}",
                 report.primary
             );
-            report.findings.push(Finding::new(Kind::Primary, Severity::Note, name, summary).costs(
-                "They share neither tokens nor config entries",
-                "If they should, repair what `causeway federation primary` reports. If it reports nothing, correct \"primary_datacenter\"",
-            ));
+            report.findings.push(
+                Finding::new(Kind::Primary, Severity::Note, name, summary).costs(
+                    "They share neither tokens nor config entries",
+                    "If they should, repair what `causeway federation primary` reports. If it \
+                     reports nothing, correct \"primary_datacenter\"",
+                ),
+            );
         }
     }
     answers

@@ -67,7 +67,8 @@ impl Acls {
                 sleep_until(began + POLL_INTERVAL).await;
             } else if is_unknown {
                 tracing::warn!(
-                    "the token for DNS does not exist, so no copies of unreachable datacenters are served; set acl.tokens.dns or acl.tokens.default to a valid one"
+                    "the token for DNS does not exist, so no copies of unreachable datacenters \
+                     are served; set acl.tokens.dns or acl.tokens.default to a valid one"
                 );
             }
 

@@ -109,7 +109,9 @@ impl Inner {
                     }
                     if answer.filtered && !last.filtered {
                         tracing::warn!(
-                            "a server of an earlier release hides config entries from the token for DNS, and failover rules among them do not apply; upgrade the servers, or let that token read all services"
+                            "a server of an earlier release hides config entries from the token \
+                             for DNS, and failover rules among them do not apply; upgrade the \
+                             servers, or let that token read all services"
                         );
                     }
                     last = answer;
@@ -172,7 +174,8 @@ impl Inner {
                         is_logged = true;
                         tracing::warn!(
                             error = status.message(),
-                            "cannot read the failover rules from the servers; only those that were read before apply; retrying"
+                            "cannot read the failover rules from the servers; only those that \
+                             were read before apply; retrying"
                         );
                     }
                 }

@@ -99,7 +99,8 @@ impl Tunnel {
         Some(match rival {
             Some((at, other)) => {
                 let reason = format!(
-                    "its port at {at} leads to {other}; give the listener another address, or use SRV"
+                    "its port at {at} leads to {other}; give the listener another address, or use \
+                     SRV"
                 );
                 Addressing::Unavailable(reason.into())
             }
@@ -191,7 +192,8 @@ impl Inner {
             .allow_listeners(service)
         {
             format!(
-                "{} does not export {service} with \"connect\" and \"listeners = true\" to this node",
+                "{} does not export {service} with \"connect\" and \"listeners = true\" to this \
+                 node",
                 host.datacenter
             )
         } else if let Some((_, obstacle)) = obstacle {

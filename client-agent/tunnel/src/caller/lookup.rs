@@ -124,7 +124,9 @@ impl Tunnel {
         let plain = Host::new(&result.datacenter, Kind::Service, &result.service);
         match self.decide(&plain, &demand, deadline).await {
             Addressing::Virtual(_) => Addressing::Unavailable(
-                "the server that ran the query is of an earlier release, and does not report its conditions; upgrade it".into(),
+                "the server that ran the query is of an earlier release, and does not report its \
+                 conditions; upgrade it"
+                    .into(),
             ),
             other => other,
         }
@@ -214,7 +216,10 @@ impl Inner {
             self.listen(host, None);
         }
         self.cached_addressing(host, demand).unwrap_or_else(|| {
-            unavailable("this agent cannot read its ports; check the link, and that the agent's DNS token may read it")
+            unavailable(
+                "this agent cannot read its ports; check the link, and that the agent's DNS token \
+                 may read it",
+            )
         })
     }
 

@@ -133,7 +133,11 @@ impl Tunnel {
             is_current: live.up,
         };
         if demand.ports.is_empty() {
-            return Err("it has no healthy instance, or this agent's DNS token may not read the service and its node".into());
+            return Err(
+                "it has no healthy instance, or this agent's DNS token may not read the service \
+                 and its node"
+                    .into(),
+            );
         }
         Ok(self.decide_without_route(host, &demand, deadline).await)
     }

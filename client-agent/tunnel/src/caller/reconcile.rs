@@ -322,7 +322,8 @@ impl Reconciliation<'_> {
 
         for port in reserved {
             let text = format!(
-                "port {port} is left to a service that is registered on this machine and does not run"
+                "port {port} is left to a service that is registered on this machine and does not \
+                 run"
             );
             if remote.tcp.failed.insert(port, text).is_none() {
                 tracing::warn!(%host, port, "a service that is registered on this machine may start at this port; run `causeway reach enable`");

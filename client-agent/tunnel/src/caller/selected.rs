@@ -27,7 +27,8 @@ pub(super) enum SelectionError {
     #[error(transparent)]
     Rule(#[from] RuleError),
     #[error(
-        "this agent has not read the service-resolver entries yet; check its connection to its servers"
+        "this agent has not read the service-resolver entries yet; check its connection to its \
+         servers"
     )]
     RulesUnknown,
     #[error("its filter is invalid: {0}")]
@@ -35,7 +36,8 @@ pub(super) enum SelectionError {
     #[error(transparent)]
     Limit(#[from] LimitError),
     #[error(
-        "its datacenter runs release 0.2.0, which cannot limit connections to a tag, filter or subset; upgrade that datacenter"
+        "its datacenter runs release 0.2.0, which cannot limit connections to a tag, filter or \
+         subset; upgrade that datacenter"
     )]
     EarlierRelease,
 }

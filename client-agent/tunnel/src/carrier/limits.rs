@@ -65,11 +65,13 @@ impl FileBudget {
 #[derive(Debug, Clone, Copy, thiserror::Error)]
 pub(crate) enum OutOfFiles {
     #[error(
-        "the agent has reached its limit of {0} connections; raise its limit of open files (LimitNOFILE)"
+        "the agent has reached its limit of {0} connections; raise its limit of open files \
+         (LimitNOFILE)"
     )]
     Connections(usize),
     #[error(
-        "the agent has no open files left to listen for selections; raise its limit of open files (LimitNOFILE), or run `causeway reach enable`"
+        "the agent has no open files left to listen for selections; raise its limit of open files \
+         (LimitNOFILE), or run `causeway reach enable`"
     )]
     Listeners,
 }

@@ -27,8 +27,9 @@ impl Outcome {
         const LOST: &str = "no connection to the other datacenter";
         match last {
             Some(StreamError::NoGateway(reason)) => Self::NoGateway(format!(
-                "no gateway of this datacenter answers this agent: {reason}; let TCP through to gateway.lan_port there, and give this agent \
-                 a certificate of its datacenter (auto_encrypt.tls, or cert_file and key_file)"
+                "no gateway of this datacenter answers this agent: {reason}; let TCP through to \
+                 gateway.lan_port there, and give this agent a certificate of its datacenter \
+                 (auto_encrypt.tls, or cert_file and key_file)"
             )),
             Some(StreamError::NoPath(reason) | StreamError::Refused(reason)) => {
                 Self::Refused(Refusal::Other, reason)

@@ -189,7 +189,8 @@ impl Admission {
             if self.warnings.lock().try_acquire(Instant::now().into_std()) {
                 tracing::warn!(
                     node,
-                    "an agent of an earlier release connects to other datacenters without a token; upgrade it, then set \"gateway.connect_without_token\" to false"
+                    "an agent of an earlier release connects to other datacenters without a \
+                     token; upgrade it, then set \"gateway.connect_without_token\" to false"
                 );
             }
             return Ok(None);
@@ -214,7 +215,8 @@ impl Admission {
         match permit.verdict(VERDICT_TIMEOUT).await {
             Verdict::Allowed => Ok(Some(permit)),
             Verdict::Denied(reason) => Err(AdmissionError::Denied(format!(
-                "{reason}; connections need service:read for the agent's DNS token (acl.tokens.dns, else acl.tokens.default, else the anonymous token)"
+                "{reason}; connections need service:read for the agent's DNS token \
+                 (acl.tokens.dns, else acl.tokens.default, else the anonymous token)"
             ))),
             // A flow that was admitted once continues until there is an answer.
             Verdict::Pending | Verdict::Unanswered(_) if target.is_none() => Ok(Some(permit)),

@@ -11,7 +11,8 @@ use causeway_util::network::Network;
 pub enum CallerError {
     /// Its address is outside the configured networks.
     #[error(
-        "{0} may not connect to other datacenters: add its network to \"gateway.connect_from\" on the gateways"
+        "{0} may not connect to other datacenters: add its network to \"gateway.connect_from\" on \
+         the gateways"
     )]
     Network(IpAddr),
     /// It gave the name of another node.

@@ -38,17 +38,20 @@ pub(super) enum DestinationError {
     OwnPort,
     /// The instance would be a way around the exports of another service.
     #[error(
-        "another service of that agent has this port, and is not exported to the caller; export both, or register both with one token"
+        "another service of that agent has this port, and is not exported to the caller; export \
+         both, or register both with one token"
     )]
     OtherService,
     /// IPv6 has no other loopback address to give the caller.
     #[error(
-        "a service at ::1 would take the caller for a local one; register it at 127.0.0.1, or add ::1/128 to \"networks\" in the block of \"exports\""
+        "a service at ::1 would take the caller for a local one; register it at 127.0.0.1, or add \
+         ::1/128 to \"networks\" in the block of \"exports\""
     )]
     Ipv6Loopback,
     /// Only the catalog says that the service is there.
     #[error(
-        "the address does not belong to an agent that has the service; to allow it, add it to \"networks\" in the block of \"exports\""
+        "the address does not belong to an agent that has the service; to allow it, add it to \
+         \"networks\" in the block of \"exports\""
     )]
     Unconfirmed,
 }

@@ -77,8 +77,9 @@ pub fn require_complete(channel: Channel) -> Channel {
         async move {
             let response = channel.call(request).await?;
             if response.headers().contains_key(FILTERED) {
-                let text = "the token for copying may not read all of what is copied, or there is none; nothing is copied: give the \
-                            token a policy that may (acl.tokens.replication; for keys kv_replication.token)";
+                let text = "the token for copying may not read all of what is copied, or there is \
+                            none; nothing is copied: give the token a policy that may \
+                            (acl.tokens.replication; for keys kv_replication.token)";
                 return Ok(Reason::Denied.status(text).into_http());
             }
             Ok(response)

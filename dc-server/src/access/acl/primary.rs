@@ -22,7 +22,8 @@ pub enum MoveError {
     Nowhere,
     /// The old primary could not replicate from the new one.
     #[error(
-        "{own} would have to copy from {to}: set acl.tokens.replication on its servers first (a reload takes it up)"
+        "{own} would have to copy from {to}: set acl.tokens.replication on its servers first (a \
+         reload takes it up)"
     )]
     NoToken {
         /// The target datacenter.
@@ -32,7 +33,8 @@ pub enum MoveError {
     },
     /// The target does not replicate.
     #[error(
-        "{to} copies no tokens from {own}: switch on acl.enabled with acl.tokens.replication there, and look at GET /v1/acl/replication?dc={to}"
+        "{to} copies no tokens from {own}: switch on acl.enabled with acl.tokens.replication \
+         there, and look at GET /v1/acl/replication?dc={to}"
     )]
     NoCopy {
         /// The target datacenter.
@@ -42,7 +44,8 @@ pub enum MoveError {
     },
     /// The target's replica is not complete.
     #[error(
-        "{to} is {lag_ms} ms behind ({reason}): nothing is moved that would be lost; look at GET /v1/acl/replication?dc={to}"
+        "{to} is {lag_ms} ms behind ({reason}): nothing is moved that would be lost; look at GET \
+         /v1/acl/replication?dc={to}"
     )]
     Behind {
         /// The target datacenter.

@@ -204,7 +204,8 @@ fn prepare_method(state: &State, mut method: AuthMethod) -> Result<AuthMethod, W
     }
     if !is_name(&method.name, 128) {
         return refuse(
-            "Invalid Auth Method: invalid Name. Only alphanumeric characters, '-' and '_' are allowed",
+            "Invalid Auth Method: invalid Name. Only alphanumeric characters, '-' and '_' are \
+             allowed",
         );
     }
 
@@ -335,7 +336,8 @@ fn prepare_token(
     let before = |id: &str| state.acl_token(id);
     if !token.accessor_id.is_empty() && !is_uuid(&token.accessor_id) {
         return refuse(
-            "Failed acl token lookup by accessor: failed acl token lookup: index error: UUID must be 36 characters",
+            "Failed acl token lookup by accessor: failed acl token lookup: index error: UUID must \
+             be 36 characters",
         );
     }
 
@@ -500,7 +502,8 @@ fn links(state: &State, kind: Kind, links: &mut Vec<Link>) -> Result<(), WriteEr
             link.id = crate::store::acl_reference(&found).id;
         } else if link.id.len() != 36 {
             return refuse(format!(
-                "Error looking up {what} for id {:?}: failed acl {what} lookup: index error: UUID must be 36 characters",
+                "Error looking up {what} for id {:?}: failed acl {what} lookup: index error: UUID \
+                 must be 36 characters",
                 link.id
             ));
         }
@@ -524,7 +527,8 @@ fn identities(
         }
         if !is_plain_name(&identity.service_name, 256) {
             return refuse(format!(
-                "Service identity {:?} has an invalid name. Only alphanumeric characters, '-' and '_' are allowed",
+                "Service identity {:?} has an invalid name. Only alphanumeric characters, '-' and \
+                 '_' are allowed",
                 identity.service_name
             ));
         }
@@ -547,7 +551,8 @@ fn identities(
         }
         if !is_plain_name(&identity.node_name, 256) {
             return refuse(format!(
-                "Node identity has an invalid name. Only lowercase alphanumeric characters, '-' and '_' are allowed on this {owner_kind}"
+                "Node identity has an invalid name. Only lowercase alphanumeric characters, '-' \
+                 and '_' are allowed on this {owner_kind}"
             ));
         }
         identity.datacenter = identity.datacenter.to_lowercase();
@@ -852,7 +857,8 @@ mod tests {
                     ..t()
                 },
                 true,
-                "Invalid Token: UUIDs with the prefix \"00000000-0000-0000-0000-0000000000\" are reserved",
+                "Invalid Token: UUIDs with the prefix \"00000000-0000-0000-0000-0000000000\" are \
+                 reserved",
             ),
             (
                 Token {
@@ -971,7 +977,8 @@ mod tests {
             (
                 policy("", "bad name", ""),
                 true,
-                "Invalid Policy: invalid Name. Only alphanumeric characters, '-' and '_' are allowed",
+                "Invalid Policy: invalid Name. Only alphanumeric characters, '-' and '_' are \
+                 allowed",
             ),
             (
                 policy("11111111-1111-1111-1111-111111111112", "z", ""),
@@ -1007,7 +1014,8 @@ mod tests {
                     ..Role::default()
                 }),
                 true,
-                "Service identity \"WEB!\" has an invalid name. Only alphanumeric characters, '-' and '_' are allowed",
+                "Service identity \"WEB!\" has an invalid name. Only alphanumeric characters, '-' \
+                 and '_' are allowed",
             ),
             (
                 AclItem::Role(Role {

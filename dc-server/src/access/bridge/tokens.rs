@@ -81,7 +81,10 @@ impl Tokens {
             Ok(caller) => {
                 let mut cache = self.cache();
                 if cache.len() >= MAX_CACHED_RESULTS
-                    && let Some(oldest) = cache.iter().min_by_key(|(_, (at, _))| *at).map(|(key, _)| key.clone())
+                    && let Some(oldest) = cache
+                        .iter()
+                        .min_by_key(|(_, (at, _))| *at)
+                        .map(|(key, _)| key.clone())
                 {
                     cache.remove(&oldest);
                 }
@@ -95,11 +98,14 @@ impl Tokens {
             Err(status) => match cached.filter(|_| self.settings.down == DownPolicy::Extend) {
                 Some((_, caller)) => {
                     // Not every call waits for the timeout.
-                    self.cache().entry(key).and_modify(|(at, _)| *at = Instant::now());
+                    self.cache()
+                        .entry(key)
+                        .and_modify(|(at, _)| *at = Instant::now());
                     Ok(caller)
                 }
                 None => Err(Reason::Unreachable.status(format!(
-                    "the gateway of {}, which runs Consul, cannot look up the token in {}: {}; check its primary_datacenter and its link",
+                    "the gateway of {}, which runs Consul, cannot look up the token in {}: {}; \
+                     check its primary_datacenter and its link",
                     self.settings.datacenter,
                     key.0,
                     status.message()

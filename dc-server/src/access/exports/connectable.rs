@@ -73,7 +73,8 @@ pub(super) fn check_write(
     };
     match is_refused {
         true => Err(not_exported(
-            "changing a service that has \"connect\", or its node, which takes a block of \"exports\" with \"write\",",
+            "changing a service that has \"connect\", or its node, which takes a block of \
+             \"exports\" with \"write\",",
         )),
         false => Ok(()),
     }

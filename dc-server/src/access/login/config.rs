@@ -56,7 +56,8 @@ pub enum ConfigError {
     #[error("error decoding config: 1 error(s) decoding:\n\n* cannot parse '{0}' as {1}")]
     Mistyped(&'static str, &'static str),
     #[error(
-        "exactly one of 'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL' must be set for type \"jwt\""
+        "exactly one of 'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL' must be set for \
+         type \"jwt\""
     )]
     Source,
     #[error("Config.{0} is required")]
@@ -86,7 +87,8 @@ pub enum UrlError {
     #[error("{0:?} is no URL: use https://HOST/PATH")]
     Unreadable(String),
     #[error(
-        "{0:?} must begin with https://: an attacker on the path could replace the keys (http:// is accepted for localhost only)"
+        "{0:?} must begin with https://: an attacker on the path could replace the keys (http:// \
+         is accepted for localhost only)"
     )]
     Plain(String),
 }

@@ -42,7 +42,8 @@ impl Service for SigningService {
     async fn sign(&self, request: Request<SignRequest>) -> Result<Response<SignReply>, Status> {
         let request = request.into_inner();
         if !(self.proven)(&request.csr, &request.proof) {
-            let text = "an agent gets a certificate for the gossip key of this datacenter: set \"encrypt\" to it";
+            let text = "an agent gets a certificate for the gossip key of this datacenter: set \
+                        \"encrypt\" to it";
             return Err(Reason::Denied.status(text));
         }
 

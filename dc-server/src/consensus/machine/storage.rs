@@ -260,7 +260,8 @@ impl RaftStateMachine<Types> for Machine {
                         // must stop.
                         let (command, stamp) = command.decode().map_err(|e| {
                             io::Error::other(format!(
-                                "entry {} is of a newer version of Causeway ({e}); upgrade this server",
+                                "entry {} is of a newer version of Causeway ({e}); upgrade this \
+                                 server",
                                 id.index
                             ))
                         })?;

@@ -170,7 +170,8 @@ impl History {
         self.note(format_args!("server {at} read {key} ({how}): {index}"));
         if index < known {
             self.violate(format!(
-                "a {how} read of {key} at server {at} gave index {index}, and {known} was answered before it began"
+                "a {how} read of {key} at server {at} gave index {index}, and {known} was \
+                 answered before it began"
             ));
         }
         self.learn(key, index);
@@ -228,7 +229,8 @@ impl History {
         let (_, newest) = *events.acknowledged.get(before.checked_sub(1)?)?;
         (self.ages && has < newest).then(|| {
             format!(
-                "says that it knows all up to {age:?} ago and has index {has}; {newest} was acknowledged before that"
+                "says that it knows all up to {age:?} ago and has index {has}; {newest} was \
+                 acknowledged before that"
             )
         })
     }

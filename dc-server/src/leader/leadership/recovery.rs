@@ -76,7 +76,9 @@ impl Leader {
         while self.startup.is_pending() {
             if self.has_other_servers() {
                 tracing::warn!(
-                    "the snapshot in the data directory is not restored, because other servers have started this datacenter already; to replace their data, run `causeway snapshot restore` without -data-dir"
+                    "the snapshot in the data directory is not restored, because other servers \
+                     have started this datacenter already; to replace their data, run `causeway \
+                     snapshot restore` without -data-dir"
                 );
                 self.consensus.set_awaits_restore(false);
                 self.startup.discard().await;

@@ -40,7 +40,8 @@ impl Duty<'_> {
                 // Consul is meant to stop now, and `watch_until_gone` reports one that refuses.
                 Err(_) if !state.is_moving() => Vec::new(),
                 Err(status) => vec![format!(
-                    "The copies of Consul's ACLs may be out of date, because they cannot be compared ({}); restore the access to Consul, and repeat `causeway move start`",
+                    "The copies of Consul's ACLs may be out of date, because they cannot be \
+                     compared ({}); restore the access to Consul, and repeat `causeway move start`",
                     status.message()
                 )],
             };

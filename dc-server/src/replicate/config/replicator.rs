@@ -107,10 +107,16 @@ async fn copy_once<F: Future>(
         ListRequest::default(),
         client!(ConfigClient::list),
     );
-    let reply = read.await.map_err(|status| match Reason::from_status(&status) {
-        Reason::Denied => Reason::Denied.status(format!("{}. If {primary} has `exports`, it needs a block with methods = [\"config\"] for this datacenter", status.message())),
-        _ => status,
-    })?;
+    let reply = read
+        .await
+        .map_err(|status| match Reason::from_status(&status) {
+            Reason::Denied => Reason::Denied.status(format!(
+                "{}. If {primary} has `exports`, it needs a block with methods = [\"config\"] for \
+                 this datacenter",
+                status.message()
+            )),
+            _ => status,
+        })?;
 
     let theirs = &reply.get_ref().entries;
     let ours = || follower.store().state().configs("", "").0;
@@ -148,7 +154,8 @@ fn announce(primary: &str, ours: &[Arc<Entry>], theirs: &[Entry], first: bool) {
         tracing::warn!(
             primary,
             entries = names.join(" "),
-            "config entries of this datacenter are unknown to the primary and stay in effect; write them there, or delete them"
+            "config entries of this datacenter are unknown to the primary and stay in effect; \
+             write them there, or delete them"
         );
     }
 }

@@ -40,8 +40,9 @@ const LOOP_SEARCH_INTERVAL: Duration = Duration::from_secs(5);
 /// Upper bound on the datacenters asked in one search.
 const MAX_SEARCHED_DATACENTERS: usize = 32;
 /// Advice for a replication without a token.
-const TOKEN_HINT: &str = "acl.tokens.replication is sent to the primary datacenter only: where the source has access control, set \
-                          kv_replication.token to a token of it with key_prefix read and operator read";
+const TOKEN_HINT: &str = "acl.tokens.replication is sent to the primary datacenter only: where \
+                          the source has access control, set kv_replication.token to a token of \
+                          it with key_prefix read and operator read";
 
 #[derive(Debug, Clone, Default)]
 struct Report {
@@ -245,7 +246,11 @@ impl Replicator {
                 *searched.lock() = found.is_none().then(Instant::now);
                 if let Some(path) = found {
                     return Err(Reason::Refused.status(format!(
-                        "replication loop for {} ({}): nothing is copied; remove one of the blocks from kv_replication", prefix.target, path.join(" <- "))));
+                        "replication loop for {} ({}): nothing is copied; remove one of the \
+                         blocks from kv_replication",
+                        prefix.target,
+                        path.join(" <- ")
+                    )));
                 }
             }
             let result = self.replicate_once(follower, prefix, after, propose).await;

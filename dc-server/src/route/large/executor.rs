@@ -109,7 +109,8 @@ impl Inner {
             if queue.waiting > 0 && expected > left {
                 metrics::counter!("causeway_route_large_refused_total").increment(1);
                 return Err(Reason::Overloaded.status(format!(
-                    "{} large reads are queued at this server, which would answer in {:.0} s: retry later, or request less",
+                    "{} large reads are queued at this server, which would answer in {:.0} s: \
+                     retry later, or request less",
                     queue.waiting,
                     expected.as_secs_f64().ceil()
                 )));

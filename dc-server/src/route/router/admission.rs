@@ -80,7 +80,8 @@ impl Router {
             && !self.store.state().has_data_of_consul()
         {
             return Err(Reason::Unreachable.status(format!(
-                "the servers of {} have no data yet; run `causeway move start` there, or restart them without await_move",
+                "the servers of {} have no data yet; run `causeway move start` there, or restart \
+                 them without await_move",
                 self.datacenter
             )));
         }

@@ -38,7 +38,8 @@ impl Router {
             Ok(Ok(response)) => Ok(classify(call, response, false)),
             Ok(Err(error)) if call.method.kind != Kind::Write || !error.sent => Ok(Attempt::Retry),
             Ok(Err(error)) => Ok(Attempt::InDoubt(Reason::OutcomeUnknown.status(format!(
-                "the connection to the leader failed while the write was under way ({error}); it may or may not have happened"
+                "the connection to the leader failed while the write was under way ({error}); it \
+                 may or may not have happened"
             )))),
             Err(_) => Err(timed_out()),
         }

@@ -168,7 +168,9 @@ pub(crate) fn plan(live: &State, saved: &Saved, with: &Circumstances) -> Result<
             ""
         };
         return Err(Refusal::Restore(format!(
-            "it was saved in {other}{}, and would replace the data that other datacenters replicate from {own}. Find the right snapshot with `causeway snapshot inspect`, or add -force",
+            "it was saved in {other}{}, and would replace the data that other datacenters \
+             replicate from {own}. Find the right snapshot with `causeway snapshot inspect`, or \
+             add -force",
             saved.datacenter
         )));
     }
@@ -284,7 +286,10 @@ pub(crate) fn plan(live: &State, saved: &Saved, with: &Circumstances) -> Result<
     let has_replicas =
         live.source_of(Progress::CONFIG_ENTRIES).is_some() || live.acl_token(ANONYMOUS).is_some();
     if of_entries != own && !has_replicas {
-        summary.skipped_items.push(format!("all that {of_entries} no longer has; `causeway changes` lists them once replication has removed them"));
+        summary.skipped_items.push(format!(
+            "all that {of_entries} no longer has; `causeway changes` lists them once replication \
+             has removed them"
+        ));
     }
     Ok(Plan {
         summary,

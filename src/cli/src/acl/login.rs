@@ -31,7 +31,8 @@ const LOCALITY: Flag = flag(
 const NAME_FORMAT: Flag = flag(
     "token-name-format",
     "template",
-    "Names of its tokens: ${auth_method_type}, ${auth_method_name} and ${value.x} are replaced. Default: none.",
+    "Names of its tokens: ${auth_method_type}, ${auth_method_name} and ${value.x} are replaced. \
+     Default: none.",
 );
 const CONFIG: Flag = flag(
     "config",
@@ -554,13 +555,15 @@ mod tests {
         });
         assert_eq!(
             document::<AuthMethod>(&method).unwrap().format(false, true),
-            "Name:          cm\nType:          jwt\nDisplayName:   D\nDescription:   d\nMaxTokenTTL:   5m0s\nTokenLocality: local\n\
-             Create Index:  1\nModify Index:  2\nConfig:\n{\n  \"ClaimMappings\": {\n    \"name\": \"name\"\n  }\n}\n"
+            "Name:          cm\nType:          jwt\nDisplayName:   D\nDescription:   \
+             d\nMaxTokenTTL:   5m0s\nTokenLocality: local\nCreate Index:  1\nModify Index:  \
+             2\nConfig:\n{\n  \"ClaimMappings\": {\n    \"name\": \"name\"\n  }\n}\n"
         );
         let listed = json!({ "Name": "cm", "Type": "jwt", "CreateIndex": 1, "ModifyIndex": 2 });
         assert_eq!(
             document::<AuthMethod>(&listed).unwrap().format(true, true),
-            "cm:\n   Type:         jwt\n   Description:  \n   Create Index: 1\n   Modify Index: 2\n"
+            "cm:\n   Type:         jwt\n   Description:  \n   Create Index: 1\n   Modify Index: \
+             2\n"
         );
         let rule = json!({ "ID": "x", "AuthMethod": "cm", "BindType": "service", "BindName": "b", "Selector": "" });
         assert_eq!(

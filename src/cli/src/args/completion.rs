@@ -156,7 +156,9 @@ impl Program {
         let Self { name, path } = self;
         let function = name.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
         format!(
-            "{MARK}\nfunction __complete_{function}\n    set -lx COMP_LINE (string join ' ' (commandline -co))\n    set -lx COMP_LINE \"$COMP_LINE \"(commandline -ct)\n    {path}\nend\ncomplete -f -c {name} -a \"(__complete_{function})\"\n"
+            "{MARK}\nfunction __complete_{function}\n    set -lx COMP_LINE (string join ' ' \
+             (commandline -co))\n    set -lx COMP_LINE \"$COMP_LINE \"(commandline -ct)\n    \
+             {path}\nend\ncomplete -f -c {name} -a \"(__complete_{function})\"\n"
         )
     }
 

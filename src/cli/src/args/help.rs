@@ -84,9 +84,9 @@ pub fn overview(commands: &[&Command]) -> String {
         }
     }
     format!(
-        "Usage: causeway [-version] [-help] <command> [<args>]\n\nAvailable commands are:\n{}\nMore commands:\n{}\n\n\
-         `causeway help <command>` describes a command or lists its subcommands.\n\
-         `causeway -autocomplete-install` sets up completion in your shell.\n",
+        "Usage: causeway [-version] [-help] <command> [<args>]\n\nAvailable commands \
+         are:\n{}\nMore commands:\n{}\n\n`causeway help <command>` describes a command or lists \
+         its subcommands.\n`causeway -autocomplete-install` sets up completion in your shell.\n",
         list(MAIN_COMMANDS.into_iter()),
         lines.join("\n")
     )

@@ -55,7 +55,8 @@ const DEPENDENT: &[(&str, &str, &[&str])] = &[
 pub enum UnusedFlag {
     /// `-datacenter` names another datacenter than the command would act on.
     #[error(
-        "`causeway {command}` does not support -datacenter {name}: it concerns the agent that it asks. Remove the flag, and select an agent of {name} with -http-addr"
+        "`causeway {command}` does not support -datacenter {name}: it concerns the agent that it \
+         asks. Remove the flag, and select an agent of {name} with -http-addr"
     )]
     Datacenter {
         /// The command.
@@ -65,7 +66,8 @@ pub enum UnusedFlag {
     },
     /// `-stale` for a command that reads from no server.
     #[error(
-        "`causeway {0}` does not support -stale: the agent answers it, not a server. Remove the flag"
+        "`causeway {0}` does not support -stale: the agent answers it, not a server. Remove the \
+         flag"
     )]
     Stale(&'static str),
     /// A flag without the switch that uses it.
@@ -73,7 +75,8 @@ pub enum UnusedFlag {
     Alone(&'static str, String),
     /// `-segment` names a network segment.
     #[error(
-        "-segment is not supported: network segments are a feature of Consul Enterprise. Remove the flag"
+        "-segment is not supported: network segments are a feature of Consul Enterprise. Remove \
+         the flag"
     )]
     Segment,
 }

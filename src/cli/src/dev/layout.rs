@@ -292,7 +292,8 @@ impl Node {
     pub fn check_ports(&self) -> Result<(), String> {
         let busy = |kind: &str, port: u16, e: std::io::Error| {
             format!(
-                "port {port} ({kind}), which {} needs, cannot be had: {e}; stop the process that uses it, or choose others with -port-base, -http-port and -dns-port",
+                "port {port} ({kind}), which {} needs, cannot be had: {e}; stop the process that \
+                 uses it, or choose others with -port-base, -http-port and -dns-port",
                 self.name
             )
         };

@@ -22,44 +22,55 @@ pub static CREATE: Command = Command {
     operands: "NAME=ADDRESS[,ADDRESS...]...",
     rest: Rest::Flags,
     about: "Create keys, certificates, tokens and configuration for a new federation",
-    more: "NAME is a datacenter, ADDRESS one of its servers and gateways, with :PORT if its gateway does not use 443. One datacenter needs an\n\
-           address that the others reach: a public one, or one with port forwarding. The others may name private addresses; they connect\n\
-           outwards. Copy the directory NAME to its machines and run `causeway agent -config-dir NAME` there. `. NAME/env` sets the address,\n\
-           certificate and token for the command line. NAME/agent is for machines without a server. The first datacenter is the primary:\n\
-           its token (NAME/token) has all permissions everywhere; the other tokens have them in their own datacenter only. Its gateways have the\n\
-           CA key, with which they renew certificates and admit datacenters. Above 20 datacenters, all others dial only two hubs: the first two\n\
-           that have -public, a host name or a public address, or else the first two of the list.",
+    more: "NAME is a datacenter, ADDRESS one of its servers and gateways, with :PORT if its \
+           gateway does not use 443. One datacenter needs an\naddress that the others reach: a \
+           public one, or one with port forwarding. The others may name private addresses; they \
+           connect\noutwards. Copy the directory NAME to its machines and run `causeway agent \
+           -config-dir NAME` there. `. NAME/env` sets the address,\ncertificate and token for the \
+           command line. NAME/agent is for machines without a server. The first datacenter is the \
+           primary:\nits token (NAME/token) has all permissions everywhere; the other tokens have \
+           them in their own datacenter only. Its gateways have the\nCA key, with which they \
+           renew certificates and admit datacenters. Above 20 datacenters, all others dial only \
+           two hubs: the first two\nthat have -public, a host name or a public address, or else \
+           the first two of the list.",
     flags: &[
         flag(
             "dir",
             "path",
-            "Parent directory of the generated directories on the machines, for the systemd unit and `env`. Default: /etc/causeway for the unit; `env` finds its own directory.",
+            "Parent directory of the generated directories on the machines, for the systemd unit \
+             and `env`. Default: /etc/causeway for the unit; `env` finds its own directory.",
         ),
         flag(
             "public",
             "name=address",
-            "Address at which the other datacenters reach all gateways of a datacenter: a load balancer, port forwarding, or wss://host/path at a reverse proxy. Commas separate several; repeatable.",
+            "Address at which the other datacenters reach all gateways of a datacenter: a load \
+             balancer, port forwarding, or wss://host/path at a reverse proxy. Commas separate \
+             several; repeatable.",
         ),
         flag(
             "dial-out",
             "",
-            "Datacenters that have only private addresses and no -public accept no connections, and nobody dials them.",
+            "Datacenters that have only private addresses and no -public accept no connections, \
+             and nobody dials them.",
         ),
         flag(
             "standby",
             "name",
-            "Give this datacenter the CA key and the secrets of tokens, too, so that it can replace the first one; repeatable. It can then make certificates for all datacenters.",
+            "Give this datacenter the CA key and the secrets of tokens, too, so that it can \
+             replace the first one; repeatable. It can then make certificates for all datacenters.",
         ),
         flag(
             "ca",
             "path",
-            "PEM file with your company's intermediate CA, in place of a new CA. It must issue for this federation alone. The CAs above it are not trusted.",
+            "PEM file with your company's intermediate CA, in place of a new CA. It must issue \
+             for this federation alone. The CAs above it are not trusted.",
         ),
         flag("ca-key", "path", "PEM file with the private key of -ca."),
         flag(
             "offline-ca",
             "",
-            "Give no gateway the CA key. Certificates then expire after a year unless you replace them.",
+            "Give no gateway the CA key. Certificates then expire after a year unless you replace \
+             them.",
         ),
     ],
     http: false,
@@ -93,13 +104,15 @@ fn describe_hubs(datacenters: &[Datacenter]) -> Option<String> {
     let hubs = hubs(datacenters)?;
     let names = Vec::from_iter(hubs.iter().map(|hub| hub.name.as_str()));
     let mut text = format!(
-        "==> All other datacenters dial {}. To choose other hubs, list them first and give each a -public address\n",
+        "==> All other datacenters dial {}. To choose other hubs, list them first and give each a \
+         -public address\n",
         names.join(" and ")
     );
     let primary = datacenters.first()?.name.as_str();
     if !names.contains(&primary) {
         text.push_str(&format!(
-            "==> Warning: {primary} is the primary because it is listed first, but it is no hub. All datacenters replicate from it, so list a hub first\n"
+            "==> Warning: {primary} is the primary because it is listed first, but it is no hub. \
+             All datacenters replicate from it, so list a hub first\n"
         ));
     }
     Some(text)
@@ -120,14 +133,23 @@ fn describe_single_points(datacenters: &[Datacenter]) -> String {
         &names(Datacenter::has_public_address)[..],
         datacenters.len(),
     ) {
-        points.push(format!("only {hub} has a public address. Without it, datacenters that cannot dial each other's private addresses are cut off. Give a second one an address with -public"));
+        points.push(format!(
+            "only {hub} has a public address. Without it, datacenters that cannot dial each \
+             other's private addresses are cut off. Give a second one an address with -public"
+        ));
     }
     if let ([holder], 2..) = (&names(|dc| dc.authority)[..], datacenters.len()) {
-        points.push(format!("only {holder} has the CA key. Without it, no certificate is renewed. Name a second datacenter with -standby"));
+        points.push(format!(
+            "only {holder} has the CA key. Without it, no certificate is renewed. Name a second \
+             datacenter with -standby"
+        ));
     }
     let small = names(|dc| dc.machines.len() < 3).join(", ");
     if !small.is_empty() {
-        points.push(format!("every server of {small}. A datacenter needs three servers to survive the loss of one, so list three addresses"));
+        points.push(format!(
+            "every server of {small}. A datacenter needs three servers to survive the loss of \
+             one, so list three addresses"
+        ));
     }
     let lines = points
         .iter()
@@ -159,7 +181,11 @@ fn federate(datacenters: &mut [Datacenter], offline: bool) {
 /// Makes the datacenters without a public address dial out only.
 fn stop_private_listeners(datacenters: &mut [Datacenter]) -> Result<(), String> {
     if !datacenters.iter().any(Datacenter::has_public_address) {
-        return Err("-dial-out leaves no datacenter to dial, because all have private addresses: add -public for one that the others reach".to_owned());
+        return Err(
+            "-dial-out leaves no datacenter to dial, because all have private addresses: add \
+             -public for one that the others reach"
+                .to_owned(),
+        );
     }
     for datacenter in datacenters.iter_mut().filter(|dc| !dc.has_public_address()) {
         datacenter.listen = None;
@@ -175,7 +201,11 @@ fn add_standbys(
 ) -> Result<(), String> {
     for name in names {
         if offline {
-            return Err("-standby gives a datacenter the CA key, and -offline-ca gives it to none: choose one".to_owned());
+            return Err(
+                "-standby gives a datacenter the CA key, and -offline-ca gives it to none: choose \
+                 one"
+                .to_owned(),
+            );
         }
         let mut others = datacenters.iter_mut().skip(1);
         let standby = others.find(|datacenter| datacenter.name.eq_ignore_ascii_case(name));
@@ -278,7 +308,8 @@ pub(crate) fn created(input: &Input) -> Result<String, FederationError> {
             (Some(datacenter), [_, ..]) => datacenter.public = all,
             _ => {
                 return Err(usage(format!(
-                    "-public {text:?}: write dc1=198.51.100.1 or dc1=wss://host/path, with the name of a datacenter"
+                    "-public {text:?}: write dc1=198.51.100.1 or dc1=wss://host/path, with the \
+                     name of a datacenter"
                 )));
             }
         }
@@ -386,7 +417,8 @@ pub(crate) fn created(input: &Input) -> Result<String, FederationError> {
             format!(" as {dir}{name}")
         };
         text.push_str(&format!(
-            "==> {name}: copy the directory {name} to {hosts}{to}, and run there: causeway agent -config-dir {dir}{name}\n"
+            "==> {name}: copy the directory {name} to {hosts}{to}, and run there: causeway agent \
+             -config-dir {dir}{name}\n"
         ));
     }
 
@@ -396,18 +428,22 @@ pub(crate) fn created(input: &Input) -> Result<String, FederationError> {
     let holders = Vec::from_iter(holders.map(|datacenter| datacenter.name.as_str())).join(" and ");
     text.push_str(&if offline {
         format!(
-            "==> No gateway has the CA key: certificates expire after a year, and nothing renews them. Agents warn from 60 days before.\n\
-             ==> {CA_KEY} makes certificates that all datacenters accept: keep it safe\n"
+            "==> No gateway has the CA key: certificates expire after a year, and nothing renews \
+             them. Agents warn from 60 days before.\n==> {CA_KEY} makes certificates that all \
+             datacenters accept: keep it safe\n"
         )
     } else {
         format!(
-            "==> The gateways of {holders} have the CA key: they renew all certificates, and admit datacenters (causeway federation token create)\n\
-             ==> {CA_KEY} makes certificates that all datacenters accept: store a copy securely, and remove it from this machine\n"
+            "==> The gateways of {holders} have the CA key: they renew all certificates, and \
+             admit datacenters (causeway federation token create)\n==> {CA_KEY} makes \
+             certificates that all datacenters accept: store a copy securely, and remove it from \
+             this machine\n"
         )
     });
     if datacenters.len() > 1 {
         text.push_str(&format!(
-            "==> Keep {CA_KEY} and a copy of {first}/token outside all datacenters: you need them if {first} is lost\n"
+            "==> Keep {CA_KEY} and a copy of {first}/token outside all datacenters: you need them \
+             if {first} is lost\n"
         ));
     }
     Ok(text + &describe_single_points(&datacenters))
@@ -624,7 +660,10 @@ mod tests {
         );
         let unit = placed.unit().unwrap();
         assert!(
-            unit.contains("ExecStart=causeway agent -config-dir=/etc/causeway/dc1 -hcl=skip_leave_on_interrupt=true\n"),
+            unit.contains(
+                "ExecStart=causeway agent -config-dir=/etc/causeway/dc1 \
+                 -hcl=skip_leave_on_interrupt=true\n"
+            ),
             "{unit}"
         );
         assert_eq!(

@@ -279,8 +279,8 @@ impl Datacenter {
             // working directory.
             let [own, _] = self.pair("cli");
             locate = format!(
-                "causeway_dir=$(CDPATH= cd -- \"$(dirname -- \"${{BASH_SOURCE:-$0}}\")\" && pwd)\n\
-                 [ -f \"$causeway_dir/{own}\" ] || causeway_dir=\"$PWD/{place}\"\n"
+                "causeway_dir=$(CDPATH= cd -- \"$(dirname -- \"${{BASH_SOURCE:-$0}}\")\" && \
+                 pwd)\n[ -f \"$causeway_dir/{own}\" ] || causeway_dir=\"$PWD/{place}\"\n"
             );
             place = "$causeway_dir".to_owned();
         }
@@ -296,8 +296,8 @@ impl Datacenter {
             String::new()
         };
         format!(
-            "{locate}export CONSUL_HTTP_ADDR='https://{at}' CONSUL_TLS_SERVER_NAME='server.{}.{}' CONSUL_CACERT={ca}\n\
-             export CONSUL_CLIENT_CERT={cert} CONSUL_CLIENT_KEY={key}\n{token}",
+            "{locate}export CONSUL_HTTP_ADDR='https://{at}' CONSUL_TLS_SERVER_NAME='server.{}.{}' \
+             CONSUL_CACERT={ca}\nexport CONSUL_CLIENT_CERT={cert} CONSUL_CLIENT_KEY={key}\n{token}",
             self.name, self.domain
         )
     }
@@ -362,9 +362,9 @@ fn data_link_commands(config_dir: &str, name: &str) -> String {
     let link = format!("{config_dir}/data");
     let target = format!("$STATE_DIRECTORY/{name}");
     format!(
-        "# Keeps the data in /var/lib/causeway/{name}, unless {link} exists already.\n\
-         ExecStartPre=/bin/sh -c 'test -e {link} || mkdir -p {target}'\n\
-         ExecStartPre=/bin/sh -c 'test -e {link} || ln -s {target} {link}'\n"
+        "# Keeps the data in /var/lib/causeway/{name}, unless {link} exists \
+         already.\nExecStartPre=/bin/sh -c 'test -e {link} || mkdir -p \
+         {target}'\nExecStartPre=/bin/sh -c 'test -e {link} || ln -s {target} {link}'\n"
     )
 }
 

@@ -26,9 +26,11 @@ pub static DRAIN: Command = Command {
     operands: "[DATACENTER]",
     rest: Rest::Flags,
     about: "Move lookups away from a datacenter for a while, or list the drains",
-    more: "Every service that can fail over is answered from elsewhere, if it has a healthy instance there. Names that spell out the\n\
-           datacenter, and open connections, stay. The command writes to each datacenter, and needs operator:write there. Without\n\
-           a datacenter it lists the drains. Exit code 2 if only some datacenters answered; repeat the command for the others.",
+    more: "Every service that can fail over is answered from elsewhere, if it has a healthy \
+           instance there. Names that spell out the\ndatacenter, and open connections, stay. The \
+           command writes to each datacenter, and needs operator:write there. Without\na \
+           datacenter it lists the drains. Exit code 2 if only some datacenters answered; repeat \
+           the command for the others.",
     flags: &[
         flag(
             "for",
@@ -164,7 +166,8 @@ fn warn_without_rule(api: &Api, service: &str) {
     let mut names = entries.iter().filter_map(|entry| entry["Name"].as_str());
     if !names.any(|name| name == "*" || name.eq_ignore_ascii_case(service)) {
         eprintln!(
-            "Warning: the token sees no service-resolver for {service:?}; without a failover rule, the drain does not move its name"
+            "Warning: the token sees no service-resolver for {service:?}; without a failover \
+             rule, the drain does not move its name"
         );
     }
 }
@@ -178,7 +181,8 @@ fn warn_of_held(api: &Api, drained: &str, only: Option<&str>) {
             }
             if held.len() > MAX_WARNINGS {
                 eprintln!(
-                    "Warning: {} more services stay; `causeway federation what-if -all {drained}` lists them",
+                    "Warning: {} more services stay; `causeway federation what-if -all {drained}` \
+                     lists them",
                     held.len() - MAX_WARNINGS
                 );
             }
@@ -269,7 +273,8 @@ fn run(input: &Input) -> ExitCode {
         let code = ask_all(api, &datacenters, request, |datacenter, answer| {
             if answer.code == 202 {
                 eprintln!(
-                    "Warning: {} has no leader, so its servers keep the change in memory until it has one; repeat the command if they all restart",
+                    "Warning: {} has no leader, so its servers keep the change in memory until it \
+                     has one; repeat the command if they all restart",
                     cell(datacenter)
                 );
             }

@@ -13,7 +13,8 @@ pub static EXPORTS: Command = Command {
     name: "federation exports",
     operands: "",
     rest: Rest::Flags,
-    about: "Show which requests other datacenters may send here; with -datacenter, which ones this one may send there",
+    about: "Show which requests other datacenters may send here; with -datacenter, which ones \
+            this one may send there",
     more: "Configured by \"exports\" on the servers (`causeway reference config`).",
     flags: &[FORMAT],
     http: true,
@@ -25,7 +26,8 @@ pub static REPLICATION: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Show key prefixes that are replicated from other datacenters, and their lag",
-    more: "Configured by \"kv_replication\" on the servers. Exit code 2 if a replica is not in sync.",
+    more: "Configured by \"kv_replication\" on the servers. Exit code 2 if a replica is not in \
+           sync.",
     flags: &[FORMAT],
     http: true,
     run: replication,

@@ -26,12 +26,14 @@ pub static JOIN: Command = Command {
     operands: "TOKEN",
     rest: Rest::Flags,
     about: "Join a federation as a new datacenter: create its keys, certificates and configuration",
-    more: "Needs no running agent. Tries UDP, TCP and the HTTP proxy, and takes what answers first. DIR/NAME is the directory of this datacenter,\n\
-           as `federation create` makes it: `causeway agent -config-dir DIR/NAME` starts a server and gateway, `. DIR/NAME/env` sets the\n\
-           address, certificate and token for the command line, and DIR/NAME/agent is for machines without a server. For other roles on\n\
-           other machines, DIR has the configuration of a separate gateway, DIR/server and DIR/agent for the others. With a token of\n\
-           `federation token create -gateway`, DIR/NAME is the directory of another gateway; with one of -renew, new certificates replace those\n\
-           in DIR/NAME.",
+    more: "Needs no running agent. Tries UDP, TCP and the HTTP proxy, and takes what answers \
+           first. DIR/NAME is the directory of this datacenter,\nas `federation create` makes it: \
+           `causeway agent -config-dir DIR/NAME` starts a server and gateway, `. DIR/NAME/env` \
+           sets the\naddress, certificate and token for the command line, and DIR/NAME/agent is \
+           for machines without a server. For other roles on\nother machines, DIR has the \
+           configuration of a separate gateway, DIR/server and DIR/agent for the others. With a \
+           token of\n`federation token create -gateway`, DIR/NAME is the directory of another \
+           gateway; with one of -renew, new certificates replace those\nin DIR/NAME.",
     flags: &[
         flag(
             "out",
@@ -41,7 +43,8 @@ pub static JOIN: Command = Command {
         flag(
             "data-dir",
             "dir",
-            "The agent's data directory: writes to its subdirectory \"join\" and names it in gateway.json.",
+            "The agent's data directory: writes to its subdirectory \"join\" and names it in \
+             gateway.json.",
         ),
         flag(
             "datacenter",
@@ -51,32 +54,39 @@ pub static JOIN: Command = Command {
         flag(
             "servers",
             "addresses",
-            "Machines of this datacenter that run a server, separated by commas; copy DIR/NAME to each. Default: this machine.",
+            "Machines of this datacenter that run a server, separated by commas; copy DIR/NAME to \
+             each. Default: this machine.",
         ),
         flag(
             "settings",
             "path",
-            "For another gateway: configuration of another machine of this datacenter, such as its directory `agent`, for the gossip key and the servers to join.",
+            "For another gateway: configuration of another machine of this datacenter, such as \
+             its directory `agent`, for the gossip key and the servers to join.",
         ),
         flag(
             "listen",
             "ip:port",
-            "Address (UDP and TCP) at which other datacenters may dial this one. Default: none, this datacenter only dials out.",
+            "Address (UDP and TCP) at which other datacenters may dial this one. Default: none, \
+             this datacenter only dials out.",
         ),
         flag(
             "public",
             "address",
-            "With -listen: address at which the other datacenters reach all gateways of this one: a load balancer, port forwarding, or wss://host/path.",
+            "With -listen: address at which the other datacenters reach all gateways of this one: \
+             a load balancer, port forwarding, or wss://host/path.",
         ),
         flag(
             "proxy",
             "url",
-            "HTTP proxy to go through where nothing else gets out: http://user:password@host:port, or none. Default: HTTPS_PROXY, but for NO_PROXY. The configuration keeps the proxy that was named or used.",
+            "HTTP proxy to go through where nothing else gets out: \
+             http://user:password@host:port, or none. Default: HTTPS_PROXY, but for NO_PROXY. The \
+             configuration keeps the proxy that was named or used.",
         ),
         flag(
             "websocket-ca-file",
             "path",
-            "PEM file with CAs for the HTTPS of a wss:// address, beside those of the system. The configuration keeps a copy. Default: SSL_CERT_FILE.",
+            "PEM file with CAs for the HTTPS of a wss:// address, beside those of the system. The \
+             configuration keeps a copy. Default: SSL_CERT_FILE.",
         ),
     ],
     http: false,
@@ -139,7 +149,9 @@ impl<'a> Machine<'a> {
             Some(Ok(all)) if listen != "none" => all,
             Some(_) => {
                 return Err(FederationError::Usage(
-                    "-public: write an address, such as 198.51.100.1 or wss://host/path, and -listen".to_owned(),
+                    "-public: write an address, such as 198.51.100.1 or wss://host/path, and \
+                     -listen"
+                        .to_owned(),
                 ));
             }
         };

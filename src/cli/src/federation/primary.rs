@@ -32,7 +32,8 @@ const ACCEPT_LOSS: Flag = flag(
 const ACCEPT_SPLIT: Flag = flag(
     "accept-split",
     "",
-    "With -force: promote although other datacenters will not accept the token, and so keep their primary.",
+    "With -force: promote although other datacenters will not accept the token, and so keep their \
+     primary.",
 );
 
 /// `federation accept`.
@@ -41,9 +42,10 @@ pub static ACCEPT: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Make other datacenters replicate this one again, although it has lost data",
-    more: "Replicas hold their data when their source returns empty or with an old disk. Run this command in the source if you can\n\
-           neither restore it nor promote another datacenter. Without -accept-loss, it only lists what the replicas would lose, and\n\
-           exits with 1. Datacenters that are unreachable follow when they return.",
+    more: "Replicas hold their data when their source returns empty or with an old disk. Run this \
+           command in the source if you can\nneither restore it nor promote another datacenter. \
+           Without -accept-loss, it only lists what the replicas would lose, and\nexits with 1. \
+           Datacenters that are unreachable follow when they return.",
     flags: &[flag(
         "accept-loss",
         "",
@@ -58,14 +60,17 @@ pub static PROMOTE: Command = Command {
     name: "federation promote",
     operands: "DATACENTER",
     rest: Rest::Flags,
-    about: "Make a datacenter the primary for tokens, policies, config entries and prepared queries",
-    more: "The current primary stops accepting writes, and the new one takes over once it has replicated everything. With -force it takes\n\
-           over at once, unless another reachable datacenter has writes that it lacks: the command lists those, and changes nothing.\n\
-           A datacenter whose copies cannot be read stops it, too. If DATACENTER is the primary already, this one follows it without a\n\
-           comparison, and `federation primary` then lists the writes that it dropped.\n\
-           The move overrides primary_datacenter and needs no restart. Unreachable datacenters follow when they return. With access\n\
-           control, use a token that has acl:write in all datacenters. Exit code 2 if the primary has moved, but a datacenter that\n\
-           answers does not follow it.",
+    about: "Make a datacenter the primary for tokens, policies, config entries and prepared \
+            queries",
+    more: "The current primary stops accepting writes, and the new one takes over once it has \
+           replicated everything. With -force it takes\nover at once, unless another reachable \
+           datacenter has writes that it lacks: the command lists those, and changes nothing.\nA \
+           datacenter whose copies cannot be read stops it, too. If DATACENTER is the primary \
+           already, this one follows it without a\ncomparison, and `federation primary` then \
+           lists the writes that it dropped.\nThe move overrides primary_datacenter and needs no \
+           restart. Unreachable datacenters follow when they return. With access\ncontrol, use a \
+           token that has acl:write in all datacenters. Exit code 2 if the primary has moved, but \
+           a datacenter that\nanswers does not follow it.",
     flags: &[FORCE, ACCEPT_LOSS, ACCEPT_SPLIT],
     http: true,
     run: |input| match input.operands.as_slice() {
@@ -100,7 +105,8 @@ pub static PRIMARY: Command = Command {
     name: "federation primary",
     operands: "",
     rest: Rest::Flags,
-    about: "Show the primary of each datacenter, and the writes that this datacenter lost when another one was promoted",
+    about: "Show the primary of each datacenter, and the writes that this datacenter lost when \
+            another one was promoted",
     more: "The exit code is 2 if replicas hold, or if datacenters follow different primaries.",
     flags: &[FORMAT],
     http: true,
@@ -167,7 +173,8 @@ fn accepted_losses(all: &[LostWrite]) -> String {
         return writes(&lost);
     }
     format!(
-        "{}These are deleted as well, but this datacenter has others of the same name, whose rules or secrets may differ: {}.\n",
+        "{}These are deleted as well, but this datacenter has others of the same name, whose \
+         rules or secrets may differ: {}.\n",
         writes(&lost),
         replaced.join(", ")
     )
@@ -216,7 +223,8 @@ fn show(input: &Input) -> ExitCode {
         print_out(&views(&status.datacenters));
         if !status.dropped.is_empty() {
             print_out(&format!(
-                "\nThese writes were undone when this datacenter yielded to a new primary. Repeat those that you need; the leader's log has their content.\n{}",
+                "\nThese writes were undone when this datacenter yielded to a new primary. Repeat \
+                 those that you need; the leader's log has their content.\n{}",
                 writes(&status.dropped)
             ));
         }
@@ -257,23 +265,23 @@ fn accept(input: &Input) -> ExitCode {
         ""
     };
     client::run(input, "Error accepting this datacenter's data", |api| {
-        let (accepted, is_refused) = match request_change(
-            api,
-            &format!("{PATH}?accept-source{switch}"),
-        ) {
-            // An earlier release takes the request for a promotion without a datacenter.
-            Err(ApiError::Refused { code: 400, body }) => {
-                return Ok(fail(&format!(
-                    "Nothing was changed. Check that this agent and the leader run release 0.4.0 or later, because one of them did not understand the request: {}",
-                    printable(&body)
-                )));
-            }
-            answer => answer?,
-        };
+        let (accepted, is_refused) =
+            match request_change(api, &format!("{PATH}?accept-source{switch}")) {
+                // An earlier release takes the request for a promotion without a datacenter.
+                Err(ApiError::Refused { code: 400, body }) => {
+                    return Ok(fail(&format!(
+                        "Nothing was changed. Check that this agent and the leader run release \
+                         0.4.0 or later, because one of them did not understand the request: {}",
+                        printable(&body)
+                    )));
+                }
+                answer => answer?,
+            };
         if accepted.losses.is_empty() && accepted.not_compared.is_empty() {
             if is_refused {
                 return Ok(fail(
-                    "Nothing was changed. No replica would lose anything. To go on without the data that this datacenter has lost, add -accept-loss.",
+                    "Nothing was changed. No replica would lose anything. To go on without the \
+                     data that this datacenter has lost, add -accept-loss.",
                 ));
             }
             print_out("This datacenter goes on with the data that it has.\n");
@@ -282,11 +290,14 @@ fn accept(input: &Input) -> ExitCode {
         let losses = accepted_losses(&accepted.losses);
         if is_refused {
             return Ok(fail(&format!(
-                "Nothing was changed. To follow this datacenter, the replicas would make these changes:\n{losses}To let them, add -accept-loss."
+                "Nothing was changed. To follow this datacenter, the replicas would make these \
+                 changes:\n{losses}To let them, add -accept-loss."
             )));
         }
         print_out(&format!(
-            "The replicas may follow this datacenter again, and then make these changes:\n{losses}A datacenter follows only if its replication token exists here. `causeway health` names those that do not.\n"
+            "The replicas may follow this datacenter again, and then make these \
+             changes:\n{losses}A datacenter follows only if its replication token exists here. \
+             `causeway health` names those that do not.\n"
         ));
         Ok(ExitCode::SUCCESS)
     })
@@ -310,8 +321,9 @@ fn promote(input: &Input, path: &str, to: &str, if_partial: ExitCode) -> ExitCod
         let (moved, is_refused) = request_change(api, &path)?;
         if is_refused {
             return Ok(fail(&format!(
-                "Nothing was changed. These datacenters differ from {to}, and its promotion would undo the differences:\n{}\
-                 If {to} has the latest copy, as after a rollback of the others, add -accept-loss. Otherwise, promote the datacenter that has it.",
+                "Nothing was changed. These datacenters differ from {to}, and its promotion would \
+                 undo the differences:\n{}If {to} has the latest copy, as after a rollback of the \
+                 others, add -accept-loss. Otherwise, promote the datacenter that has it.",
                 writes(&moved.losses)
             )));
         }
@@ -323,7 +335,8 @@ fn promote(input: &Input, path: &str, to: &str, if_partial: ExitCode) -> ExitCod
         } = &moved;
         if !moved.done {
             print_out(&format!(
-                "The move to {to} (move {term}) has begun and goes on by itself; `causeway federation primary` shows when it is done.\n"
+                "The move to {to} (move {term}) has begun and goes on by itself; `causeway \
+                 federation primary` shows when it is done.\n"
             ));
             return Ok(ExitCode::SUCCESS);
         }
@@ -338,7 +351,8 @@ fn promote(input: &Input, path: &str, to: &str, if_partial: ExitCode) -> ExitCod
         }
         if input.bool("force") {
             eprintln!(
-                "A promotion does not move keys, catalog entries or local tokens. If the old primary has lost its own, run `causeway snapshot restore` there."
+                "A promotion does not move keys, catalog entries or local tokens. If the old \
+                 primary has lost its own, run `causeway snapshot restore` there."
             );
         }
         let status = match spread(api, *term) {
@@ -364,7 +378,8 @@ fn promote(input: &Input, path: &str, to: &str, if_partial: ExitCode) -> ExitCod
         eprintln!(
             "{}",
             printable(&format!(
-                "These datacenters do not follow {to}: {lagging}. Remove the problem that the table names, and repeat the command"
+                "These datacenters do not follow {to}: {lagging}. Remove the problem that the \
+                 table names, and repeat the command"
             ))
         );
         Ok(if_partial)
@@ -383,7 +398,9 @@ fn spread(api: &Api, term: u64) -> Result<PrimaryStatus, ApiError> {
                 .iter_mut()
                 .filter(|view| !is_settled(view))
             {
-                "it does not follow yet; `causeway federation primary` in the new primary shows why".clone_into(&mut view.error);
+                "it does not follow yet; `causeway federation primary` in the new primary shows \
+                 why"
+                .clone_into(&mut view.error);
             }
             return Ok(status);
         }

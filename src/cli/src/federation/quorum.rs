@@ -28,10 +28,13 @@ pub static QUORUM: Command = Command {
     name: "federation quorum",
     operands: "create DATACENTER... | replace OLD NEW",
     rest: Rest::Flags,
-    about: "Create the configuration of a Raft cluster across three to seven datacenters, for locks that outlive one",
-    more: "It writes a directory with one member for each datacenter, and prints the steps that start them. It is refused if the loss\n\
-           of one datacenter would end the quorum. It needs operator:read and, with access control, acl:write in the primary.\n\
-           `replace` writes that directory for a running quorum in which the datacenter NEW takes the place of OLD.",
+    about: "Create the configuration of a Raft cluster across three to seven datacenters, for \
+            locks that outlive one",
+    more: "It writes a directory with one member for each datacenter, and prints the steps that \
+           start them. It is refused if the loss\nof one datacenter would end the quorum. It \
+           needs operator:read and, with access control, acl:write in the primary.\n`replace` \
+           writes that directory for a running quorum in which the datacenter NEW takes the place \
+           of OLD.",
     flags: &[
         flag(
             "from",
@@ -46,7 +49,8 @@ pub static QUORUM: Command = Command {
         flag(
             "port",
             "number",
-            "Port of the members' HTTPS API. Each member uses two of the following ports. Default: 8510.",
+            "Port of the members' HTTPS API. Each member uses two of the following ports. \
+             Default: 8510.",
         ),
         flag(
             "domain",
@@ -62,7 +66,13 @@ fn parse(input: &Input) -> Result<Quorum, Box<str>> {
     let (is_new, members) = match input.operands.split_first() {
         Some((word, members)) if word == "create" => (true, members),
         Some((word, pair @ [_, _])) if word == "replace" => (false, pair),
-        _ => return Err("Usage: causeway federation quorum create [options] dc1 dc2 dc3\n       causeway federation quorum replace [options] OLD NEW".into()),
+        _ => {
+            return Err(
+                "Usage: causeway federation quorum create [options] dc1 dc2 dc3\n       causeway \
+                 federation quorum replace [options] OLD NEW"
+                    .into(),
+            );
+        }
     };
     let misplaced = if is_new { "from" } else { "port" };
     if input.value(misplaced).is_some() {
@@ -168,24 +178,32 @@ fn steps(quorum: &Quorum, has_access_control: bool) -> String {
         quorum.members.join(", ")
     );
     text += &format!(
-        "    1. Copy {name}/DATACENTER/for-servers/{service}-servers.json into the configuration directory of all its servers, and run `causeway reload` on them.\n    \
-             2. Choose a machine with an agent. Copy {name}/DATACENTER/for-agent/{service}-agent.json into that agent's configuration directory, and reload it.\n    \
-             3. Copy {name}/DATACENTER to that machine as /etc/causeway/{name}, and run `causeway agent -config-dir /etc/causeway/{name}` there.\n    \
-             Only their owner may read these files: give each copy to the user that runs the agent.\n"
+        "    1. Copy {name}/DATACENTER/for-servers/{service}-servers.json into the configuration \
+         directory of all its servers, and run `causeway reload` on them.\n    2. Choose a \
+         machine with an agent. Copy {name}/DATACENTER/for-agent/{service}-agent.json into that \
+         agent's configuration directory, and reload it.\n    3. Copy {name}/DATACENTER to that \
+         machine as /etc/causeway/{name}, and run `causeway agent -config-dir \
+         /etc/causeway/{name}` there.\n    Only their owner may read these files: give each copy \
+         to the user that runs the agent.\n"
     );
     if quorum.existing.is_some() {
         return text
-            + "==> Where a member runs already, copy over its files and leave it running. The replaced member loses its vote once the new one has joined.\n";
+            + "==> Where a member runs already, copy over its files and leave it running. The \
+               replaced member loses its vote once the new one has joined.\n";
     }
     if has_access_control {
         text += &format!(
-            "==> The DNS tokens of these agents and of the gateways need the policy {service}, unless they may read all services. A local token counts as the anonymous one, for which you run:\n    \
-             causeway acl token update -id anonymous -merge-policies -policy-name {service}\n"
+            "==> The DNS tokens of these agents and of the gateways need the policy {service}, \
+             unless they may read all services. A local token counts as the anonymous one, for \
+             which you run:\n    causeway acl token update -id anonymous -merge-policies \
+             -policy-name {service}\n"
         );
     }
     text + &format!(
-        "==> Programs use https://{service}.service.{}:{}, with the certificate and token in {name}/{CLIENT_DIRECTORY}.\n\
-         ==> {name}/consul-agent-ca-key.pem makes certificates for the quorum: keep it where nobody else gets it. Its certificates are valid for five years.\n",
+        "==> Programs use https://{service}.service.{}:{}, with the certificate and token in \
+         {name}/{CLIENT_DIRECTORY}.\n==> {name}/consul-agent-ca-key.pem makes certificates for \
+         the quorum: keep it where nobody else gets it. Its certificates are valid for five \
+         years.\n",
         quorum.domain, quorum.port
     )
 }

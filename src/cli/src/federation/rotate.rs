@@ -25,22 +25,26 @@ pub static ROTATE: Command = Command {
     operands: "gossip|tokens|authority",
     rest: Rest::Flags,
     about: "Replace the gossip keys, the tokens or the CA of all datacenters",
-    more: "gossip: each datacenter makes a new key for itself. tokens: those that `federation create` and `join` made; ask the primary datacenter.\n\
-           authority: a new CA, and new certificates for all nodes; needs the old key, which is beside CONSUL_CACERT or is named by -key.\n\
-           Nothing is interrupted, and the new secrets replace the old ones in the configuration files of all nodes; tokens and the CA's\n\
-           key in those of servers and gateways that have the old ones. A datacenter that is busy or cannot be reached is asked again\n\
-           until -timeout, while the others go on; afterwards, run the same command again. -datacenter, repeatable, selects datacenters\n\
-           for gossip and tokens.",
+    more: "gossip: each datacenter makes a new key for itself. tokens: those that `federation \
+           create` and `join` made; ask the primary datacenter.\nauthority: a new CA, and new \
+           certificates for all nodes; needs the old key, which is beside CONSUL_CACERT or is \
+           named by -key.\nNothing is interrupted, and the new secrets replace the old ones in \
+           the configuration files of all nodes; tokens and the CA's\nkey in those of servers and \
+           gateways that have the old ones. A datacenter that is busy or cannot be reached is \
+           asked again\nuntil -timeout, while the others go on; afterwards, run the same command \
+           again. -datacenter, repeatable, selects datacenters\nfor gossip and tokens.",
     flags: &[
         flag(
             "key",
             "path",
-            "For authority: PEM file with its private key. Default: beside CONSUL_CACERT, as `federation create` names it.",
+            "For authority: PEM file with its private key. Default: beside CONSUL_CACERT, as \
+             `federation create` names it.",
         ),
         flag(
             "new-ca",
             "path",
-            "For authority: PEM file with your company's next intermediate CA. Default: a new self-signed CA.",
+            "For authority: PEM file with your company's next intermediate CA. Default: a new \
+             self-signed CA.",
         ),
         flag(
             "new-key",
@@ -55,7 +59,8 @@ pub static ROTATE: Command = Command {
         flag(
             "key-stolen",
             "",
-            "For authority: do not send the new key to the standbys, because a thief could pose as one.",
+            "For authority: do not send the new key to the standbys, because a thief could pose \
+             as one.",
         ),
         flag(
             "timeout",
@@ -109,7 +114,8 @@ fn run(input: &Input) -> ExitCode {
         let done = body(api, input, &datacenters, &retries)?;
         if !done {
             eprintln!(
-                "\nAfter you have fixed this, run the same command again: it resumes where it stopped"
+                "\nAfter you have fixed this, run the same command again: it resumes where it \
+                 stopped"
             );
         }
         Ok(if done {

@@ -39,8 +39,9 @@ pub static WHAT_IF: Command = Command {
     operands: "DATACENTER",
     rest: Rest::Flags,
     about: "List what the loss or a drain of a datacenter would break, without changing anything",
-    more: "It needs operator:read, and sees the services and nodes that the token may read. Exit code 2 if a name would have no\n\
-           answer, if datacenters would lose their path or a quorum its majority, or if one of them is silent or partly hidden.",
+    more: "It needs operator:read, and sees the services and nodes that the token may read. Exit \
+           code 2 if a name would have no\nanswer, if datacenters would lose their path or a \
+           quorum its majority, or if one of them is silent or partly hidden.",
     flags: &[flag("all", "", "Print every line of a long report.")],
     http: true,
     run,

@@ -190,7 +190,8 @@ impl<'a> Import<'a> {
             replicas::owner(self.source, self.destination, self.options.is_for_move)?
         {
             eprintln!(
-                "Policies, roles, global tokens and config entries are left out, because they come from {}.",
+                "Policies, roles, global tokens and config entries are left out, because they \
+                 come from {}.",
                 cell(&primary)
             );
             self.replicas = Some(replicas::keys(&desired));
@@ -409,7 +410,8 @@ impl<'a> Import<'a> {
                 "deleted"
             };
             eprintln!(
-                "{}: {} was {done} in Causeway, and stays so. Do the same in Consul, for the machines that still use it",
+                "{}: {} was {done} in Causeway, and stays so. Do the same in Consul, for the \
+                 machines that still use it",
                 kind.name(),
                 cell(&item.name)
             );
@@ -628,7 +630,8 @@ impl<'a> Import<'a> {
 
         if retained > 0 {
             eprintln!(
-                "{}: {retained} that only the destination has stay: it or its other datacenters may use them",
+                "{}: {retained} that only the destination has stay: it or its other datacenters \
+                 may use them",
                 kind.name()
             );
         }

@@ -12,7 +12,8 @@ pub(crate) const TOKEN_FILE: Flag = flag("other-token-file", "path", "File that 
 pub(crate) const CA_FILE: Flag = flag(
     "other-ca-file",
     "path",
-    "PEM file with the CA certificate that verifies the other end. With it, the TLS flags and variables of -http-addr do not apply there.",
+    "PEM file with the CA certificate that verifies the other end. With it, the TLS flags and \
+     variables of -http-addr do not apply there.",
 );
 pub(crate) const CLIENT_CERT: Flag = flag(
     "other-client-cert",
@@ -37,12 +38,14 @@ pub(crate) const OVERWRITE: Flag = flag(
 pub(crate) const OVERWRITE_SHARED: Flag = flag(
     "overwrite-shared",
     "",
-    "The same for policies, roles, tokens and config entries, which all datacenters of a federation share.",
+    "The same for policies, roles, tokens and config entries, which all datacenters of a \
+     federation share.",
 );
 pub(crate) const VALID_DATACENTER: Flag = flag(
     "valid-datacenter",
     "name",
-    "Datacenter in which imported permissions are valid; repeatable; * for all. Default: the destination, if it is one of several; in a move, the datacenters of Consul's federation.",
+    "Datacenter in which imported permissions are valid; repeatable; * for all. Default: the \
+     destination, if it is one of several; in a move, the datacenters of Consul's federation.",
 );
 
 /// The text of the file that a flag names.

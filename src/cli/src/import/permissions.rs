@@ -170,7 +170,10 @@ pub(super) fn adapt(all: &mut BTreeMap<Kind, Items>, scope: &Scope<'_>) -> Remar
 /// Translates the rules of a legacy token, or returns the reason why the token cannot be copied.
 pub(crate) fn translate_legacy(rules: &str) -> Result<String, String> {
     legacy_rules(rules).map_err(|error| {
-        format!("the rules of this legacy token cannot be translated: {error}. Give it policies with `consul acl token update -upgrade-legacy`")
+        format!(
+            "the rules of this legacy token cannot be translated: {error}. Give it policies with \
+             `consul acl token update -upgrade-legacy`"
+        )
     })
 }
 

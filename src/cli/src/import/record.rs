@@ -125,7 +125,8 @@ impl Record {
         };
         if !self.entries.get(SERVERS).is_none_or(is_known) {
             eprintln!(
-                "The last import was with another cluster of this name, or all its servers were replaced. Its items now count as conflicts where they differ."
+                "The last import was with another cluster of this name, or all its servers were \
+                 replaced. Its items now count as conflicts where they differ."
             );
             self.entries.clear();
         }

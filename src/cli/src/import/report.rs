@@ -97,7 +97,8 @@ impl Report {
 
         if has_conflicts {
             eprintln!(
-                "Items in conflict were left as they are. Make both ends agree, rename the item at the source, or use -overwrite to let the source win."
+                "Items in conflict were left as they are. Make both ends agree, rename the item \
+                 at the source, or use -overwrite to let the source win."
             );
             if self
                 .counts
@@ -105,7 +106,8 @@ impl Report {
                 .any(|(kind, counts)| kind.is_shared() && counts.conflicts > 0)
             {
                 eprintln!(
-                    "Policies, roles, tokens and config entries need -overwrite-shared instead, since a change of them affects every datacenter."
+                    "Policies, roles, tokens and config entries need -overwrite-shared instead, \
+                     since a change of them affects every datacenter."
                 );
             }
         }

@@ -132,7 +132,9 @@ fn rotate(api: &Api, datacenter: &str, new: &str) -> Result<u32, String> {
             let away = away(&pool, &api.read::<Vec<Check>>(&critical).map_err(reason)?);
             if !away.is_empty() {
                 return Err(format!(
-                    "the old key stays in use for members that are down or have left, and could not come back without it: {}. Start them or, if they are gone for good, run `causeway force-leave -prune NAME` in {datacenter}",
+                    "the old key stays in use for members that are down or have left, and could \
+                     not come back without it: {}. Start them or, if they are gone for good, run \
+                     `causeway force-leave -prune NAME` in {datacenter}",
                     away.into_iter().collect::<Vec<_>>().join(", ")
                 ));
             }
@@ -181,7 +183,8 @@ fn own(api: &Api) -> Result<Vec<String>, ApiError> {
     let others = others.join(", ");
     if !others.is_empty() {
         eprintln!(
-            "Only the key of {own} is changed. For others name them all, {own} too, with -datacenter: {others}"
+            "Only the key of {own} is changed. For others name them all, {own} too, with \
+             -datacenter: {others}"
         );
     }
     Ok(vec![own])

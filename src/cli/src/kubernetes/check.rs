@@ -23,7 +23,8 @@ pub static COMMAND: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Check new values before they are applied; the Helm chart runs this",
-    more: "It fails if a server would not start with them, if the number of servers changes, or if the datacenter cannot spare a server.",
+    more: "It fails if a server would not start with them, if the number of servers changes, or \
+           if the datacenter cannot spare a server.",
     flags: &[
         flag(
             "dir",
@@ -106,7 +107,11 @@ fn check(input: &Input) -> Result<(), String> {
 
     if !dir.join(SETTINGS).exists() {
         if !input.bool("new") {
-            return Err("the datacenter has no files yet. Set join.token to a token from `causeway federation token create`, or create=true for a new federation".to_owned());
+            return Err(
+                "the datacenter has no files yet. Set join.token to a token from `causeway \
+                 federation token create`, or create=true for a new federation"
+                    .to_owned(),
+            );
         }
         // The files of a new federation take the place of those that the first pod will make.
         let work = std::env::temp_dir().join(format!("causeway-check-{}", std::process::id()));
@@ -179,9 +184,13 @@ fn may_replace(
     }
     if !next.recovery.is_empty() && next.recovery != current.recovery {
         return match tolerance() {
-Ok(_) | Err(ApiError::Refused { .. }) => Err("servers are still running, and a recovery would start a second cluster. Delete the StatefulSet first, or use `causeway snapshot restore`".to_owned()),
-Err(_) => Ok(()),
-};
+            Ok(_) | Err(ApiError::Refused { .. }) => Err("servers are still running, and a \
+                                                          recovery would start a second cluster. \
+                                                          Delete the StatefulSet first, or use \
+                                                          `causeway snapshot restore`"
+                .to_owned()),
+            Err(_) => Ok(()),
+        };
     }
     if is_repair || current.replicas == 1 {
         return Ok(());
@@ -193,11 +202,13 @@ Err(_) => Ok(()),
     };
     if !next.recovery.is_empty() {
         return Err(format!(
-            "{problem}. The value `recover` has already been applied. To recover again, first upgrade without it, with --set repair=true"
+            "{problem}. The value `recover` has already been applied. To recover again, first \
+             upgrade without it, with --set repair=true"
         ));
     }
     Err(format!(
-        "{problem}. Bring all servers back first. If this upgrade is meant to do that, add --set repair=true"
+        "{problem}. Bring all servers back first. If this upgrade is meant to do that, add --set \
+         repair=true"
     ))
 }
 

@@ -49,6 +49,7 @@ pub(super) fn check_owner(
         return Ok(());
     }
     Err(format!(
-        "{place} does not belong to the datacenter {datacenter} in the domain {domain}; restore the earlier names, or delete the Secret and the volumes to start again"
+        "{place} does not belong to the datacenter {datacenter} in the domain {domain}; restore \
+         the earlier names, or delete the Secret and the volumes to start again"
     ))
 }

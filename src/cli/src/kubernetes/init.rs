@@ -20,9 +20,11 @@ pub static COMMAND: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Prepare the volume of a server's pod; the Helm chart runs this",
-    more: "A directory that is already prepared stays as it is. Any other gets the files in the Secret. While the Secret is empty, the pod\n\
-           whose name ends in -0 joins a federation or creates one, and fills the Secret. The other pods wait for that. The command needs\n\
-           an executable with the cargo feature \"kubernetes\", which the packages and the image have.",
+    more: "A directory that is already prepared stays as it is. Any other gets the files in the \
+           Secret. While the Secret is empty, the pod\nwhose name ends in -0 joins a federation \
+           or creates one, and fills the Secret. The other pods wait for that. The command \
+           needs\nan executable with the cargo feature \"kubernetes\", which the packages and the \
+           image have.",
     flags: &[
         flag("dir", "path", "Directory for the server's files. Required."),
         flag("datacenter", "name", "Name of this datacenter. Required."),
@@ -35,7 +37,8 @@ pub static COMMAND: Command = Command {
         flag(
             "secret",
             "name",
-            "Existing Secret in the pod's namespace, through which the servers share their files. Required.",
+            "Existing Secret in the pod's namespace, through which the servers share their files. \
+             Required.",
         ),
         flag("join-token-file", "path", "File with a join token."),
         flag("create", "", "Create a new federation instead of joining."),
@@ -129,7 +132,8 @@ impl<'a> Server<'a> {
             }
             if Instant::now() > deadline {
                 return Err(format!(
-                    "the Secret {secret} is still empty; the log of the first pod's init container has the reason"
+                    "the Secret {secret} is still empty; the log of the first pod's init \
+                     container has the reason"
                 ));
             }
             std::thread::sleep(WAIT_INTERVAL);

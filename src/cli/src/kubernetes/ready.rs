@@ -13,9 +13,10 @@ pub static COMMAND: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Probe a server's pod; the Helm chart runs this",
-    more: "The startup probe passes once the leader counts this server as a healthy voter. The readiness probe fails if the server does\n\
-           not answer, or if the leader says otherwise. It passes while there is no leader, because the server still answers DNS queries\n\
-           and carries connections then. The liveness probe passes if the server answers.",
+    more: "The startup probe passes once the leader counts this server as a healthy voter. The \
+           readiness probe fails if the server does\nnot answer, or if the leader says otherwise. \
+           It passes while there is no leader, because the server still answers DNS queries\nand \
+           carries connections then. The liveness probe passes if the server answers.",
     flags: &[flag(
         "probe",
         "startup|readiness|liveness",
@@ -51,7 +52,11 @@ fn probe(input: &Input) -> Result<(), String> {
     };
     match verdict {
         Ok(true) => Ok(()),
-        Ok(false) => Err("the leader does not count this server as a healthy voter; see `causeway operator autopilot state`".to_owned()),
+        Ok(false) => Err(
+            "the leader does not count this server as a healthy voter; see `causeway operator \
+             autopilot state`"
+                .to_owned(),
+        ),
         Err(_) if probe == "readiness" => Ok(()),
         Err(reason) => Err(reason),
     }

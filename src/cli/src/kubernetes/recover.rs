@@ -73,7 +73,12 @@ pub(super) fn prepare(input: &Input, dir: &Path) -> Result<(), String> {
 
     let pod = input.value("pod").unwrap_or_default();
     if survivor == Some(pod) {
-        let id = fs::read_to_string(data.join("node-id")).map_err(|error| format!("{pod} has no data to recover ({error}); name another survivor, or recover from a snapshot"))?;
+        let id = fs::read_to_string(data.join("node-id")).map_err(|error| {
+            format!(
+                "{pod} has no data to recover ({error}); name another survivor, or recover from a \
+                 snapshot"
+            )
+        })?;
         let address = input
             .value("address")
             .and_then(|text| text.parse().ok())
@@ -88,7 +93,8 @@ pub(super) fn prepare(input: &Input, dir: &Path) -> Result<(), String> {
         .map_err(failed)?;
     } else if data.join("raft").exists() {
         return Err(format!(
-            "{pod} still has data, which would conflict with the recovery from {source}. Delete its claim and the pod, or remove the value `recover`"
+            "{pod} still has data, which would conflict with the recovery from {source}. Delete \
+             its claim and the pod, or remove the value `recover`"
         ));
     } else if let Some(path) = snapshot.filter(|_| pod.ends_with("-0")) {
         fs::create_dir_all(&data).map_err(failed)?;

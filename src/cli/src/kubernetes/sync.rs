@@ -21,10 +21,11 @@ pub static COMMAND: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Keep the marked Services of a Kubernetes cluster in the catalog",
-    more: "Each endpoint of a Service with the annotation consul.hashicorp.com/service-sync=true becomes an instance, with its readiness\n\
-           as its health. The command uses KUBECONFIG or the pod's service account, and runs until it is stopped. Its token needs\n\
-           node:write for the node, and service:write for all services. It needs an executable with the cargo feature \"kubernetes\",\n\
-           which the packages and the image have.",
+    more: "Each endpoint of a Service with the annotation consul.hashicorp.com/service-sync=true \
+           becomes an instance, with its readiness\nas its health. The command uses KUBECONFIG or \
+           the pod's service account, and runs until it is stopped. Its token needs\nnode:write \
+           for the node, and service:write for all services. It needs an executable with the \
+           cargo feature \"kubernetes\",\nwhich the packages and the image have.",
     flags: &[
         flag(
             "node",
@@ -39,12 +40,14 @@ pub static COMMAND: Command = Command {
         flag(
             "while-leader",
             "ip",
-            "Write only while the server with this address is the leader, so that a sync can run beside each server.",
+            "Write only while the server with this address is the leader, so that a sync can run \
+             beside each server.",
         ),
         flag(
             "secret",
             "name",
-            "Secret that is kept equal to the files in -dir, so that a new volume gets renewed certificates and rotated secrets.",
+            "Secret that is kept equal to the files in -dir, so that a new volume gets renewed \
+             certificates and rotated secrets.",
         ),
         flag("dir", "path", "Directory that `kubernetes init` prepared."),
     ],

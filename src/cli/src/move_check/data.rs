@@ -157,7 +157,14 @@ fn permissions(consul: &End<'_>, findings: &mut Findings) -> Result<(), ImportEr
         if let Err(error) = Ruleset::parse(&rules) {
             findings.add(Topic::Refused, format!("policy {}: {error}", policy.name));
         } else if has_tenancy_rules(&rules) {
-            findings.add(Topic::Tenancy, format!("policy {}: its rules inside of namespaces and partitions would grant and deny nothing", policy.name));
+            findings.add(
+                Topic::Tenancy,
+                format!(
+                    "policy {}: its rules inside of namespaces and partitions would grant and \
+                     deny nothing",
+                    policy.name
+                ),
+            );
         }
     }
     for method in read(consul, Kind::AuthMethod)?.into_values() {

@@ -49,19 +49,23 @@ impl Topic {
         match self {
             Self::Mesh => (
                 Blocker,
-                "These use the service mesh, which Causeway does not have. Connect them without it first.",
+                "These use the service mesh, which Causeway does not have. Connect them without \
+                 it first.",
             ),
             Self::Tenancy => (
                 Blocker,
-                "Causeway has no namespaces, admin partitions or network segments, and their contents were not checked. Move those to the default one first.",
+                "Causeway has no namespaces, admin partitions or network segments, and their \
+                 contents were not checked. Move those to the default one first.",
             ),
             Self::Peerings => (
                 Blocker,
-                "Cluster peerings end with the move. Make each peer a datacenter of the federation instead.",
+                "Cluster peerings end with the move. Make each peer a datacenter of the \
+                 federation instead.",
             ),
             Self::Windows => (
                 Blocker,
-                "Causeway has no agent for Windows. Register the services of these machines as external services.",
+                "Causeway has no agent for Windows. Register the services of these machines as \
+                 external services.",
             ),
             Self::Refused => (
                 Blocker,
@@ -69,27 +73,34 @@ impl Topic {
             ),
             Self::CloudJoin => (
                 Blocker,
-                "This agent joins only by cloud auto-join, which Causeway does not have. Add the servers' addresses, or install the program `discover` of go-discover and add this setting.",
+                "This agent joins only by cloud auto-join, which Causeway does not have. Add the \
+                 servers' addresses, or install the program `discover` of go-discover and add \
+                 this setting.",
             ),
             Self::DefaultPolicy => (
                 Blocker,
-                "A caller without a token would have other permissions on a switched machine. Change acl.default_policy in server.json of the new servers, and restart them.",
+                "A caller without a token would have other permissions on a switched machine. \
+                 Change acl.default_policy in server.json of the new servers, and restart them.",
             ),
             Self::MissingDatacenters => (
                 Blocker,
-                "Switched machines could not resolve the names of these datacenters of Consul. Give each of them new servers or a gateway first.",
+                "Switched machines could not resolve the names of these datacenters of Consul. \
+                 Give each of them new servers or a gateway first.",
             ),
             Self::PrimaryFirst => (
                 Blocker,
-                "Consul's primary datacenter owns the policies and the global tokens, and their replicas here may be old. Run `causeway move start` there first.",
+                "Consul's primary datacenter owns the policies and the global tokens, and their \
+                 replicas here may be old. Run `causeway move start` there first.",
             ),
             Self::AgentsElsewhere => (
                 Blocker,
-                "Consul agents in these datacenters would read a frozen catalog of this one, and their writes to it would be lost. Switch their machines first.",
+                "Consul agents in these datacenters would read a frozen catalog of this one, and \
+                 their writes to it would be lost. Switch their machines first.",
             ),
             Self::InvalidConfiguration => (
                 Blocker,
-                "Causeway does not start with this configuration. Correct it and check again, since further errors may follow.",
+                "Causeway does not start with this configuration. Correct it and check again, \
+                 since further errors may follow.",
             ),
             Self::ConfigurationWarnings => (
                 Note,
@@ -97,7 +108,8 @@ impl Topic {
             ),
             Self::MeshSettings => (
                 Note,
-                "These settings of the service mesh have no effect in Causeway. In particular, it enforces no intentions.",
+                "These settings of the service mesh have no effect in Causeway. In particular, it \
+                 enforces no intentions.",
             ),
             Self::LegacyTokens => (
                 Note,
@@ -105,31 +117,39 @@ impl Topic {
             ),
             Self::Sessions => (
                 Note,
-                "These sessions end when their machines are switched, so their locks change hands. Switch the machines that hold locks last.",
+                "These sessions end when their machines are switched, so their locks change \
+                 hands. Switch the machines that hold locks last.",
             ),
             Self::Logins => (
                 Note,
-                "The tokens of logins are not copied. The clients of these auth methods must log in again.",
+                "The tokens of logins are not copied. The clients of these auth methods must log \
+                 in again.",
             ),
             Self::OtherDatacenters => (
                 Note,
-                "Causeway does not join Consul's WAN gossip. Each of these datacenters needs a check of its own, and a started move or a gateway before any machine is switched.",
+                "Causeway does not join Consul's WAN gossip. Each of these datacenters needs a \
+                 check of its own, and a started move or a gateway before any machine is switched.",
             ),
             Self::LargeValues => (
                 Unchecked,
-                "These values exceed the default of limits.kv_max_value_size, and the limit of the new datacenter is not known. `causeway import` cannot copy them unless you raise it on Causeway's servers and on the agent that it writes to.",
+                "These values exceed the default of limits.kv_max_value_size, and the limit of \
+                 the new datacenter is not known. `causeway import` cannot copy them unless you \
+                 raise it on Causeway's servers and on the agent that it writes to.",
             ),
             Self::Unreadable => (
                 Unchecked,
-                "The token may hide these. Check again with a token that has only the policy global-management.",
+                "The token may hide these. Check again with a token that has only the policy \
+                 global-management.",
             ),
             Self::UnknownSystem => (
                 Unchecked,
-                "Consul does not publish the operating system of these agents, and Causeway does not run on Windows. Name their HTTP addresses with -agent.",
+                "Consul does not publish the operating system of these agents, and Causeway does \
+                 not run on Windows. Name their HTTP addresses with -agent.",
             ),
             Self::NoConfiguration => (
                 Unchecked,
-                "The configuration was not checked. Run this on each kind of machine with its files, such as /etc/consul.d.",
+                "The configuration was not checked. Run this on each kind of machine with its \
+                 files, such as /etc/consul.d.",
             ),
         }
     }

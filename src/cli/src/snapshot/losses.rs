@@ -137,7 +137,8 @@ fn open_losses(earlier: Vec<PathBuf>, file: &Path) -> Option<String> {
         .map(|(_, path)| format!("\n  {}", path.display()));
     (!open.is_empty()).then(|| {
         format!(
-            "{} was saved after the datacenter had lost data. The data from before is in:{}\nIf you have given that data up, move its backups to another directory.",
+            "{} was saved after the datacenter had lost data. The data from before is in:{}\nIf \
+             you have given that data up, move its backups to another directory.",
             file.display(),
             String::from_iter(good)
         )
@@ -151,13 +152,18 @@ pub(super) fn choose(directory: &Path) -> Result<PathBuf, String> {
     let unread = |error| format!("Error reading the directory {shown}: {error}");
     let mut earlier = list(directory, "").map_err(unread)?;
     let latest = earlier.pop().ok_or_else(|| {
-        format!("The directory {shown} has no file that `snapshot save -retain` has named. Name the file instead")
+        format!(
+            "The directory {shown} has no file that `snapshot save -retain` has named. Name the \
+             file instead"
+        )
     })?;
     earlier.extend(list(directory, BEFORE_LOSS).map_err(unread)?);
     eprintln!("Checking the snapshots in {shown}");
     if let Some(file) = earlier.iter().find(|file| Point::read(file).is_none()) {
         return Err(format!(
-            "{} is damaged or cannot be read, so the latest snapshot may be from after a loss of data. Check the file's permissions, or name the file that you want instead of the directory",
+            "{} is damaged or cannot be read, so the latest snapshot may be from after a loss of \
+             data. Check the file's permissions, or name the file that you want instead of the \
+             directory",
             file.display()
         ));
     }

@@ -29,10 +29,12 @@ pub(super) fn run(input: &Input) -> ExitCode {
         return match prepare(Path::new(directory), &bytes) {
             Ok(origin) => {
                 print_out(&format!(
-                    "{origin}\nPrepared {directory}. Start this server, and the datacenter's other servers with empty data directories.\n"
+                    "{origin}\nPrepared {directory}. Start this server, and the datacenter's \
+                     other servers with empty data directories.\n"
                 ));
                 eprintln!(
-                    "A secondary then takes its global tokens and rules from the primary again. `causeway changes` lists those that this removes or changes."
+                    "A secondary then takes its global tokens and rules from the primary again. \
+                     `causeway changes` lists those that this removes or changes."
                 );
                 ExitCode::SUCCESS
             }
@@ -65,7 +67,9 @@ pub(super) fn run(input: &Input) -> ExitCode {
             print_out(&skipped(&effect));
             if !effect.holding_datacenters.is_empty() {
                 print_out(&format!(
-                    "{} To see what they have, run `causeway federation accept`. If this is the primary, `causeway federation promote -force` in another datacenter keeps its tokens and rules.\n",
+                    "{} To see what they have, run `causeway federation accept`. If this is the \
+                     primary, `causeway federation promote -force` in another datacenter keeps \
+                     its tokens and rules.\n",
                     holding(&effect)
                 ));
             }
@@ -117,7 +121,8 @@ fn warn_of_other_origin(input: &Input, api: &client::Api, bytes: &[u8]) {
 /// Warns of the losses in other datacenters, which the table of changes cannot show.
 fn holding(summary: &RestoreSummary) -> String {
     format!(
-        "\nWarning: the replicas in {} hold data that this datacenter has lost. When they follow the snapshot, they lose the tokens, rules and replicated keys that were written after it.",
+        "\nWarning: the replicas in {} hold data that this datacenter has lost. When they follow \
+         the snapshot, they lose the tokens, rules and replicated keys that were written after it.",
         cell(&summary.holding_datacenters.join(", "))
     )
 }
@@ -150,9 +155,11 @@ fn summary(summary: &RestoreSummary) -> String {
 
 fn skipped(summary: &RestoreSummary) -> String {
     list(
-        "A secondary keeps its replicas, which lack some items of the snapshot. If those were deleted on purpose, or the primary still has them, do nothing. Otherwise create them again.\n\
-         You can also restore the primary, or promote a former primary and restore it, but that undoes all later changes to global tokens and rules in every datacenter.\n\
-         These items stay missing:",
+        "A secondary keeps its replicas, which lack some items of the snapshot. If those were \
+         deleted on purpose, or the primary still has them, do nothing. Otherwise create them \
+         again.\nYou can also restore the primary, or promote a former primary and restore it, \
+         but that undoes all later changes to global tokens and rules in every datacenter.\nThese \
+         items stay missing:",
         &summary.skipped_items,
     )
 }
@@ -176,7 +183,10 @@ pub(crate) fn prepare(directory: &Path, bytes: &[u8]) -> Result<String, String> 
                 names.find(|name| name != "lost+found" && name != STARTUP_SNAPSHOT_FILE)
             {
                 return Err(format!(
-                    "it is not empty (it has {name:?}), and nothing was changed. Check that this is the server's data_dir, and not its configuration directory. If the datacenter runs, restore without -data-dir. Otherwise stop the server, and move its data away"
+                    "it is not empty (it has {name:?}), and nothing was changed. Check that this \
+                     is the server's data_dir, and not its configuration directory. If the \
+                     datacenter runs, restore without -data-dir. Otherwise stop the server, and \
+                     move its data away"
                 ));
             }
         }

@@ -6,11 +6,19 @@ use super::table;
 /// The reference page of all options, in Markdown.
 pub fn page() -> String {
     let mut page = String::from(
-        "# Configuration\n\nMade from the option table by `causeway reference config`; do not edit.\n\nFiles are JSON or HCL, read in lexical order. Later values win, lists append, and an unknown key is an error. `causeway reload` and SIGHUP apply the keys marked reloadable. Relative paths start at the agent's working directory, and `{{ ConfigDir }}` stands for the directory of the file that contains it. [Definitions](../definitions.md) describes the fields of services, checks and `exports`.\n\n",
+        "# Configuration\n\nMade from the option table by `causeway reference config`; do not \
+         edit.\n\nFiles are JSON or HCL, read in lexical order. Later values win, lists append, \
+         and an unknown key is an error. `causeway reload` and SIGHUP apply the keys marked \
+         reloadable. Relative paths start at the agent's working directory, and `{{ ConfigDir }}` \
+         stands for the directory of the file that contains it. [Definitions](../definitions.md) \
+         describes the fields of services, checks and `exports`.\n\n",
     );
     let has_effect = |def: &Def| matches!(def.support, Support::Used | Support::Reloadable);
     page.push_str(&rows(has_effect));
-    page.push_str("\n## Keys without effect\n\nCauseway accepts these keys so that Consul's configuration files load, but does not act on them.\n\n");
+    page.push_str(
+        "\n## Keys without effect\n\nCauseway accepts these keys so that Consul's configuration \
+         files load, but does not act on them.\n\n",
+    );
     page.push_str(&rows(|def| !has_effect(def)));
     page
 }

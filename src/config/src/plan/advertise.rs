@@ -21,12 +21,14 @@ const ROUTE_PROBES: [(IpAddr, IpAddr); 2] = [
 pub enum AdvertiseError {
     /// No suitable address.
     #[error(
-        "is not set, and this host has no address that others could reach: bring its network up, or name the address"
+        "is not set, and this host has no address that others could reach: bring its network up, \
+         or name the address"
     )]
     None,
     /// Several candidates.
     #[error(
-        "is not set, and this host has no default route and several addresses ({0}): name the one that others reach"
+        "is not set, and this host has no default route and several addresses ({0}): name the one \
+         that others reach"
     )]
     Several(String),
 }

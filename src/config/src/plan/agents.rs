@@ -51,7 +51,8 @@ pub fn certificate_request(
         return Ok((None, None));
     };
     if files.ca.is_empty() {
-        let text = "needs \"ca_file\" (or \"ca_path\"), by which the servers are known: no certificate is asked for";
+        let text = "needs \"ca_file\" (or \"ca_path\"), by which the servers are known: no \
+                    certificate is asked for";
         return Ok((None, Some(s.error(&t::AUTO_ENCRYPT_TLS, text).to_string())));
     }
     Ok((

@@ -88,7 +88,8 @@ pub fn config_entries(settings: &Settings) -> Result<(Vec<Entry>, Vec<String>), 
             let kind = Reader::new(origin, key, object).string("kind")?;
             if WITHOUT_EFFECT.contains(&kind.as_str()) {
                 warnings.push(format!(
-                    "{origin}: key {key:?} has an entry of kind {kind:?}; it is kept and given back, and only service-resolver has an effect"
+                    "{origin}: key {key:?} has an entry of kind {kind:?}; it is kept and given \
+                     back, and only service-resolver has an effect"
                 ));
             }
             let entry = causeway_api::config_entry::config_entry(&Value::Object(object.clone()))
@@ -541,7 +542,8 @@ impl<'a> Reader<'a> {
             CheckKind::Ttl if check.ttl.is_zero() => Err(ConfigError::new(
                 self.origin,
                 format!(
-                    "key {:?} says nothing to do: set one of args, http, tcp, ttl, grpc, h2ping, udp, os_service, alias_service",
+                    "key {:?} says nothing to do: set one of args, http, tcp, ttl, grpc, h2ping, \
+                     udp, os_service, alias_service",
                     self.path
                 ),
             )),
@@ -707,7 +709,8 @@ mod tests {
                 .map_err(|e| e.to_string())
         };
         let json = r#"{"config_entries":{"bootstrap":[{"Kind":"service-resolver","Name":"web","Failover":{"*":{"Datacenters":["dc2"]}}}]}}"#;
-        let hcl = "config_entries { bootstrap = [ { kind = \"service-resolver\", name = \"web\", failover = { \"*\" = { datacenters = [\"dc2\"] } } } ] }";
+        let hcl = "config_entries { bootstrap = [ { kind = \"service-resolver\", name = \"web\", \
+                   failover = { \"*\" = { datacenters = [\"dc2\"] } } } ] }";
         assert_eq!(entries(json, false).unwrap(), entries(hcl, true).unwrap());
         assert_eq!(entries(json, false).unwrap()[0].name, "web");
         let kept = entries(

@@ -52,7 +52,8 @@ pub(super) fn encryption(
     let s = check.0;
     // First, since it would have provided other settings, such as certificates.
     if s.raw(&t::AUTO_CONFIG).any(|(v, _)| is_enabled(v)) {
-        let text = "is enabled: Causeway hands no configuration to agents, and this one would run without it; write it into files";
+        let text = "is enabled: Causeway hands no configuration to agents, and this one would run \
+                    without it; write it into files";
         return Err(s.error(&t::AUTO_CONFIG, text));
     }
 
@@ -213,8 +214,13 @@ fn rpc(
         &t::TLS_DEFAULTS_CA_PATH,
     ]);
     if verify || VERIFIED_OUTGOING.iter().any(|def| s.bool(def)) {
-        return Err(s.error(ca, "is set on a server without \"cert_file\" and \"key_file\": make them with `causeway tls cert create -server`"));
+        return Err(s.error(
+            ca,
+            "is set on a server without \"cert_file\" and \"key_file\": make them with `causeway \
+             tls cert create -server`",
+        ));
     }
-    let text = "is set on a server without \"cert_file\" and \"key_file\": it serves checks and watches alone, and RPC is in clear";
+    let text = "is set on a server without \"cert_file\" and \"key_file\": it serves checks and \
+                watches alone, and RPC is in clear";
     Ok((None, Some(s.error(ca, text).to_string())))
 }

@@ -99,7 +99,8 @@ fn block(
                 return Err(reader.error(
                     "kv",
                     format!(
-                        "holds {other:?}; a beginning of keys needs no * (\"*\" alone is every key)"
+                        "holds {other:?}; a beginning of keys needs no * (\"*\" alone is every \
+                         key)"
                     ),
                 ));
             }
@@ -206,8 +207,11 @@ fn block(
             ("methods", !methods.is_empty()),
         ];
         if let Some((key, _)) = unused.iter().find(|(_, set)| *set) {
-            return Err(reader
-                .error(key, "has no effect where \"operations\" is connect alone: write a block of its own for it"));
+            return Err(reader.error(
+                key,
+                "has no effect where \"operations\" is connect alone: write a block of its own \
+                 for it",
+            ));
         }
         return Ok((None, connects));
     }
@@ -309,7 +313,8 @@ pub fn kv_replication(
                 .unwrap_or_else(|| source.clone());
             if let Some(other) = jobs.iter().find(|other| overlap(&other.target, &target)) {
                 let text = format!(
-                    "copies to {target:?}, which overlaps {:?}, the copy from {}: each key can have one source",
+                    "copies to {target:?}, which overlaps {:?}, the copy from {}: each key can \
+                     have one source",
                     other.target, other.from
                 );
                 return Err(reader.error("prefix", text));
@@ -342,7 +347,8 @@ pub fn servers_only(s: &Settings, server: bool) -> Result<(), ConfigError> {
     // The gateway of a Consul datacenter applies `exports` in place of servers.
     let is_consuls = s.optional_string(&t::GATEWAY_CONSUL).is_some();
     if is_consuls && !exports(s, "")?.connect.is_empty() {
-        let text = "allows \"connect\", but the gateway of a Consul datacenter carries no connections: remove that operation";
+        let text = "allows \"connect\", but the gateway of a Consul datacenter carries no \
+                    connections: remove that operation";
         return Err(s.error(&t::EXPORTS, text));
     }
 
@@ -354,7 +360,8 @@ pub fn servers_only(s: &Settings, server: bool) -> Result<(), ConfigError> {
         Some((def, origin)) if !server => Err(ConfigError::new(
             origin,
             format!(
-                "key {:?} has its effect on servers only: set it on every server of this datacenter",
+                "key {:?} has its effect on servers only: set it on every server of this \
+                 datacenter",
                 def.key
             ),
         )),
@@ -381,7 +388,8 @@ pub fn replication_warning(s: &Settings, policy: &Policy) -> Option<String> {
         (false, false) => r#""acl", "config""#,
     };
     Some(format!(
-        "the \"exports\" of this primary stop replication, so changes and revocations reach no other datacenter; add a block for them with methods = [{missing}]"
+        "the \"exports\" of this primary stop replication, so changes and revocations reach no \
+         other datacenter; add a block for them with methods = [{missing}]"
     ))
 }
 
@@ -400,7 +408,9 @@ mod tests {
     #[test]
     fn exports_in_both_spellings() {
         let json = r#"{"exports":[{"to":"dc2","services":["web","api*"],"kv":["shared/"]},{"to":"*","kv":["*"],"sessions":true,"operations":["write"],"methods":["kv"],"rate":50}]}"#;
-        let hcl = "exports {\n to = \"dc2\"\n services = [\"web\", \"api*\"]\n kv = [\"shared/\"]\n}\nexports {\n to = \"*\"\n kv = [\"*\"]\n sessions = true\n operations = [\"write\"]\n methods = [\"kv\"]\n rate = 50\n}";
+        let hcl = "exports {\n to = \"dc2\"\n services = [\"web\", \"api*\"]\n kv = \
+                   [\"shared/\"]\n}\nexports {\n to = \"*\"\n kv = [\"*\"]\n sessions = true\n \
+                   operations = [\"write\"]\n methods = [\"kv\"]\n rate = 50\n}";
         let want = vec![
             Rule {
                 datacenter: "dc2".into(),

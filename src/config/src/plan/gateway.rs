@@ -154,7 +154,11 @@ pub(super) fn plan(
         files.key = Some(key.into());
     }
     if files.cert.is_none() || files.ca.is_empty() {
-        return Err(s.error(first, "makes this process a gateway, which needs \"ca_file\", \"cert_file\" and \"key_file\": make them with `causeway tls cert create -gateway`"));
+        return Err(s.error(
+            first,
+            "makes this process a gateway, which needs \"ca_file\", \"cert_file\" and \
+             \"key_file\": make them with `causeway tls cert create -gateway`",
+        ));
     }
 
     let listen = match s.string(&t::GATEWAY_LISTEN).as_str() {

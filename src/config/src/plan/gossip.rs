@@ -83,13 +83,21 @@ pub(super) fn join(s: &Settings) -> Result<(Vec<String>, Vec<String>), ConfigErr
         for text in s.list(def) {
             if let Some(command) = text.strip_prefix("exec=") {
                 if command.trim().is_empty() || command.contains(['"', '\'']) {
-                    return Err(s.error(def, "needs a program after exec=, and its arguments without quotes: put anything else into a script"));
+                    return Err(s.error(
+                        def,
+                        "needs a program after exec=, and its arguments without quotes: put \
+                         anything else into a script",
+                    ));
                 }
                 join.push(text.clone());
                 continue;
             }
             if asks_cloud(&text) {
-                let e = s.error(def, "asks a cloud provider, which Causeway does not do: name addresses, a DNS name, or a program that prints addresses (exec=PROGRAM)");
+                let e = s.error(
+                    def,
+                    "asks a cloud provider, which Causeway does not do: name addresses, a DNS \
+                     name, or a program that prints addresses (exec=PROGRAM)",
+                );
                 warnings.push(e.to_string());
                 continue;
             }

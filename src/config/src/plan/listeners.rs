@@ -64,7 +64,13 @@ fn block(s: &Settings, reader: &Reader<'_>, own: &str) -> Result<Listener, Confi
 
     let text = reader.string("service")?.to_lowercase();
     let malformed = || {
-        reader.error("service", format!("is {text:?}; write a name with its datacenter and without the domain, such as \"db.service.dc2\""))
+        reader.error(
+            "service",
+            format!(
+                "is {text:?}; write a name with its datacenter and without the domain, such as \
+                 \"db.service.dc2\""
+            ),
+        )
     };
     let (labels, datacenter) = text.rsplit_once(".service.").ok_or_else(malformed)?;
     let datacenter = name::own_datacenter(datacenter).map_err(|_| malformed())?;
@@ -84,7 +90,13 @@ fn block(s: &Settings, reader: &Reader<'_>, own: &str) -> Result<Listener, Confi
     let text = expand(s, &t::LISTENERS, &reader.string("address")?)?;
     let is_usable = |address: &SocketAddrV4| address.port() > 0 && !address.ip().is_unspecified();
     let address = text.parse().ok().filter(is_usable).ok_or_else(|| {
-        reader.error("address", format!("is {text:?}; write the IPv4 address that DNS is to give out, and a port, such as \"172.17.0.1:5432\""))
+        reader.error(
+            "address",
+            format!(
+                "is {text:?}; write the IPv4 address that DNS is to give out, and a port, such as \
+                 \"172.17.0.1:5432\""
+            ),
+        )
     })?;
 
     let parse = |text: &String| {

@@ -305,7 +305,8 @@ fn command(
         }
         _ => {
             return invalid(format!(
-                "has {}; after a | come include, exclude, sort, limit, offset, unique, attr and join",
+                "has {}; after a | come include, exclude, sort, limit, offset, unique, attr and \
+                 join",
                 words.join(" ")
             ));
         }
@@ -404,7 +405,8 @@ fn sort(list: &mut [Interface], by: &str) -> Result<(), TemplateError> {
                 "type" => |a, b| a.ip.is_ipv6().cmp(&b.ip.is_ipv6()),
                 _ => {
                     return invalid(format!(
-                        "sorts by {name:?}; it can be address, default, name, private, size or type"
+                        "sorts by {name:?}; it can be address, default, name, private, size or \
+                         type"
                     ));
                 }
             };
@@ -522,7 +524,8 @@ fn flag_test(flag: &str) -> Result<fn(&Interface) -> bool, TemplateError> {
         },
         _ => {
             return invalid(format!(
-                "names the flag {flag:?}; it can be up, down, loopback, forwardable, global unicast or link-local unicast"
+                "names the flag {flag:?}; it can be up, down, loopback, forwardable, global \
+                 unicast or link-local unicast"
             ));
         }
     })

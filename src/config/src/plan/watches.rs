@@ -24,7 +24,8 @@ pub fn read(settings: &Settings) -> Result<WatchPlans, ConfigError> {
         for_each_object(v, origin, key, &mut |object| {
             if object.contains_key("handler") {
                 out.warnings.push(format!(
-                    "{origin}: key \"watches.handler\" is Consul's old spelling; write the command in \"args\""
+                    "{origin}: key \"watches.handler\" is Consul's old spelling; write the \
+                     command in \"args\""
                 ));
             }
             match Plan::parse(object) {
@@ -110,7 +111,8 @@ mod tests {
     #[test]
     fn watches_in_both_spellings() {
         let json = r#"{"watches":[{"type":"key","key":"a","args":["run","-x"]},{"type":"connect_roots","args":["x"]}]}"#;
-        let hcl = "watches = [{\n type = \"key\"\n key = \"a\"\n args = [\"run\", \"-x\"]\n}]\nwatches {\n type = \"connect_leaf\"\n args = [\"x\"]\n}";
+        let hcl = "watches = [{\n type = \"key\"\n key = \"a\"\n args = [\"run\", \
+                   \"-x\"]\n}]\nwatches {\n type = \"connect_leaf\"\n args = [\"x\"]\n}";
         for text in [json, hcl.rsplit_once("\nwatches").unwrap().0] {
             assert_eq!(watching(text).unwrap().plans.len(), 1, "{text}");
         }

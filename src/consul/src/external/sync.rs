@@ -42,7 +42,8 @@ pub async fn run(consul: Consul, views: Views, services: Vec<Remote>) {
                 last_error = error.message().to_owned();
                 tracing::warn!(
                     error = last_error,
-                    "Consul's catalog does not hold all of gateway.consul_services; gateway.consul_token needs node:write and service:write"
+                    "Consul's catalog does not hold all of gateway.consul_services; \
+                     gateway.consul_token needs node:write and service:write"
                 );
             }
         }

@@ -34,7 +34,8 @@ impl ViewMemory {
         if *each > part {
             let limit = Bound::ViewBytes.as_str();
             return Some(Reason::Overloaded.status(format!(
-                "{datacenter} has reached the limit {limit:?} of this gateway: views of {datacenter} take up the {} MiB that one datacenter may have",
+                "{datacenter} has reached the limit {limit:?} of this gateway: views of \
+                 {datacenter} take up the {} MiB that one datacenter may have",
                 part >> 20
             )));
         }

@@ -25,7 +25,8 @@ pub(super) fn not_compared(status: &GatewayStatus) -> Option<Finding> {
     let record = status.record.as_ref()?;
     let is_skipped =
         status.state() == GatewayState::Linked && !has_link(status) && record.gateways.len() > 1;
-    let found = "no link is open: not checked whether two clusters use its name, or whether one of its gateways was retired";
+    let found = "no link is open: not checked whether two clusters use its name, or whether one \
+                 of its gateways was retired";
     is_skipped.then(|| {
         Finding::new(
             Kind::Name,

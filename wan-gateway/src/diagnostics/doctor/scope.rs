@@ -51,7 +51,8 @@ impl Omitted {
     pub(super) fn finding(&self) -> Option<Finding> {
         let example = self.names.first()?;
         let found = format!(
-            "one run checks {MAX_DATACENTERS} datacenters, starting with the unreachable ones; unreachable among the rest: {}",
+            "one run checks {MAX_DATACENTERS} datacenters, starting with the unreachable ones; \
+             unreachable among the rest: {}",
             self.unreachable
         );
         let subject = format!("{} more", self.names.len());

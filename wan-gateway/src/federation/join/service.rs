@@ -549,7 +549,8 @@ impl JoinService {
                     tracing::warn!(
                         datacenter = request.datacenter,
                         why = reason.to_string(),
-                        "cannot admit a datacenter: the servers that keep join tokens do not answer"
+                        "cannot admit a datacenter: the servers that keep join tokens do not \
+                         answer"
                     );
                     return JoinReply::refused(
                         Refusal::Busy,

@@ -70,7 +70,8 @@ impl std::fmt::Debug for Token {
 pub enum TokenError {
     /// It does not begin like a token.
     #[error(
-        "this is no join token: one begins with \"causeway1.\" (`causeway federation token create` prints it)"
+        "this is no join token: one begins with \"causeway1.\" (`causeway federation token \
+         create` prints it)"
     )]
     NoToken,
     /// It is damaged.
@@ -78,7 +79,8 @@ pub enum TokenError {
     Altered,
     /// Its [`Purpose`] is unknown to this release.
     #[error(
-        "the token needs a later release of Causeway than this one: install the release of the gateway that created it, and retry"
+        "the token needs a later release of Causeway than this one: install the release of the \
+         gateway that created it, and retry"
     )]
     Later,
 }

@@ -127,7 +127,8 @@ pub(crate) fn key_of(secret: &[u8]) -> String {
 pub(crate) fn unknown() -> JoinDecision {
     JoinDecision::Refuse(
         Refusal::Unknown,
-        "unknown token: it was altered, or created by another federation; create a new one with `causeway federation token create`"
+        "unknown token: it was altered, or created by another federation; create a new one with \
+         `causeway federation token create`"
             .to_owned(),
     )
 }
@@ -293,7 +294,9 @@ impl TokenRecord {
             return refuse(
                 Refusal::OtherName,
                 format!(
-                    "the token is for datacenter {}, but this datacenter is {datacenter}: use that name, or create a token with `causeway federation token create --datacenter {datacenter}`",
+                    "the token is for datacenter {}, but this datacenter is {datacenter}: use \
+                     that name, or create a token with `causeway federation token create \
+                     --datacenter {datacenter}`",
                     self.datacenter
                 ),
             );
@@ -307,7 +310,9 @@ impl TokenRecord {
             return refuse(
                 Refusal::Used,
                 format!(
-                    "the token was used {} ago, and each is valid once: create a new one (if you did not use it, remove the datacenter with `causeway federation remove {datacenter}`)",
+                    "the token was used {} ago, and each is valid once: create a new one (if you \
+                     did not use it, remove the datacenter with `causeway federation remove \
+                     {datacenter}`)",
                     age(now.saturating_sub(self.used))
                 ),
             );

@@ -214,7 +214,9 @@ impl RemovedDatacenters {
                 Ok(next) if self.is_signed(&next) => signed.push(next),
                 Ok(_) => {
                     tracing::warn!(
-                        "cannot renew the signatures of removed datacenters: this gateway does not trust the CA of its own key (gateway.ca_key_file); add its certificate to ca_file and run `causeway reload`"
+                        "cannot renew the signatures of removed datacenters: this gateway does \
+                         not trust the CA of its own key (gateway.ca_key_file); add its \
+                         certificate to ca_file and run `causeway reload`"
                     );
                     return;
                 }

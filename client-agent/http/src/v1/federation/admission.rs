@@ -16,13 +16,18 @@ use crate::message::failure::Failure;
 
 /// Refuses a token that may not write ACLs in this datacenter.
 pub(super) fn must_admit(call: &Call<'_>) -> Result<(), Failure> {
-    call.must(Permission::Acl(Access::Write)).map_err(|failure| {
-        tracing::warn!(
-            "refused a join token or a readmission: both lead to certificates, so the caller's ACL token needs acl = \"write\" in addition to operator = \"write\""
-        );
-        let text = format!("{}: join tokens and readmissions lead to certificates of servers", failure.text);
-        Failure { text, ..failure }
-    })
+    call.must(Permission::Acl(Access::Write))
+        .map_err(|failure| {
+            tracing::warn!(
+                "refused a join token or a readmission: both lead to certificates, so the \
+                 caller's ACL token needs acl = \"write\" in addition to operator = \"write\""
+            );
+            let text = format!(
+                "{}: join tokens and readmissions lead to certificates of servers",
+                failure.text
+            );
+            Failure { text, ..failure }
+        })
 }
 
 /// Refuses a token that may not have certificates issued for this datacenter. The operators of a
@@ -55,7 +60,8 @@ pub(super) async fn must_certify(call: &Call<'_>, datacenter: &str) -> Result<()
         return Ok(());
     }
     let text = format!(
-        "{DENIED}: a join token for another datacenter than {own} needs a global token with 'acl:write' in the primary datacenter {primary}"
+        "{DENIED}: a join token for another datacenter than {own} needs a global token with \
+         'acl:write' in the primary datacenter {primary}"
     );
     Err(Failure::of(Reason::Denied, text))
 }

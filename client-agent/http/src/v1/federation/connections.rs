@@ -40,10 +40,18 @@ pub(super) fn findings(own: &str, listed: &[NameStatus], selected: Option<&str>)
             );
             finding(Severity::Pass, datacenter, found, "")
         } else {
-            let has_failed_port = statuses.iter().flat_map(|status| &status.failed).any(|(port, _)| *port > 0);
+            let has_failed_port = statuses
+                .iter()
+                .flat_map(|status| &status.failed)
+                .any(|(port, _)| *port > 0);
             let advice = match has_failed_port {
-                true => "run `causeway reach enable` as root, which needs no listener for each address",
-                false => "DNS answers SERVFAIL for these names; `causeway resolve NAME` shows the details",
+                true => {
+                    "run `causeway reach enable` as root, which needs no listener for each address"
+                }
+                false => {
+                    "DNS answers SERVFAIL for these names; `causeway resolve NAME` shows the \
+                     details"
+                }
             };
             finding(Severity::Failure, datacenter, failed.join("; "), advice)
         });
@@ -53,7 +61,8 @@ pub(super) fn findings(own: &str, listed: &[NameStatus], selected: Option<&str>)
 
 /// The finding for a service of this machine whose connections the firewall rule takes.
 pub(super) fn captured(own: &str, address: std::net::SocketAddrV4) -> Finding {
-    let found = "the firewall rule for virtual addresses takes the connections of the service that is registered there";
+    let found = "the firewall rule for virtual addresses takes the connections of the service \
+                 that is registered there";
     Finding::new(
         Kind::Connections,
         Severity::Failure,

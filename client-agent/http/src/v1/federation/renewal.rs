@@ -167,7 +167,8 @@ fn judge(own: &str, answers: &[(String, CaKey)]) -> Finding {
             Severity::Warning,
             "no gateway has the CA key, so no certificate is renewed and no datacenter can join"
                 .to_owned(),
-            "set \"gateway.ca_key_file\" on the gateways of one datacenter, or replace all certificates by hand before they expire",
+            "set \"gateway.ca_key_file\" on the gateways of one datacenter, or replace all \
+             certificates by hand before they expire",
         ),
         (None, false) => (
             Severity::Warning,
@@ -175,7 +176,8 @@ fn judge(own: &str, answers: &[(String, CaKey)]) -> Finding {
                 "no reachable gateway has the CA key, and {} did not answer",
                 silent.join(", ")
             ),
-            "restore the link to the datacenter that has the CA key before certificates are due for renewal",
+            "restore the link to the datacenter that has the CA key before certificates are due \
+             for renewal",
         ),
     };
     Finding::new(Kind::Renewal, verdict, own, found)

@@ -36,8 +36,12 @@ pub(super) fn findings(
         note(
             Kind::SingleCaKey,
             holder,
-            format!("only {holder} has the CA key: without it no certificate is renewed and no datacenter joins"),
-            "keep a copy of the key outside all datacenters, or set \"gateway.ca_key_file\" in a second datacenter that you trust as much",
+            format!(
+                "only {holder} has the CA key: without it no certificate is renewed and no \
+                 datacenter joins"
+            ),
+            "keep a copy of the key outside all datacenters, or set \"gateway.ca_key_file\" in a \
+             second datacenter that you trust as much",
         )
     }));
     let links = links(&members);
@@ -46,7 +50,8 @@ pub(super) fn findings(
             Kind::SingleHub,
             hub,
             format!("other datacenters reach each other only through {hub}"),
-            "let the gateways of a second datacenter accept links, at an address that the others reach (\"gateway.listen\", \"gateway.advertise\")",
+            "let the gateways of a second datacenter accept links, at an address that the others \
+             reach (\"gateway.listen\", \"gateway.advertise\")",
         )
     }));
     let alone = members

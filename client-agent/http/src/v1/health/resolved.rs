@@ -296,7 +296,8 @@ pub(super) async fn query(
             return Err(Failure::of(
                 Reason::Overloaded,
                 format!(
-                    "the service has no suitable instance here, and those of {datacenter} are not known yet; retry"
+                    "the service has no suitable instance here, and those of {datacenter} are not \
+                     known yet; retry"
                 ),
             ));
         }

@@ -55,7 +55,8 @@ pub(crate) async fn explain(call: &Call<'_>) -> Result<Reply, Failure> {
     let views = explanation.targets.iter().flat_map(|(_, view)| view);
     let mut instances = views.flat_map(|live| &live.value.instances);
     if named.is_narrow() && !instances.all(|instance| is_visible(call, instance)) {
-        let text = "Permission denied: to explain a lookup with a tag or a filter, the token needs node:read on all nodes of the service";
+        let text = "Permission denied: to explain a lookup with a tag or a filter, the token \
+                    needs node:read on all nodes of the service";
         return Err(Failure::new(http::StatusCode::FORBIDDEN, text));
     }
 
@@ -77,7 +78,8 @@ pub(crate) async fn explain(call: &Call<'_>) -> Result<Reply, Failure> {
     let selection = &explanation.selection;
     if selection.target.id != decided {
         resolution.rules.push(format!(
-            "This machine has no known way to {decided}, so its lookups do not move there. Export the service with \"connect\", or set federation.routed_datacenters."
+            "This machine has no known way to {decided}, so its lookups do not move there. Export \
+             the service with \"connect\", or set federation.routed_datacenters."
         ));
     }
     if let Some((_, Ok(first))) = explanation.targets.first()
@@ -133,7 +135,9 @@ fn describe_rules(
         .collect();
     if !explanation.has_current_rules {
         rules.push(
-            "This agent could not read the rules from its servers yet; only those that it saved before apply.".to_owned(),
+            "This agent could not read the rules from its servers yet; only those that it saved \
+             before apply."
+                .to_owned(),
         );
     } else if rules.is_empty() {
         rules.push("No service-resolver applies.".to_owned());
@@ -164,7 +168,8 @@ fn describe_rules(
             .map(|(datacenter, share)| format!("{datacenter} = {share}"))
             .collect();
         rules.push(format!(
-            "Shares divide the lookups: {}. The share of a drained, unhealthy or unreachable datacenter goes to the others.",
+            "Shares divide the lookups: {}. The share of a drained, unhealthy or unreachable \
+             datacenter goes to the others.",
             shares.join(", ")
         ));
     }

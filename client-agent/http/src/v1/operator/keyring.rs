@@ -48,7 +48,10 @@ fn relay_factor(params: &Params) -> Result<u32, Failure> {
         return Ok(0);
     }
     let number: i64 = text.parse().map_err(|_| {
-        Failure::bad(format!("Bad request: Error parsing relay factor: strconv.Atoi: parsing {text:?}: invalid syntax"))
+        Failure::bad(format!(
+            "Bad request: Error parsing relay factor: strconv.Atoi: parsing {text:?}: invalid \
+             syntax"
+        ))
     })?;
     let range = "Bad request: Invalid relay-factor: Relay factor must be in range: [0, 5]";
     u32::try_from(number)
@@ -64,7 +67,8 @@ fn local_only(params: &Params, verb: Verb) -> Result<bool, Failure> {
     }
     let only = boolean::parse(text).ok_or_else(|| {
         Failure::bad(format!(
-            "Bad request: Error parsing local-only: strconv.ParseBool: parsing {text:?}: invalid syntax"
+            "Bad request: Error parsing local-only: strconv.ParseBool: parsing {text:?}: invalid \
+             syntax"
         ))
     })?;
     if only && verb != Verb::List {
@@ -217,7 +221,8 @@ mod tests {
             .into(),
             ..OperateReply::default()
         };
-        let expected = "2 errors occurred:\n\t* dc2 (LAN) error: 1/2 nodes reported failure\n\t* n1: Removing the primary key is not allowed\n\n";
+        let expected = "2 errors occurred:\n\t* dc2 (LAN) error: 1/2 nodes reported failure\n\t* \
+                        n1: Removing the primary key is not allowed\n\n";
         assert_eq!(errors(&[good, bad.clone()]).as_deref(), Some(expected));
         let alone = OperateReply {
             messages: BTreeMap::new(),

@@ -295,7 +295,8 @@ impl Acls {
         }
 
         if reply.redacted {
-            let text = "acl.tokens.replication may not see secrets: give it a policy with acl = \"write\" in the primary datacenter";
+            let text = "acl.tokens.replication may not see secrets: give it a policy with acl = \
+                        \"write\" in the primary datacenter";
             return Err(Reason::Denied.status(text));
         }
 
@@ -320,14 +321,16 @@ impl Acls {
         inputs.own = own_index;
         if !left.is_empty() {
             return Err(Reason::Internal.status(format!(
-                "the servers of {own} did not write {}; the leader's log has the reason, and it tries again",
+                "the servers of {own} did not write {}; the leader's log has the reason, and it \
+                 tries again",
                 left.describe_writes()
             )));
         }
 
         if let Some(tokens) = left.describe_conflicts() {
             let lacks = format!(
-                "everything is replicated except tokens whose accessor ID or secret a local token of {own} has: {tokens}; delete one token of each pair"
+                "everything is replicated except tokens whose accessor ID or secret a local token \
+                 of {own} has: {tokens}; delete one token of each pair"
             );
             return Ok(Comparison {
                 index: at,
@@ -341,12 +344,14 @@ impl Acls {
         if lacking > 0 {
             let then = match inputs.upgraded {
                 true => format!(
-                    "when no server of {own} has to go back to an earlier release, run `causeway operator feature-level -raise`"
+                    "when no server of {own} has to go back to an earlier release, run `causeway \
+                     operator feature-level -raise`"
                 ),
                 false => format!("upgrade all servers of {own}"),
             };
             let lacks = format!(
-                "{lacking} tokens and roles are copied without names and templated policies, which earlier releases do not know: {then}"
+                "{lacking} tokens and roles are copied without names and templated policies, \
+                 which earlier releases do not know: {then}"
             );
             return Ok(Comparison {
                 index: at,
@@ -462,7 +467,8 @@ impl Acls {
         for token in self.0.settings.initial_tokens.load().iter().filter(missing) {
             tracing::info!(
                 name = token.name,
-                "a token of acl.initial_tokens does not exist; they are created at bootstrap only: use `causeway acl token create`"
+                "a token of acl.initial_tokens does not exist; they are created at bootstrap \
+                 only: use `causeway acl token create`"
             );
         }
     }

@@ -38,13 +38,13 @@ pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), Federat
     let out = machine.out.display();
     let issuer = &machine.token.issuer;
     let done = format!(
-        "{name} has joined the federation of {issuer}. Start it, and use the command line there:\n\n\
-         \x20 causeway agent -config-dir {out}/{name}\n\
-         \x20 . {out}/{name}/env\n\n\
-         {out}/{name}/agent is for machines without a server. Configurations for a separate gateway or server are in {out}; they lack data_dir,\n\
-         retry_join and tokens.\n\n\
-         Other datacenters may read and write all services and keys of {name} until \"exports\" is set on its servers\n\
-         (`causeway federation exports`). Gossip uses a new key. If this datacenter already has agents, set \"encrypt\" to their key.\n{access}",
+        "{name} has joined the federation of {issuer}. Start it, and use the command line \
+         there:\n\n\x20 causeway agent -config-dir {out}/{name}\n\x20 . \
+         {out}/{name}/env\n\n{out}/{name}/agent is for machines without a server. Configurations \
+         for a separate gateway or server are in {out}; they lack data_dir,\nretry_join and \
+         tokens.\n\nOther datacenters may read and write all services and keys of {name} until \
+         \"exports\" is set on its servers\n(`causeway federation exports`). Gossip uses a new \
+         key. If this datacenter already has agents, set \"encrypt\" to their key.\n{access}",
     );
     Ok((done, granted))
 }
@@ -124,8 +124,9 @@ fn token_instructions(name: &str, access: &Access) -> String {
     } = access;
     let token = |purpose: &str, scope: &str, rules: &str| {
         format!(
-            "  causeway acl policy create -name {name}-{purpose}{scope} -rules '{rules}'\n\
-             \x20 causeway acl token create -description {name}-{purpose} -policy-name {name}-{purpose}\n"
+            "  causeway acl policy create -name {name}-{purpose}{scope} -rules '{rules}'\n\x20 \
+             causeway acl token create -description {name}-{purpose} -policy-name \
+             {name}-{purpose}\n"
         )
     };
     let servers = token(
@@ -135,10 +136,11 @@ fn token_instructions(name: &str, access: &Access) -> String {
     );
     let copies = token("replication", "", causeway_proto::access::REPLICATION_RULES);
     format!(
-        "\nAccess control is on, here too (default policy {default_policy}); {primary} keeps the tokens, and made none for {name}. There:\n\n\
-         {servers}{copies}\n\
-         Their SecretIDs go into the configuration of {name}: \"acl\": {{ \"tokens\": {{ \"agent\": \"...\", \"replication\": \"...\" }} }}.\n\
-         The second one needs acl = \"write\" for as long as {primary} runs release 0.1.0.\n"
+        "\nAccess control is on, here too (default policy {default_policy}); {primary} keeps the \
+         tokens, and made none for {name}. There:\n\n{servers}{copies}\nTheir SecretIDs go into \
+         the configuration of {name}: \"acl\": {{ \"tokens\": {{ \"agent\": \"...\", \
+         \"replication\": \"...\" }} }}.\nThe second one needs acl = \"write\" for as long as \
+         {primary} runs release 0.1.0.\n"
     )
 }
 

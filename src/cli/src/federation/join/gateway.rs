@@ -29,7 +29,9 @@ impl Neighbour {
         let name = &machine.name;
         let Some(path) = path else {
             return Err(FederationError::Usage(format!(
-                "the token is for another gateway of {name}, which joins the servers there with their gossip key. Copy the directory \"agent\" from one of those servers to this machine, and repeat the command with -settings agent. The token was not used"
+                "the token is for another gateway of {name}, which joins the servers there with \
+                 their gossip key. Copy the directory \"agent\" from one of those servers to this \
+                 machine, and repeat the command with -settings agent. The token was not used"
             )));
         };
         let mut settings = Settings::default();
@@ -63,7 +65,8 @@ impl Neighbour {
         };
         if servers.is_empty() {
             return Err(format!(
-                "no servers are named there (\"retry_join\"): add -servers with the addresses of those of {name}"
+                "no servers are named there (\"retry_join\"): add -servers with the addresses of \
+                 those of {name}"
             ));
         }
         Ok(Self {
@@ -145,9 +148,8 @@ pub(super) fn join(
         String::new()
     };
     let done = format!(
-        "This machine can be another gateway of {name}. Start it:\n\n\
-         \x20 causeway agent -config-dir {}\n\n\
-         It joins {servers}.\n{access}",
+        "This machine can be another gateway of {name}. Start it:\n\n\x20 causeway agent \
+         -config-dir {}\n\nIt joins {servers}.\n{access}",
         dir.display()
     );
     Ok((done, granted))
@@ -186,10 +188,11 @@ fn config(datacenter: &Datacenter, neighbour: &Neighbour, token: &str) -> Value 
 /// Instructions for creating an ACL token if the response had none.
 fn token_instructions(name: &str, file: &Path) -> String {
     format!(
-        "\nIt needs an ACL token, and none came with the join token. Where you may write ACLs:\n\n\
-         \x20 causeway acl token create -description {name}-servers -policy-name {name}-servers\n\n\
-         Its SecretID goes into {}: \"acl\": {{ \"tokens\": {{ \"agent\": \"...\" }} }}. If there is no such policy, create it first:\n\n\
-         \x20 causeway acl policy create -name {name}-servers -valid-datacenter {name} -rules '{}'\n\n",
+        "\nIt needs an ACL token, and none came with the join token. Where you may write \
+         ACLs:\n\n\x20 causeway acl token create -description {name}-servers -policy-name \
+         {name}-servers\n\nIts SecretID goes into {}: \"acl\": {{ \"tokens\": {{ \"agent\": \
+         \"...\" }} }}. If there is no such policy, create it first:\n\n\x20 causeway acl policy \
+         create -name {name}-servers -valid-datacenter {name} -rules '{}'\n\n",
         file.display(),
         directory::AGENT
     )

@@ -115,7 +115,8 @@ pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), Federat
     if !replaced.is_empty() {
         let files: String = replaced.concat();
         let done = format!(
-            "{name} has new certificates and keys:\n\n{files}\n{loaded}. Copy these files to the other machines of {name} that have the old ones.\n"
+            "{name} has new certificates and keys:\n\n{files}\n{loaded}. Copy these files to the \
+             other machines of {name} that have the old ones.\n"
         );
         return Ok((done, granted));
     }
@@ -132,8 +133,10 @@ pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), Federat
     }
 
     let done = format!(
-        "New certificates and keys for {name} are in {}. Copy them to its machines, over the files that \"cert_file\" and \"key_file\" name there:\n\
-         \"gateway\" those in the block \"gateway\", \"server\" those of servers, \"client\" those of other agents. \"cli\" is for the command line. {loaded}.\n",
+        "New certificates and keys for {name} are in {}. Copy them to its machines, over the \
+         files that \"cert_file\" and \"key_file\" name there:\n\"gateway\" those in the block \
+         \"gateway\", \"server\" those of servers, \"client\" those of other agents. \"cli\" is \
+         for the command line. {loaded}.\n",
         dir.display()
     );
     Ok((done, granted))

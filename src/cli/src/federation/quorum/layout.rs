@@ -21,12 +21,14 @@ pub(super) enum LayoutError {
     #[error("there is no datacenter {0:?}; `causeway federation list` shows them")]
     Unknown(String),
     #[error(
-        "{0} is unreachable, so its links are not known; `causeway federation why {0}` has the reason"
+        "{0} is unreachable, so its links are not known; `causeway federation why {0}` has the \
+         reason"
     )]
     Unreachable(String),
     #[error(
-        "the loss of {0} would end the quorum, because no majority of the members would reach each other without it. Let the gateways \
-         of another datacenter accept links (\"gateway.listen\", \"gateway.advertise\"), or choose other datacenters"
+        "the loss of {0} would end the quorum, because no majority of the members would reach \
+         each other without it. Let the gateways of another datacenter accept links \
+         (\"gateway.listen\", \"gateway.advertise\"), or choose other datacenters"
     )]
     DependsOn(String),
 }

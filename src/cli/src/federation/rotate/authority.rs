@@ -83,7 +83,8 @@ impl Succession {
             {
                 return Err(settings(
                     &file,
-                    "a rotation to another CA is under way: finish it first, without -new-ca and -self-signed",
+                    "a rotation to another CA is under way: finish it first, without -new-ca and \
+                     -self-signed",
                 ));
             }
             // A CA that a wrong clock has dated is made again, unless it has replaced the key already.
@@ -101,7 +102,8 @@ impl Succession {
         let trusted = read(ca)?;
         let old_key = read(key).map_err(|e| {
             ApiError::Settings(format!(
-                "the CA key is needed, since it signs its successor: {e}. Name a copy with -key; it is read here, and sent nowhere"
+                "the CA key is needed, since it signs its successor: {e}. Name a copy with -key; \
+                 it is read here, and sent nowhere"
             ))
         })?;
         let old = Authority::from_pem(trusted.as_bytes(), old_key.as_bytes())
@@ -113,13 +115,14 @@ impl Succession {
         let new = match chosen {
             // Nodes tell the two apart by their subjects and keys.
             Some(new) if new.subject() == old.subject() || new.key_pem() == old.key_pem() => {
-                let reason = "-new-ca needs another subject and another key than this CA: put the year into its name";
+                let reason = "-new-ca needs another subject and another key than this CA: put the \
+                              year into its name";
                 return Err(settings(ca, reason));
             }
             Some(new) => new,
             None if !old.is_root() && !may_self_sign => {
-                let reason = "this CA is in your company's chain. Name its successor with -new-ca and -new-key, \
-                              or leave the chain with -self-signed";
+                let reason = "this CA is in your company's chain. Name its successor with -new-ca \
+                              and -new-key, or leave the chain with -self-signed";
                 return Err(settings(ca, reason));
             }
             None => {
@@ -247,7 +250,8 @@ fn everywhere(
         api.reload_certificates();
         match request_rotation(api, "authority", datacenter, both.step(step, datacenter)?) {
             Err(RotationError::ByHand(text)) if !asks_for_its_own(all, datacenter, &text) => {
-                let reason = "its nodes request more than certificates of their own: create none until you have ruled out an intrusion";
+                let reason = "its nodes request more than certificates of their own: create none \
+                              until you have ruled out an intrusion";
                 Err(RotationError::Refused(reason.to_owned()))
             }
             outcome => outcome.map(|members| format!("{members} members {done}")),
@@ -321,7 +325,9 @@ pub(super) fn rotate(
     )?;
     let missing = || {
         eprintln!(
-            "\nUntil every datacenter has done this step, the old CA stays in force, too; both are kept in {}. To leave out a datacenter that is gone for good: causeway federation remove",
+            "\nUntil every datacenter has done this step, the old CA stays in force, too; both \
+             are kept in {}. To leave out a datacenter that is gone for good: causeway federation \
+             remove",
             both.file.display()
         );
         Ok(false)
@@ -345,7 +351,8 @@ pub(super) fn rotate(
     let mut holders = datacenters.to_vec();
     holders.retain(|name| *name == own || (is_standby(name) && !is_stolen));
     print_out(&format!(
-        "The CA key is replaced in {}. If another datacenter has it, the rotation will wait until you copy the new {} there and reload\n",
+        "The CA key is replaced in {}. If another datacenter has it, the rotation will wait until \
+         you copy the new {} there and reload\n",
         holders.join(" and "),
         key.display()
     ));
@@ -402,7 +409,11 @@ pub(super) fn rotate(
         Outcome::Done => {}
         Outcome::ByHand => {
             eprintln!(
-                "\nNo gateway has the CA key, or these nodes, their servers or that gateway run release 0.2.0, so nobody renews these certificates. Upgrade such nodes, or run each \"causeway tls cert create\" above with\n  -ca {} -key {}\nand put the two files that it makes in the place of those that are named with it. No restart is needed",
+                "\nNo gateway has the CA key, or these nodes, their servers or that gateway run \
+                 release 0.2.0, so nobody renews these certificates. Upgrade such nodes, or run \
+                 each \"causeway tls cert create\" above with\n  -ca {} -key {}\nand put the two \
+                 files that it makes in the place of those that are named with it. No restart is \
+                 needed",
                 ca.display(),
                 key.display()
             );
@@ -433,7 +444,8 @@ pub(super) fn rotate(
     std::fs::remove_file(&both.file).map_err(|e| settings(&both.file, e))?;
 
     print_out(&format!(
-        "The new CA is in {} and {}. Copy the first to other machines that use the command line or HTTPS, and make their certificates anew\n",
+        "The new CA is in {} and {}. Copy the first to other machines that use the command line \
+         or HTTPS, and make their certificates anew\n",
         ca.display(),
         key.display()
     ));
@@ -470,13 +482,15 @@ mod tests {
         let all = ["dc1", "dc2"].map(str::to_owned);
         let asks = |command: &str| {
             let text = format!(
-                "1/1 nodes reported failure\n  causeway-1: certificates to make by hand:\n    {command}\n      for /a.pem and /b.pem"
+                "1/1 nodes reported failure\n  causeway-1: certificates to make by hand:\n    \
+                 {command}\n      for /a.pem and /b.pem"
             );
             asks_for_its_own(&all, "dc2", &text)
         };
         let own = "causeway tls cert create -server -dc dc2";
         assert!(asks(own) && asks("another certificate of the new CA"));
-        let more = "-additional-dnsname 'server.example.net' -additional-dnsname 's1.server.dc2.consul' -additional-ipaddress 2001:db8::1";
+        let more = "-additional-dnsname 'server.example.net' -additional-dnsname \
+                    's1.server.dc2.consul' -additional-ipaddress 2001:db8::1";
         assert!(asks(&format!("{own} {more}")));
         for more in [
             "-dc dc1",

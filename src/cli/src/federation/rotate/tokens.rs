@@ -75,7 +75,8 @@ fn secret(api: &Api, token: &Value) -> Result<String, ApiError> {
         return Ok(secret);
     }
     let reason = format!(
-        "the secret of {:?} cannot be read here: ask an agent of the primary datacenter, with the token of its operators",
+        "the secret of {:?} cannot be read here: ask an agent of the primary datacenter, with the \
+         token of its operators",
         text(token, "Description")
     );
     Err(ApiError::Settings(reason))
@@ -243,7 +244,8 @@ fn roles(api: &Api) -> Result<Roles, ApiError> {
     let founder = founder.unwrap_or_else(|| primary.clone());
     if own != primary && own != founder {
         return Err(ApiError::Settings(format!(
-            "{primary} keeps the tokens: run this there, with a token that may write ACLs in all datacenters"
+            "{primary} keeps the tokens: run this there, with a token that may write ACLs in all \
+             datacenters"
         )));
     }
     Ok(Roles { primary, founder })

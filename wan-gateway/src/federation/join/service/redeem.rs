@@ -229,13 +229,21 @@ fn explain(failures: &Failures, token: &Token, proxy: Option<&Proxy>) -> JoinErr
     let advice = telling.and_then(|((kind, address), error)| {
         let proxy = proxy.filter(|_| *kind == TransportKind::Proxy);
         let advice = match error.fault {
-            Fault::Protocol => "Either no gateway answers there, or it has no \"gateway.ca_key_file\" and cannot admit datacenters.",
-            Fault::OuterCertificate => "Name the CA of the reverse proxy, or of TLS inspection, with -websocket-ca-file.",
+            Fault::Protocol => {
+                "Either no gateway answers there, or it has no \"gateway.ca_key_file\" and cannot \
+                 admit datacenters."
+            }
+            Fault::OuterCertificate => {
+                "Name the CA of the reverse proxy, or of TLS inspection, with -websocket-ca-file."
+            }
             Fault::Authority => "If TLS must be inspected, give the hub a wss:// address.",
             Fault::ProxyLogin | Fault::ProxyDown => "Correct -proxy or HTTPS_PROXY.",
             Fault::ProxyProtocol => "Turn the PROXY protocol off at the hub's load balancer.",
             Fault::BeyondProxy | Fault::Refused => "Check that a gateway runs at this address.",
-            Fault::Silent | Fault::NoRoute | Fault::Name if proxy.is_none() => "Allow outgoing UDP or TCP to one of these addresses, or set a proxy (HTTPS_PROXY or -proxy).",
+            Fault::Silent | Fault::NoRoute | Fault::Name if proxy.is_none() => {
+                "Allow outgoing UDP or TCP to one of these addresses, or set a proxy (HTTPS_PROXY \
+                 or -proxy)."
+            }
             _ => "",
         };
         let request = network_request("", &address.parse().ok()?, proxy, error);

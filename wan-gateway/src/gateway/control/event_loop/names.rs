@@ -308,10 +308,12 @@ impl NameGuard {
         let by = by.map_or_else(String::new, |by| format!(" with {by}"));
         let text = match is_holder_linked {
             true => format!(
-                "two datacenters answer to the name {datacenter}: the gateway {gateway} is refused while the other one is linked{by}. {RENAME_ADVICE}"
+                "two datacenters answer to the name {datacenter}: the gateway {gateway} is \
+                 refused while the other one is linked{by}. {RENAME_ADVICE}"
             ),
             false => format!(
-                "{datacenter} has a new identity, as after the loss of its data: the gateway {gateway} is refused in case the earlier one returns. {WAIT_ADVICE}"
+                "{datacenter} has a new identity, as after the loss of its data: the gateway \
+                 {gateway} is refused in case the earlier one returns. {WAIT_ADVICE}"
             ),
         };
 
@@ -344,7 +346,8 @@ impl NameGuard {
     pub(super) fn record_own_refusal(&mut self, now: Instant, datacenter: &str) {
         let own = self.context.config.datacenter.clone();
         let text = format!(
-            "{datacenter} refuses this datacenter: another one answers to the name {own} there. {RENAME_ADVICE}"
+            "{datacenter} refuses this datacenter: another one answers to the name {own} there. \
+             {RENAME_ADVICE}"
         );
         let conflict = Conflict {
             until: now + REFUSAL_DISPLAY_TIME,
@@ -594,15 +597,21 @@ impl NameGuard {
             .map(|(name, holders)| {
                 // For our own name, only gateways that met the other holder have something to
                 // report.
-                let holders = holders.iter().filter(|holder| name != own || holder.identity != identity);
+                let holders = holders
+                    .iter()
+                    .filter(|holder| name != own || holder.identity != identity);
                 let by: BTreeSet<&str> = holders.map(|holder| holder.by.as_str()).collect();
                 let by = Vec::from_iter(by).join(" and ");
                 let text = if name == own {
                     format!(
-                        "another datacenter answers to the name {own} of this one, as seen from {by}. {RENAME_ADVICE}"
+                        "another datacenter answers to the name {own} of this one, as seen from \
+                         {by}. {RENAME_ADVICE}"
                     )
                 } else {
-                    format!("two datacenters answer to the name {name}, as seen from {by}. {RENAME_ADVICE}")
+                    format!(
+                        "two datacenters answer to the name {name}, as seen from {by}. \
+                         {RENAME_ADVICE}"
+                    )
                 };
                 (name.to_owned(), text)
             })

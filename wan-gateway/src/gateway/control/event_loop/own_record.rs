@@ -119,7 +119,8 @@ impl OwnRecord {
         if unannounced > 0 && self.context.may_log(now, "unannounced") {
             tracing::warn!(
                 unannounced,
-                "this gateway has links to more datacenters than it can announce, so it cannot relay to all of them; add gateways to this datacenter"
+                "this gateway has links to more datacenters than it can announce, so it cannot \
+                 relay to all of them; add gateways to this datacenter"
             );
         }
         if changed {

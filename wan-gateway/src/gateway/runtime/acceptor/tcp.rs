@@ -263,7 +263,8 @@ async fn refuse_request(
     reason: &str,
 ) -> io::Result<()> {
     let response = format!(
-        "HTTP/1.1 {status}\r\nConnection: close\r\nContent-Type: text/plain\r\nContent-Length: {}\r\n\r\n{reason}",
+        "HTTP/1.1 {status}\r\nConnection: close\r\nContent-Type: text/plain\r\nContent-Length: \
+         {}\r\n\r\n{reason}",
         reason.len()
     );
     refuse(stream, response.as_bytes(), reason).await
