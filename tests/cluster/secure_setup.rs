@@ -12,7 +12,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 
 use causeway_testkit::harness::{Dir, TEST_TIMEOUT, causeway, printed, wait, wait_for_log};
 use causeway_testkit::manual::code_block;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 /// Port of the gateways; 443 needs root.
 const GATEWAY: u16 = 8443;
@@ -88,17 +88,6 @@ fn lines() -> Vec<String> {
         .lines()
         .map(|line| line.split(" #").next().unwrap().trim().to_owned())
         .collect()
-}
-
-/// Sets values in a configuration file, by JSON pointer.
-fn change(path: &Path, more: &Value) {
-    let mut config: Value = serde_json::from_slice(&fs::read(path).unwrap()).unwrap();
-    for (pointer, value) in more.as_object().unwrap() {
-        *config
-            .pointer_mut(pointer)
-            .unwrap_or_else(|| panic!("no {pointer}")) = value.clone();
-    }
-    fs::write(path, config.to_string()).unwrap();
 }
 
 #[test]

@@ -2,6 +2,8 @@
 //! `.ci/tools` installs for root.
 
 use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
 
 use causeway_testkit::deployment::{Deployment, Machine, Options, printed};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
@@ -133,4 +135,33 @@ fn old_directories_start_on_day_400_and_a_wrong_clock_leaves_no_damage() {
                 .ok()
         });
     }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_rotation_resets_no_open_connection() {
+    let deployment = Deployment::start("rotation-flows");
+    let (caller, name) = (deployment.agent("dc2"), "web.service.dc1.consul");
+    let gateway = deployment.server("dc2");
+    wait("a connection for flows", TEST_TIMEOUT, || {
+        caller.connect(name)?;
+        gateway.shell("grep 'flow connection established' log")
+    });
+    let address = caller.resolve(name).unwrap();
+    let mut open = caller.within(|| TcpStream::connect(address)).unwrap();
+    open.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+    open.write_all(b"GET / HTTP/1.1\r\n").unwrap();
+
+    deployment
+        .server("dc1")
+        .run(&["federation", "rotate", "authority"]);
+    await_words(
+        gateway,
+        "grep -h 'flow connection closed' ../*/log",
+        "this gateway closed it",
+    );
+    open.write_all(b"\r\n").unwrap();
+    let mut answer = String::new();
+    open.read_to_string(&mut answer).unwrap();
+    assert!(answer.ends_with("dc1-agent"), "{answer}");
 }

@@ -526,6 +526,20 @@ fn an_upgrade_turns_the_protection_on_and_keeps_the_way_back() {
         world.restart(datacenter);
         world.await_replication();
     }
+    // The upgrade notes ask for this key, which the earlier release does not know.
+    until("the advice on the standby", || {
+        contains(
+            &printed(&world.server("dc1").cli(&["health"])),
+            "acl.standby_datacenters",
+        )
+    });
+    for datacenter in ["dc1", "dc2"] {
+        world.server(datacenter).write_config(
+            "standby.json",
+            &serde_json::json!({ "acl": { "standby_datacenters": ["dc1", "dc2"] } }),
+        );
+        world.restart(datacenter);
+    }
     world.await_health();
 
     world.wipe("dc1");
@@ -535,6 +549,7 @@ fn an_upgrade_turns_the_protection_on_and_keeps_the_way_back() {
     world.await_health();
 
     for datacenter in ["dc1", "dc2", "dc3"] {
+        world.run(datacenter, "rm -f */standby.json").unwrap();
         world.server(datacenter).install(earlier_release());
         world.restart(datacenter);
         world.await_replication();

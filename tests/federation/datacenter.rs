@@ -342,7 +342,7 @@ impl Datacenter {
             };
             let gossip = datacenter.gossip(at, &identity, 0);
             let server =
-                (at < SERVER_COUNT).then(|| datacenter.server(&identity, 0, Image::default()));
+                (at < SERVER_COUNT).then(|| datacenter.server(&identity, Image::default()));
             let paused = Duration::ZERO;
             let joins = JoinSchedule::new(MAX_RETRY_DELAY, 0);
             datacenter.hosts.push(Host {

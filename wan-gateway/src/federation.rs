@@ -5,6 +5,5 @@ pub(crate) mod identity;
 pub mod join;
 pub mod membership;
 pub(crate) mod renewal;
-pub(crate) mod roster;
 pub mod shared_state;
 pub(crate) mod signed_record;

@@ -124,8 +124,8 @@ fn lifetime(certificate: &X509Certificate<'_>) -> Duration {
     let is_ours = issue_time::stated(certificate).is_some()
         || certificate
             .issuer()
-            .to_string()
-            .contains("Causeway Agent CA");
+            .iter_organization()
+            .any(|name| name.as_slice() == b"Causeway");
     let seconds = match all.checked_sub(BACKDATE_DURATION.as_secs()) {
         Some(seconds @ 1..) if is_ours => seconds,
         _ => all,

@@ -1,4 +1,5 @@
 //! Unix time in milliseconds, as messages carry it.
+#![allow(clippy::disallowed_methods, reason = "watches the wall clock")]
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -10,7 +11,6 @@ pub fn unix_ms(time: SystemTime) -> u64 {
 
 /// Sleeps for this time, or until the wall clock has moved as far in either direction, as it does
 /// after a suspension or a correction.
-#[allow(clippy::disallowed_methods, reason = "watches the wall clock")]
 pub async fn sleep_by_wall(time: std::time::Duration) {
     let start = SystemTime::now();
     let jump = async {

@@ -37,7 +37,7 @@ fn permissions(need: Need) -> &'static str {
         Need::ConfigApply => "service:write",
         Need::Event => "event:write",
         Need::Keyring => "keyring:read",
-        Need::Operator(Access::Read) | Need::Verdict => "operator:read",
+        Need::Operator(Access::Read) | Need::Verdict | Need::Drains => "operator:read",
         Need::Operator(_) => "operator:write",
         Need::Acl(Access::Read) | Need::AclItems(_) => "acl:read",
         Need::Acl(_) | Need::Snapshot => "acl:write",

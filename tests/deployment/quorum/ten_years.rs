@@ -2,9 +2,11 @@
 
 use std::time::{Duration, SystemTime};
 
-use causeway_certs::{succession, verify};
+use causeway_certs::verify;
 use causeway_testkit::deployment::Machine;
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 
 use super::upkeep::renew_certificates;
 use super::{DATACENTERS, Quorum};
@@ -63,9 +65,7 @@ impl Years {
         for file in files.lines() {
             wait(&format!("{file} on day {day}"), TEST_TIMEOUT, || {
                 self.look_up().unwrap();
-                let certificate =
-                    succession::certificate(&std::fs::read(machine.home.join(file)).unwrap())
-                        .unwrap();
+                let certificate = CertificateDer::from_pem_file(machine.home.join(file)).unwrap();
                 let period = verify::validity(&certificate).unwrap();
                 assert_eq!(period.start + DAY * 2 + lifetime, period.end, "{file}");
                 let now = SystemTime::now() + DAY * day;

@@ -104,3 +104,27 @@ fn a_full_disk_and_a_wrong_clock_are_warned_of() {
     ahead.start();
     await_finding(server, &root, "clock", "warning");
 }
+
+#[test]
+fn mistakes_in_checks_and_token_files_are_named() {
+    let deployment = Deployment::shared();
+    let agent = deployment.agent("dc3");
+    let check =
+        json!({ "name": "typo", "http": "http://me:hunter2@localhost:90000/", "interval": "1s" });
+    fs::write(
+        agent.home.join("typo.json"),
+        json!({ "data_dir": "unused", "check": check }).to_string(),
+    )
+    .unwrap();
+    let output = agent.cli(&["validate", "typo.json"]);
+    let text = printed(&output);
+    assert!(
+        output.status.success() && text.contains("invalid port") && !text.contains("hunter2"),
+        "{text}"
+    );
+
+    let text = agent
+        .shell(": > empty; causeway kv put -token-file empty a b")
+        .unwrap_err();
+    assert!(text.contains("the token file empty is empty"), "{text}");
+}

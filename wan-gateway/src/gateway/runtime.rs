@@ -9,6 +9,7 @@ mod control_task;
 mod directory_service;
 mod effects;
 mod packet_forwarding;
+mod roster;
 mod sibling_service;
 mod sibling_watcher;
 mod start;

@@ -11,7 +11,6 @@ use causeway_gateway::Proxy;
 use causeway_gateway_testkit::rogue::{Rogue, both_transports};
 use causeway_gateway_testkit::support::*;
 use causeway_gateway_testkit::wan::Wan;
-use causeway_proto::findings::Kind;
 use causeway_proto::verdict::Severity;
 use causeway_util::clock::unix_ms;
 use prost::Message;

@@ -13,7 +13,6 @@ use causeway_gateway::federation::membership::{Readmission, RemoveError};
 use causeway_gateway::{Dependencies, Extras, Gateway, SharedState};
 use causeway_gateway_testkit::support::*;
 use causeway_proto::federation::v1::{GatewayState, GatewayStatus};
-use causeway_proto::findings::Kind;
 use causeway_proto::member::Members;
 use causeway_proto::verdict::Severity;
 use tokio::sync::watch;

@@ -170,8 +170,8 @@ pub(crate) enum Command {
     Catalog(ExportedSummary),
     /// Announce the identity of our datacenter.
     Identity(String),
-    /// The names of all members, including those that are away.
-    Roster(crate::federation::roster::Roster),
+    /// All members, including those that are away, each with whether its gateways have left.
+    Roster(BTreeMap<String, bool>),
     /// Disputed names, as claimed by the other gateways of our datacenter.
     Claims(Vec<GatewayRecord>),
     /// Whether our servers replicate ACL tokens with their secrets.

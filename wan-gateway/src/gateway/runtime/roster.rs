@@ -3,7 +3,7 @@
 //! The records of a datacenter expire after three days, but it stays a member until an operator
 //! removes it. Each gateway saves the names with its [`History`]. The servers store them too, so
 //! that a new gateway or a restored datacenter knows a member that is away. The list only grows,
-//! and [removals](super::membership) are subtracted where it is read.
+//! and [removals](crate::federation::membership) are subtracted where it is read.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,8 +12,8 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::shared_state::{ROOT, SharedState, StoreError};
 use crate::diagnostics::history::{History, MAX_MEMBERS};
+use crate::federation::shared_state::{ROOT, SharedState, StoreError};
 
 /// The shortest time between two exchanges with the servers.
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
@@ -24,10 +24,10 @@ const MAX_INTERVAL: Duration = Duration::from_secs(60);
 const LEFT: &str = " left";
 
 /// The other members, each with whether its gateways have left.
-pub(crate) type Roster = BTreeMap<String, bool>;
+pub(super) type Roster = BTreeMap<String, bool>;
 
 /// Passes the names of all other members to `notify`, until that returns `false`.
-pub(crate) async fn keep(
+pub(super) async fn keep(
     mut history: watch::Receiver<History>,
     shared_state: SharedState,
     notify: impl Fn(Roster) -> BoxFuture<'static, bool>,
