@@ -307,11 +307,7 @@ impl Acls {
     /// Whether a caller may see the secrets of global tokens that this datacenter stores. A standby
     /// has them for an emergency, and shows them only to those who could read them in the primary.
     pub(crate) fn shows_global_secrets(&self, state: &State, meta: &Meta) -> bool {
-        // Servers of release 0.1.0 replicate all secrets, and show them.
-        let Some(primary) = self
-            .primary_of(state)
-            .filter(|_| !state.is_for_first_release())
-        else {
+        let Some(primary) = self.primary_of(state) else {
             return true;
         };
         let caller = self
