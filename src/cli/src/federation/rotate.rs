@@ -132,7 +132,12 @@ fn datacenters(api: &Api, input: &Input) -> Result<Vec<String>, ApiError> {
         [] if input.operands == ["gossip"] => api.datacenters(),
         // A datacenter whose gateways have left may return, and must not find itself locked out.
         [] => match api.members_where(|_| true) {
-            Err(error) if error.is_denied() => api.datacenters(),
+            Err(error) if error.is_denied() => {
+                eprintln!(
+                    "Warning: without operator:read, datacenters that have left are skipped."
+                );
+                api.datacenters()
+            }
             members => members,
         },
         named => Ok(named.to_vec()),

@@ -42,7 +42,11 @@ pub static WHAT_IF: Command = Command {
     more: "It needs operator:read, and sees the services and nodes that the token may read. Exit \
            code 2 if a name would have no\nanswer, if datacenters would lose their path or a \
            quorum its majority, or if one of them is silent or partly hidden.",
-    flags: &[flag("all", "", "Print every line of a long report.")],
+    flags: &[flag(
+        "all",
+        "",
+        "Print a long report in full on a terminal too.",
+    )],
     http: true,
     run,
 };

@@ -317,6 +317,18 @@ pub(super) fn rotate(
         domain.trim_end_matches('.'),
         addresses.collect(),
     );
+    // A repeated command must not forget the theft.
+    let theft_mark = key.with_extension("stolen");
+    if input.bool("key-stolen") && !theft_mark.exists() {
+        if key.with_extension("rotation").exists() {
+            eprintln!(
+                "Warning: this rotation began without -key-stolen, so its key may have been sent \
+                 already. When it is done, rotate once more with that flag."
+            );
+        }
+        std::fs::write(&theft_mark, "").map_err(|e| settings(&theft_mark, e))?;
+    }
+    let is_stolen = theft_mark.exists();
     let both = Succession::begin(
         &ca,
         &key,
@@ -342,12 +354,6 @@ pub(super) fn rotate(
             .filter_map(Value::as_str)
             .any(|it| it.eq_ignore_ascii_case(name))
     };
-    // A repeated command must not forget the theft.
-    let theft_mark = key.with_extension("stolen");
-    if input.bool("key-stolen") {
-        std::fs::write(&theft_mark, "").map_err(|e| settings(&theft_mark, e))?;
-    }
-    let is_stolen = theft_mark.exists();
     let mut holders = datacenters.to_vec();
     holders.retain(|name| *name == own || (is_standby(name) && !is_stolen));
     print_out(&format!(
