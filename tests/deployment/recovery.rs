@@ -225,7 +225,7 @@ fn a_restore_in_a_former_primary_names_what_stays_missing_and_how_to_get_it() {
         let (_, list) = shown
             .split_once("stay missing:\n")
             .unwrap_or_else(|| panic!("no list of skipped items: {shown}"));
-        assert_eq!(list.lines().count(), 5, "{shown}");
+        assert_eq!(list.lines().count(), 6, "{shown}");
         contains(&shown, "undoes all later changes").unwrap();
         for item in [
             &token.accessor,
@@ -233,6 +233,7 @@ fn a_restore_in_a_former_primary_names_what_stays_missing_and_how_to_get_it() {
             "role gone",
             query,
             "config entry service-resolver/kept",
+            "the earlier content of config entry service-resolver/probe",
         ] {
             contains(list, item).unwrap();
         }

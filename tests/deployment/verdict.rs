@@ -386,10 +386,7 @@ fn every_finding_is_reported_by_all_tools_until_its_repair() {
                     );
                     server.start();
                 }
-                let listed = wait("the gateway's list", TEST_TIMEOUT, || {
-                    one.get("/v1/federation/sites", reader).ok()
-                });
-                assert!(!listed.text().contains("dc3"), "{}", listed.text());
+                run(one, "causeway federation list | grep '^dc3 .*unreachable'");
                 run(one, "causeway health | grep 'dc3 is unreachable'");
             },
             repair: &|| run(one, "causeway federation remove dc3"),

@@ -227,6 +227,11 @@ fn hidden_objects_look_like_missing_ones(server: &Node) {
             (code, text.replace("absent", "db"))
         });
         assert_eq!(hidden, missing, "{body}");
-        assert!(hidden.1.contains("Permission denied"), "{body}: {hidden:?}");
+        let expected = if body.starts_with(r#"[{"KV": {"Verb": "get""#) {
+            r#""Results":[]"#
+        } else {
+            "Permission denied"
+        };
+        assert!(hidden.1.contains(expected), "{body}: {hidden:?}");
     }
 }

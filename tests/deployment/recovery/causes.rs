@@ -107,7 +107,10 @@ fn an_empty_datacenter_fails_until_it_is_accepted_whatever_its_role() {
         &await_one_cause(
             &world,
             "dc3",
-            &["dc1 has lost data", "hold, replication in dc2, dc3"],
+            &[
+                "dc1 has lost data",
+                "acl-replication, config-replication, hold, query-replication in dc2, dc3",
+            ],
         ),
     );
     follow(
