@@ -209,6 +209,11 @@ fn data_of_0_4_0_opens_whole_after_a_promotion_a_move_and_a_drain() {
     opens_whole("0.4.0");
 }
 
+#[test]
+fn data_of_0_5_0_opens_whole_after_a_promotion_a_move_and_a_drain() {
+    opens_whole("0.5.0");
+}
+
 /// Writes the archive of the release that `RELEASE` names, whose executable is `CAUSEWAY_OLD`. The
 /// move needs `CONSUL_BIN`. Nothing that the tests expect of an archive may expire.
 #[test]
