@@ -1,16 +1,22 @@
 //! Turns a user's URL into a request, as Go's HTTP client does. Checks, watch handlers and auth
 //! methods all begin here, and send the request with [`super::http1`].
 
+use std::net::Ipv6Addr;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Uri, header};
 use http_body_util::Full;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
-use url::Url;
+use url::{ParseError, Url};
 
 /// The address that an empty host stands for.
 pub const THIS_MACHINE: &str = "127.0.0.1";
+
+/// Stands for the host in [`Target::url`]. The library applies a browser's rules to hosts, which
+/// refuse `web.1` and `[127.0.0.1]`.
+const PLACEHOLDER: &str = "host.invalid";
 
 const ESCAPED_IN_QUERY: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>');
 const ESCAPED_IN_PATH: &AsciiSet = &ESCAPED_IN_QUERY
@@ -32,7 +38,7 @@ pub enum UrlError {
     NoHost,
     /// Its host or port is invalid.
     #[error(transparent)]
-    Syntax(#[from] url::ParseError),
+    Syntax(#[from] ParseError),
     /// HTTP cannot carry it.
     #[error(transparent)]
     Http(#[from] http::Error),
@@ -75,35 +81,39 @@ impl Target {
             utf8_percent_encode(query, ESCAPED_IN_QUERY)
         );
 
-        // The library knows neither an empty host nor the zone of an IPv6 address.
         let zone = authority
             .find('%')
             .zip(authority.find(']'))
             .and_then(|(from, to)| authority.get(from..to))
             .unwrap_or_default();
         let authority = authority.replacen(zone, "", 1);
-        let implied = match authority.chars().next() {
-            None => return Err(UrlError::NoHost),
-            Some(':') => THIS_MACHINE,
-            Some(_) => "",
-        };
-        // It would end the host at a backslash, as in DOMAIN\user.
+        let (host, port) = host_and_port(&authority)?;
+        // The library would end the host at a backslash, as in DOMAIN\user.
         let user = user.replace('\\', "%5C");
-        let url = Url::parse(&format!("{scheme}://{user}{implied}{authority}{path}"))?;
-        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
         Ok(Self {
-            host: host.to_owned() + &zone.replacen("%25", "%", 1),
+            url: Url::parse(&format!("{scheme}://{user}{PLACEHOLDER}{port}{path}"))?,
+            host: host + &zone.replacen("%25", "%", 1),
             authority: authority.try_into().map_err(http::Error::from)?,
             path: path.try_into().map_err(http::Error::from)?,
-            url,
         })
     }
 
     /// The target of a redirect. A relative one keeps the user and the password.
     pub fn follow(&self, location: &str) -> Result<Self, UrlError> {
-        let mut next = Self::parse(self.url.join(location)?.as_str())?;
-        if next.url.origin() == self.url.origin() {
-            (next.host, next.authority) = (self.host.clone(), self.authority.clone());
+        let has_scheme = location
+            .split_once("://")
+            .is_some_and(|(scheme, _)| !scheme.contains(['/', '?', '#']));
+        let (base, rest) = if location.starts_with("//") {
+            let scheme = self.url.scheme();
+            (Self::parse(&format!("{scheme}:{location}"))?, "")
+        } else if has_scheme {
+            (Self::parse(location)?, "")
+        } else {
+            (self.clone(), location)
+        };
+        let mut next = Self::parse(base.url.join(rest)?.as_str())?;
+        if next.host == PLACEHOLDER {
+            (next.host, next.authority) = (base.host, base.authority);
         }
         Ok(next)
     }
@@ -151,6 +161,28 @@ impl Target {
     }
 }
 
+/// Splits an authority into the host to dial and the rest, which is empty or begins with a colon.
+fn host_and_port(authority: &str) -> Result<(String, &str), UrlError> {
+    let (host, port) = match authority.strip_prefix('[') {
+        Some(rest) => rest
+            .split_once(']')
+            .filter(|(_, port)| port.is_empty() || port.starts_with(':'))
+            .ok_or(ParseError::InvalidIpv6Address)?,
+        None => authority.split_at(authority.find(':').unwrap_or(authority.len())),
+    };
+    let host = percent_decode_str(host).decode_utf8_lossy().to_lowercase();
+    let is_allowed = |c: char| c.is_ascii_graphic() && !"#%/<>?@[\\]^|".contains(c);
+    match host.as_str() {
+        "" if port.is_empty() => Err(UrlError::NoHost),
+        "" => Ok((THIS_MACHINE.to_owned(), port)),
+        _ if host.contains(':') && host.parse::<Ipv6Addr>().is_err() => {
+            Err(ParseError::InvalidIpv6Address.into())
+        }
+        _ if host.chars().all(is_allowed) => Ok((host, port)),
+        _ => Err(ParseError::IdnaError.into()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -160,16 +192,25 @@ mod tests {
         for (url, host, port) in [
             ("https://[::1]/", "::1", 443),
             ("HTTP://My_Host", "my_host", 80),
+            ("http://[127.0.0.1]:8080/", "127.0.0.1", 8080),
+            ("http://[web]/", "web", 80),
+            ("http://web.1:8080/", "web.1", 8080),
+            ("http://web.0x1f/", "web.0x1f", 80),
             ("http://[fe80::1%25eth0]:81/", "fe80::1%eth0", 81),
             ("http://corp\\me:a@b@c:1/d@e", "c", 1),
         ] {
             let first = Target::parse(url).unwrap();
-            for target in [first.follow("/login?next=https://b/").unwrap(), first] {
+            let relative = first.follow("/login?next=https://b/").unwrap();
+            let absolute = Target::parse("http://a/").unwrap().follow(url).unwrap();
+            for target in [relative, absolute, first] {
                 assert_eq!((target.host.as_str(), target.port()), (host, port), "{url}");
             }
         }
         let first = Target::parse("http://me:secret@a/").unwrap();
         assert!(!first.follow("//b/c").unwrap().has_credentials());
         first.follow("file:///etc/passwd").unwrap_err();
+        for url in ["a b", "[::1", "[::1]1", "[1:2]", "a:b", "a:70000", "::1"] {
+            Target::parse(&format!("http://{url}/")).unwrap_err();
+        }
     }
 }
