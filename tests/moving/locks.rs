@@ -60,7 +60,17 @@ pub(crate) fn compare_responses(consul: &Machine, switched: &Machine) {
             op("lock", "same/a", &rival),
             op("lock", "same/b", &rival)
         ])),
+        // The token cannot read this key, which is omitted.
+        txn(json!([
+            op("get", "secret/same", &rival),
+            op("get", "same/a", &rival)
+        ])),
+        txn(json!([
+            op("get", "secret/same", &rival),
+            op("set", "same/c", &rival)
+        ])),
     ];
+    consul.put("/v1/kv/secret/same", ROOT, &"hidden");
 
     let summary = |entry: &Value| {
         let length = entry["Value"].as_str().map(str::len);

@@ -4,12 +4,16 @@
 use bytes::Bytes;
 use causeway_proto::access::{Access, Authorizer, Kind, Permission};
 use causeway_proto::catalog::{Check, Service};
+use causeway_proto::name::is_reserved_key;
 use causeway_proto::txn::{Op, OpError, TxnRequest, op};
 use tonic::Status;
 
 use super::{AccessDecision, denied, must_session, must_write_replaced, require, require_write};
 use crate::access::frame::{body, message};
 use crate::store::State;
+
+/// A prefix that no key has, since it was chosen at random.
+const UNUSED_PREFIX: &str = "b1d7c4a0-6f3e-4c59-9a82-5e0d7f41c6b3/";
 
 /// The refused operations. As in Consul, reads are not listed beside refused writes.
 pub(super) fn refusals(
@@ -84,18 +88,21 @@ fn creates(write: &Op, read: &Op) -> bool {
 
 /// Turns each `get` of a hidden key into an operation that cannot fail, so that its result is
 /// omitted whether or not the key exists. `None`: there is no such `get`.
+///
+/// That operation lists a prefix that no key has. During a move, the transaction goes to Consul,
+/// whose older releases lack `get-or-empty`.
 pub(crate) fn with_hidden_keys_optional(authorizer: &Authorizer, request: &Bytes) -> Option<Bytes> {
     let mut request: TxnRequest = message(request).ok()?;
     let mut is_changed = false;
     for op in &mut request.ops {
         if let Some(op::Op::Kv(op)) = &mut op.op
             && op.verb == "get"
-            && op
-                .entry
-                .as_ref()
-                .is_some_and(|entry| !authorizer.key(&entry.key, Access::Read))
+            && let Some(entry) = &mut op.entry
+            && !authorizer.key(&entry.key, Access::Read)
+            && !is_reserved_key(&entry.key)
         {
-            "get-or-empty".clone_into(&mut op.verb);
+            "get-tree".clone_into(&mut op.verb);
+            UNUSED_PREFIX.clone_into(&mut entry.key);
             is_changed = true;
         }
     }
