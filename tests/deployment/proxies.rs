@@ -1,9 +1,11 @@
 //! A branch is a full member behind each set-up of `docs/networks.md`. Where a rule is wrong, the
 //! doctor and `health` name it.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::time::Instant;
 
-use causeway_testkit::deployment::{Machine, Uplink, printed, succeeded};
+use causeway_testkit::deployment::{Deployment, Machine, Options, Uplink, printed, succeeded};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::middleboxes::{HUB, Names, Proxied, Setup};
 use serde_json::{Value, json};
@@ -323,4 +325,64 @@ fn await_words(machine: &Machine, command: &[&str], words: &[&str]) -> String {
     );
     println!("{text}");
     text
+}
+
+/// nginx takes a close without a response for a failed gateway, and then avoids it for all callers.
+#[test]
+fn a_gateway_answers_every_request_that_it_refuses() {
+    let deployment = Deployment::on_loopback("refusals", &[1]);
+    let hub = deployment.server("dc1");
+    let prepare = |machine: &Machine| {
+        machine.edit_config("server.json", |config| {
+            config["gateway"]["advertise"] = json!(["wss://hub.example.com/causeway"]);
+        });
+    };
+    deployment.create(
+        &format!("causeway federation create dc1={}:8443", hub.address),
+        &Options {
+            prepare: &prepare,
+            ..Options::default()
+        },
+    );
+    deployment.leader("dc1");
+
+    let send = |headers: &str| {
+        let mut stream = TcpStream::connect((hub.address, 8443)).unwrap();
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+        let request = format!(
+            "GET /causeway HTTP/1.1\r\nHost: hub\r\nConnection: upgrade\r\nUpgrade: websocket\r\n{headers}\r\n"
+        );
+        stream.write_all(request.as_bytes()).unwrap();
+        let mut head = [0; 12];
+        let status = match stream.read_exact(&mut head) {
+            Ok(()) => String::from_utf8_lossy(&head[9..]).into_owned(),
+            Err(error) => error.to_string(),
+        };
+        (status, stream)
+    };
+    let valid = "Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n";
+    assert_eq!(send(valid).0, "101");
+    for invalid in [
+        String::new(),
+        valid.replace("13", "8"),
+        format!("{valid}Content-Length: 4\r\n\r\nbo"),
+        format!("{valid}no header\r\n"),
+        format!("{valid}{}", "A: b\r\n".repeat(200)),
+        format!("{valid}Cookie: {}\r\n", "c".repeat(30_000)),
+    ] {
+        assert_eq!(send(&invalid).0, "400", "{invalid:.120}");
+    }
+
+    // One caller behind the proxy uses up its own limit, and nobody else's.
+    let from = |address: &str| send(&format!("{valid}X-Forwarded-For: {address}\r\n"));
+    let mut unfinished = Vec::new();
+    let status = loop {
+        let (status, stream) = from(&format!("192.0.2.7:{}", 40_000 + unfinished.len()));
+        unfinished.push(stream);
+        if status != "101" || unfinished.len() > 900 {
+            break status;
+        }
+    };
+    assert_eq!(status, "429");
+    assert_eq!(from("192.0.2.8:40000").0, "101");
 }

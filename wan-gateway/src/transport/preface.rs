@@ -1,9 +1,9 @@
 //! Reads the first bytes of an accepted TCP connection, which say what it is and whom it is for.
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::server_id::ServerId;
@@ -41,25 +41,33 @@ const UNKNOWN: Preface = Preface::Tls {
 };
 
 impl Preface {
-    /// Also returns all bytes that were read.
-    pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<(Self, Bytes)> {
-        let mut bytes = BytesMut::with_capacity(2048).limit(MAX_BYTES);
+    /// Leaves all that it has read in `bytes`, also if it fails or is cancelled.
+    pub(crate) async fn read(
+        stream: &mut (impl AsyncRead + Unpin),
+        bytes: &mut BytesMut,
+    ) -> io::Result<Self> {
         for _ in 0..MAX_READS {
-            bytes.get_mut().reserve(1024);
-            if stream.read_buf(&mut bytes).await? == 0 {
+            bytes.reserve(2048);
+            let room = MAX_BYTES.saturating_sub(bytes.len());
+            if stream.read_buf(&mut (&mut *bytes).limit(room)).await? == 0 {
                 return Err(io::Error::other(
                     "the first message is incomplete or too long",
                 ));
             }
-            if let Some(preface) = Self::parse(bytes.get_ref()) {
-                return Ok((preface, bytes.into_inner().freeze()));
+            if let Some(preface) = Self::parse(bytes) {
+                return Ok(preface);
             }
         }
-        Ok((UNKNOWN, bytes.into_inner().freeze()))
+        Ok(UNKNOWN)
+    }
+
+    /// Whether these first bytes are meant as an HTTP request, however invalid the rest is.
+    pub(crate) fn begins_request(bytes: &[u8]) -> bool {
+        bytes.first().is_some_and(u8::is_ascii_uppercase) && !bytes.starts_with(b"PROXY")
     }
 
     /// Returns `None` while more bytes are needed.
-    fn parse(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
         match bytes.first_chunk()? {
             [HANDSHAKE, _, _, high, low] => {
                 let record = bytes.get(..5 + usize::from(u16::from_be_bytes([*high, *low])))?;
@@ -121,9 +129,15 @@ impl Preface {
         Some(Self::Http {
             gateway: ServerId::parse(header(GATEWAY_HEADER).as_bytes()),
             is_upgrade: lists("upgrade", "websocket") && lists("connection", "upgrade"),
-            client: client.and_then(|text| text.trim().parse().ok()),
+            client: client.and_then(|text| address(text.trim())),
         })
     }
+}
+
+/// Reads an entry of `X-Forwarded-For`, to which some load balancers add the caller's port.
+fn address(text: &str) -> Option<IpAddr> {
+    let with_port = text.parse().ok().as_ref().map(SocketAddr::ip);
+    with_port.or_else(|| text.trim_matches(['[', ']']).parse().ok())
 }
 
 #[cfg(test)]
@@ -190,11 +204,26 @@ mod tests {
                 let mut damaged = bytes.clone();
                 damaged[rng.random_range(0..bytes.len())] = rng.random();
                 let mut rest = &damaged[..];
-                if let Ok((_, read)) = Preface::read(&mut rest).await {
-                    assert_eq!([&read[..], rest].concat(), damaged);
-                }
+                let mut read = BytesMut::new();
+                let _ = Preface::read(&mut rest, &mut read).await;
+                assert_eq!([&read[..], rest].concat(), damaged);
             }
         }
-        assert!(Preface::read(&mut tokio::io::repeat(b'A')).await.is_err());
+        let (mut endless, mut read) = (tokio::io::repeat(b'A'), BytesMut::new());
+        assert!(Preface::read(&mut endless, &mut read).await.is_err());
+    }
+
+    #[test]
+    fn a_forwarded_address_may_have_a_port() {
+        for (text, expected) in [
+            ("192.0.2.7", "192.0.2.7"),
+            ("192.0.2.7:49152", "192.0.2.7"),
+            ("2001:db8::7", "2001:db8::7"),
+            ("[2001:db8::7]", "2001:db8::7"),
+            ("[2001:db8::7]:49152", "2001:db8::7"),
+        ] {
+            assert_eq!(address(text), Some(expected.parse().unwrap()));
+        }
+        assert_eq!(address("unknown"), None);
     }
 }

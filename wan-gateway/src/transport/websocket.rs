@@ -16,7 +16,7 @@ use tokio_rustls::TlsConnector;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::error::ProtocolError;
-use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
+use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
 use super::address::Address;
@@ -85,7 +85,11 @@ fn refusal(status: StatusCode) -> DialError {
             Fault::Protocol,
             "the gateway has no wss:// address in gateway.advertise",
         ),
-        408 | 429 | 500.. => (
+        429 => (
+            Fault::BeyondProxy,
+            "a proxy or the gateway has too many requests from this address",
+        ),
+        408 | 500.. => (
             Fault::BeyondProxy,
             "a proxy answers, but cannot reach a gateway",
         ),
@@ -98,10 +102,17 @@ fn refusal(status: StatusCode) -> DialError {
     DialError::new(fault, format!("{text} ({})", status.as_u16()))
 }
 
-/// Answers the request for an upgrade, which the stream has yet to deliver.
-pub(crate) async fn accept(stream: Box<dyn ByteStream>) -> io::Result<Box<dyn ByteStream>> {
+/// Answers the request for an upgrade, which the stream has yet to deliver. An invalid request gets
+/// no response, so the caller keeps the stream to refuse it.
+pub(crate) async fn accept(stream: &mut Box<dyn ByteStream>) -> io::Result<()> {
+    // The library refuses bytes that follow the request, so none is lost with its buffer.
     let socket = tokio_tungstenite::accept_async_with_config(stream, Some(config())).await;
-    socket.map(Messages::boxed).map_err(io_error)
+    socket.map(drop).map_err(io_error)
+}
+
+/// The messages that follow a successful [`accept`].
+pub(crate) async fn accepted(stream: Box<dyn ByteStream>) -> Box<dyn ByteStream> {
+    Messages::boxed(WebSocketStream::from_raw_socket(stream, Role::Server, Some(config())).await)
 }
 
 fn io_error(error: Error) -> io::Error {
@@ -188,8 +199,10 @@ mod tests {
         let near: Box<dyn ByteStream> = Box::new(near);
         let client =
             tokio_tungstenite::client_async_with_config("wss://hub.test/", near, Some(config()));
-        let (client, server) = tokio::join!(client, accept(Box::new(far)));
-        (client.unwrap().0, server.unwrap())
+        let mut far: Box<dyn ByteStream> = Box::new(far);
+        let (client, upgrade) = tokio::join!(client, accept(&mut far));
+        upgrade.unwrap();
+        (client.unwrap().0, accepted(far).await)
     }
 
     #[tokio::test]

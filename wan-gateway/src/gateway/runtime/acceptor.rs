@@ -5,6 +5,7 @@
     reason = "accepts connections, under deadlines"
 )]
 
+mod refusal;
 mod tcp;
 
 use std::net::{IpAddr, SocketAddr};

@@ -5,16 +5,19 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::BytesMut;
 use causeway_certs::tls_config::join::JOIN_ALPN;
 use causeway_rpc::serve::Prefixed;
+use http::StatusCode;
 use socket2::SockRef;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 
+use super::refusal::{LINGER_TIME, Lingering, Refusal};
 use super::{Acceptor, HANDSHAKE_TIMEOUT, log_failed_handshake};
 use crate::federation::join::service as join;
 use crate::gateway::handshakes::{HandshakeSlot, Handshakes};
@@ -34,14 +37,21 @@ const MAX_FORWARDED_CONNECTIONS: usize = 1024;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The TLS alert `decode_error`, from which the dialler learns of a PROXY header.
 const DECODE_ERROR: &[u8] = &[21, 3, 3, 0, 2, 2, 50];
-/// The most bytes that are read of a refused connection.
-const MAX_DISCARDED_BYTES: u64 = 32 << 10;
 
 /// What the connections of the listener share.
 struct Port {
     acceptor: Acceptor,
     tls: TlsAcceptor,
     in_flight: Arc<Handshakes>,
+    lingering: Lingering,
+}
+
+/// Where a connection goes once its first bytes are accepted.
+enum Next {
+    /// To the TLS handshake of this gateway.
+    Handshake(TransportKind, HandshakeSlot),
+    /// To another gateway of our datacenter, at this address.
+    Sibling(SocketAddr),
 }
 
 impl Acceptor {
@@ -59,6 +69,7 @@ impl Acceptor {
                 self.handshakes.saturating_mul(4),
             ),
             tls: TlsAcceptor::from(self.tls.tcp_server()),
+            lingering: Lingering::new(),
             acceptor: self,
         });
         let context = &port.acceptor.context;
@@ -76,17 +87,32 @@ impl Acceptor {
                     continue;
                 }
             };
-            let Some(slot) = port.slot(from) else {
-                continue;
+            let slot = port.slot(from);
+            // Only a request of a reverse proxy is worth waiting for beyond the limit.
+            let excess = match slot {
+                Some(_) => None,
+                None if port.accepts_websockets() && is_near(from) => {
+                    match Arc::clone(&port.lingering.0).try_acquire_owned() {
+                        Ok(permit) => Some(permit),
+                        Err(_) => continue,
+                    }
+                }
+                None => continue,
             };
             tune(&SockRef::from(&stream));
             let (port, stop) = (Arc::clone(&port), context.stop.clone());
             context.tasks.spawn(async move {
+                let _excess = excess;
                 stop.run_until_cancelled(Box::pin(port.serve(stream, from, slot)))
                     .await
             });
         }
     }
+}
+
+/// Whether a caller may be a reverse proxy of our datacenter.
+fn is_near(from: SocketAddr) -> bool {
+    is_private(from.ip()) || from.ip().to_canonical().is_loopback()
 }
 
 impl Port {
@@ -95,107 +121,161 @@ impl Port {
             .take(Instant::now(), from.ip(), CancellationToken::new())
     }
 
-    /// Serves a connection. Returns `None` if it was refused.
+    fn accepts_websockets(&self) -> bool {
+        let advertised = self.acceptor.packet_forwarding.advertised.load();
+        advertised.iter().any(|it| is_websocket(it))
+    }
+
+    /// Serves a connection, or tells its caller why not. Without a slot, it is over the limit.
     async fn serve(
         &self,
-        mut stream: TcpStream,
+        mut socket: TcpStream,
         mut from: SocketAddr,
+        slot: Option<HandshakeSlot>,
+    ) {
+        let mut first = BytesMut::new();
+        let next = match slot {
+            Some(slot) => self.route(&mut socket, &mut first, &mut from, slot).await,
+            None => {
+                let _ = timeout(LINGER_TIME, socket.read_buf(&mut first)).await;
+                Err(Refusal::over_limit())
+            }
+        };
+        let first = first.freeze();
+        let mut stream: Box<dyn ByteStream> = Box::new(Prefixed::new(first.clone(), socket));
+        let refusal = match next {
+            Ok(Next::Sibling(to)) => match self.forward(&mut stream, from, to).await {
+                Ok(()) => return,
+                Err(refusal) => refusal,
+            },
+            Ok(Next::Handshake(kind, slot)) => {
+                match self.prepare(&mut stream, from, kind, &slot).await {
+                    Ok(()) => return Box::pin(self.link(stream, from, kind, slot)).await,
+                    Err(refusal) => refusal,
+                }
+            }
+            Err(refusal) => refusal,
+        };
+        refusal.log(from);
+        if Preface::begins_request(&first) {
+            self.lingering.close_with(stream, &refusal.response()).await;
+        } else if Preface::parse(&first) == Some(Preface::ProxyProtocol) {
+            self.lingering.close_with(stream, DECODE_ERROR).await;
+        }
+    }
+
+    /// Reads the first bytes into `first`, and sets `from` to the caller behind a reverse proxy.
+    async fn route(
+        &self,
+        socket: &mut TcpStream,
+        first: &mut BytesMut,
+        from: &mut SocketAddr,
         mut slot: HandshakeSlot,
-    ) -> Option<()> {
-        let siblings = &self.acceptor.packet_forwarding;
-        let (preface, first) = step(&slot, from, Preface::read(&mut stream)).await?;
-        let (kind, gateway) = match preface {
+    ) -> Result<Next, Refusal> {
+        let (kind, gateway) = match step(&slot, Preface::read(socket, first)).await? {
+            Preface::Tls { .. } if Preface::begins_request(first) => {
+                let reason = "the request is invalid, or has too many headers";
+                return Err(Refusal::new(StatusCode::BAD_REQUEST, reason));
+            }
             Preface::Tls {
                 gateway,
                 carries_flows,
             } => {
                 if carries_flows {
-                    tune_for_flows(&SockRef::from(&stream));
+                    tune_for_flows(&SockRef::from(&*socket));
                 }
                 (TransportKind::Tcp, gateway)
             }
             Preface::ProxyProtocol => {
                 let reason = "gateways do not speak the PROXY protocol";
-                return step(&slot, from, refuse(stream, DECODE_ERROR, reason)).await;
+                return Err(Refusal::new(StatusCode::BAD_REQUEST, reason));
             }
-            Preface::Http { .. }
-                if !siblings.advertised.load().iter().any(|it| is_websocket(it)) =>
-            {
+            Preface::Http { .. } if !self.accepts_websockets() => {
                 let reason = "gateway.advertise has no wss:// address";
-                return step(
-                    &slot,
-                    from,
-                    refuse_request(stream, websocket::NOT_ADVERTISED, reason),
-                )
-                .await;
+                return Err(Refusal::new(websocket::NOT_ADVERTISED, reason));
             }
             Preface::Http {
                 is_upgrade: false, ..
             } => {
                 let reason = "this Causeway gateway accepts only WebSockets";
-                return step(
-                    &slot,
-                    from,
-                    refuse_request(stream, websocket::NO_UPGRADE, reason),
-                )
-                .await;
+                return Err(Refusal::new(websocket::NO_UPGRADE, reason));
             }
             Preface::Http {
                 gateway, client, ..
             } => {
                 // All callers have the address of the reverse proxy, so one could use up the limits
                 // of all. The address grants nothing.
-                let is_near = is_private(from.ip()) || from.ip().to_canonical().is_loopback();
-                if let Some(client) = client.filter(|_| is_near) {
+                if let Some(client) = client.filter(|_| is_near(*from)) {
                     from.set_ip(client);
                     drop(slot);
-                    slot = self.slot(from)?;
+                    slot = self.slot(*from).ok_or_else(Refusal::over_limit)?;
                 }
                 (TransportKind::WebSocket, gateway)
             }
         };
+        let sibling = gateway.and_then(|id| self.acceptor.packet_forwarding.address(id));
+        Ok(sibling.map_or(Next::Handshake(kind, slot), Next::Sibling))
+    }
 
-        let mut stream: Box<dyn ByteStream> = Box::new(Prefixed::new(first, stream));
-        if let Some(sibling) = gateway.and_then(|id| siblings.address(id)) {
-            drop(slot);
-            return self.forward(stream, from, sibling).await;
+    /// Waits for the caller's turn, and answers its request for a WebSocket.
+    async fn prepare(
+        &self,
+        stream: &mut Box<dyn ByteStream>,
+        from: SocketAddr,
+        kind: TransportKind,
+        slot: &HandshakeSlot,
+    ) -> Result<(), Refusal> {
+        let turn = slot.run(self.acceptor.wait_for_turn(from.ip())).await;
+        turn.ok_or_else(Refusal::over_limit)?;
+        if kind == TransportKind::WebSocket {
+            step(slot, Box::pin(websocket::accept(stream))).await?;
         }
-        slot.run(self.acceptor.wait_for_turn(from.ip())).await?;
-        let handshakes = Box::pin(async {
-            if kind == TransportKind::WebSocket {
-                stream = websocket::accept(stream).await?;
-            }
-            self.tls.accept(stream).await
-        });
-        let stream = step(&slot, from, handshakes).await?;
+        Ok(())
+    }
+
+    /// Does the TLS handshake, and hands the connection on.
+    async fn link(
+        &self,
+        mut stream: Box<dyn ByteStream>,
+        from: SocketAddr,
+        kind: TransportKind,
+        slot: HandshakeSlot,
+    ) {
+        if kind == TransportKind::WebSocket {
+            stream = websocket::accepted(stream).await;
+        }
+        let stream = match step(&slot, Box::pin(self.tls.accept(stream))).await {
+            Ok(stream) => Box::new(stream),
+            Err(refusal) => return refusal.log(from),
+        };
         drop(slot);
-        let served = Box::pin(self.dispatch(Box::new(stream), from, kind)).await;
-        served
-            .map_err(|error| log_failed_handshake(from, &error.to_string()))
-            .ok()
+        if let Err(error) = Box::pin(self.dispatch(stream, from, kind)).await {
+            log_failed_handshake(from, &error.to_string());
+        }
     }
 
     /// Forwards a connection to another gateway of our datacenter, undecoded.
     async fn forward(
         &self,
-        mut stream: Box<dyn ByteStream>,
+        stream: &mut Box<dyn ByteStream>,
         from: SocketAddr,
         to: SocketAddr,
-    ) -> Option<()> {
-        let _share = self.acceptor.forwarded.try_reserve(
+    ) -> Result<(), Refusal> {
+        let share = self.acceptor.forwarded.try_reserve(
             from.ip().to_canonical(),
             1,
             MAX_FORWARDED_CONNECTIONS / 4,
             MAX_FORWARDED_CONNECTIONS,
-        )?;
-        let work = async {
-            let mut sibling = timeout(HANDSHAKE_TIMEOUT, connect(to)).await??;
-            tokio::io::copy_bidirectional(&mut stream, &mut sibling).await
+        );
+        let _share = share.ok_or_else(Refusal::over_limit)?;
+        let Ok(Ok(mut sibling)) = timeout(HANDSHAKE_TIMEOUT, connect(to)).await else {
+            let reason = "the gateway that the request names does not answer";
+            return Err(Refusal::new(StatusCode::BAD_GATEWAY, reason));
         };
-        if let Err(error) = work.await {
+        if let Err(error) = tokio::io::copy_bidirectional(stream, &mut sibling).await {
             tracing::debug!(%from, %to, %error, "forwarded connection closed");
         }
-        Some(())
+        Ok(())
     }
 
     /// Hands a connection to the part of the gateway that speaks its protocol.
@@ -246,39 +326,15 @@ impl Port {
 /// Runs a step of a handshake, until it times out or loses its slot.
 async fn step<T>(
     slot: &HandshakeSlot,
-    from: SocketAddr,
     work: impl Future<Output = io::Result<T>>,
-) -> Option<T> {
-    match slot.run(timeout(HANDSHAKE_TIMEOUT, work)).await? {
-        Ok(Ok(done)) => return Some(done),
-        Ok(Err(error)) => log_failed_handshake(from, &error.to_string()),
-        Err(_) => tracing::debug!(%from, "TLS handshake timed out"),
+) -> Result<T, Refusal> {
+    match slot.run(timeout(HANDSHAKE_TIMEOUT, work)).await {
+        Some(Ok(Ok(done))) => Ok(done),
+        Some(Ok(Err(error))) => Err(Refusal::new(StatusCode::BAD_REQUEST, error.to_string())),
+        Some(Err(_)) => Err(Refusal::new(
+            StatusCode::REQUEST_TIMEOUT,
+            "the handshake timed out",
+        )),
+        None => Err(Refusal::over_limit()),
     }
-    None
-}
-
-async fn refuse_request(
-    stream: TcpStream,
-    status: http::StatusCode,
-    reason: &str,
-) -> io::Result<()> {
-    let response = format!(
-        "HTTP/1.1 {status}\r\nConnection: close\r\nContent-Type: text/plain\r\nContent-Length: \
-         {}\r\n\r\n{reason}",
-        reason.len()
-    );
-    refuse(stream, response.as_bytes(), reason).await
-}
-
-/// Sends a response, and fails with the reason.
-async fn refuse(mut stream: TcpStream, response: &[u8], reason: &str) -> io::Result<()> {
-    stream.write_all(response).await?;
-    stream.shutdown().await?;
-    // Unread bytes would cause a reset, which may overtake the response.
-    let _ = tokio::io::copy(
-        &mut stream.take(MAX_DISCARDED_BYTES),
-        &mut tokio::io::sink(),
-    )
-    .await;
-    Err(io::Error::other(reason))
 }
