@@ -7,6 +7,7 @@ mod from_nodes;
 mod listeners;
 mod locality;
 mod matrix;
+mod narrow_tokens;
 mod neighbours;
 mod patroni;
 mod rules;

@@ -601,6 +601,15 @@ impl Inner {
         }
     }
 
+    /// Whether the list of a datacenter's names has a service in this spelling.
+    fn lists(&self, dc: &str, spelled: &str) -> bool {
+        let names = self.names.get(&key(dc, "")).and_then(|slot| slot.live());
+        let has = |names: &NamesView| {
+            (names.find(&spelled.to_lowercase())).is_some_and(|name| **name == *spelled)
+        };
+        names.is_some_and(|names| has(&names.value))
+    }
+
     fn stale_limit(&self) -> Duration {
         Duration::from_millis(self.stale_limit.load(Ordering::Relaxed))
     }

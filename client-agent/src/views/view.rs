@@ -551,7 +551,7 @@ impl<C: Content> Machine<C> {
     /// Whether the stream has said that the subject does not exist, so that the stream can be
     /// closed.
     pub fn is_absent(&self) -> bool {
-        self.is_absent
+        self.is_absent && self.up && self.content.as_ref().is_some_and(C::is_absent)
     }
 
     /// Whether there is content to serve.

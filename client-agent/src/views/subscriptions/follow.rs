@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use causeway_proto::meta::{self, Consistency, Meta, ResponseMeta};
 use causeway_proto::rejection::{self, Reason};
 use causeway_proto::trace::Trace;
-use causeway_proto::view::SubscribeRequest;
 use causeway_proto::view::views_client::ViewsClient;
+use causeway_proto::view::{SubscribeRequest, TopicKind};
 use causeway_util::boot_clock;
 use tokio::time::{sleep, timeout};
 use tracing::Instrument;
@@ -257,7 +257,7 @@ async fn follow_stream<C: Topic>(
     let is_remote = dc != inner.datacenter;
     // The list of names shows whether a datacenter answers, so it does not wait behind services.
     let place = match C::KIND {
-        causeway_proto::view::TopicKind::ServiceNames => None,
+        TopicKind::ServiceNames => None,
         // A saved copy is served only after its first attempt.
         _ if machine.has_content() && slot.live().is_none() => None,
         _ => inner.windows.enter(dc).await,
@@ -273,7 +273,7 @@ async fn follow_stream<C: Topic>(
         token: inner.token.load().as_deref().cloned(),
         consistency: Consistency::Stale,
         trace: Some(trace),
-        min_index: if C::KIND == causeway_proto::view::TopicKind::ServiceHealth {
+        min_index: if C::KIND == TopicKind::ServiceHealth {
             inner.written(&key(dc, &spelled.to_lowercase()))
         } else {
             0
@@ -362,12 +362,13 @@ async fn follow_stream<C: Topic>(
         // Before the content is published, so that readers take it for current.
         slot.view_version.record_event(now);
         if effect == Effect::Publish || shows_saved_copy {
-            let state = machine.state();
-            let absent = machine.is_absent();
-            slot.publish(state);
-            if absent {
-                return StreamEnd::Absent;
-            }
+            slot.publish(machine.state());
+        }
+        // A listed service may be empty, because the token sees none of its nodes. Only its own
+        // view can say so, and when that changes.
+        if machine.is_absent() && !(C::KIND == TopicKind::ServiceHealth && inner.lists(dc, spelled))
+        {
+            return StreamEnd::Absent;
         }
     }
 }
