@@ -5,6 +5,7 @@ pub(crate) mod audit;
 #[cfg(test)]
 mod cluster_tests;
 mod election_timeout;
+mod fault;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
@@ -14,6 +15,7 @@ pub mod machine;
 mod messages;
 pub mod network;
 pub mod node;
+pub(crate) mod past;
 mod pipeline;
 mod promises;
 mod read_index_batch;
@@ -32,6 +34,7 @@ pub mod types;
 
 use std::path::PathBuf;
 
+pub use fault::Fault;
 pub use node::{Consensus, Leadership, NotLeading, Settings, Standing};
 
 /// The prefix of the targets of the Raft library's log events.

@@ -37,8 +37,9 @@ use self::status::StatusService;
 use crate::access::exports::enforcer::Exports;
 use crate::access::signing::{self, ProofCheck};
 use crate::consensus::network::{Addresses, Channels, MAX_MESSAGE};
+use crate::consensus::past::Past;
 use crate::consensus::types::{Peer, raft_id};
-use crate::consensus::{Consensus, Leadership, OpenError, Settings};
+use crate::consensus::{Consensus, Fault, Leadership, OpenError, Settings};
 use crate::continuity::Environment;
 use crate::gateways::Gateways;
 use crate::leader::autopilot::monitor::Pilot;
@@ -111,6 +112,7 @@ impl Server {
     ) -> BoxFuture<'static, Result<Self, StartError>> {
         let Dependencies {
             members,
+            tried_joining,
             dialer,
             local_gateway,
             events,
@@ -131,6 +133,7 @@ impl Server {
             channels,
             gateways,
             Agent {
+                tried_joining,
                 events,
                 keyring,
                 large_reads,
@@ -166,6 +169,7 @@ impl Server {
             let timers = timers.clone();
             Arc::new(move |events| timers.apply_events(events))
         };
+        let past = Arc::new(Past::open(&settings.dir).await?);
         let consensus = Arc::new(
             Consensus::open(settings, store.clone(), channels, addresses.clone(), hook).await?,
         );
@@ -241,6 +245,7 @@ impl Server {
                 exports.clone(),
                 copies.clone(),
                 startup.clone(),
+                past.clone(),
             )));
 
         let draining = watch::Sender::new(false);
@@ -286,7 +291,8 @@ impl Server {
                 uuid: config.node_uuid,
                 address: config.rpc_addr.to_string(),
             },
-            bootstrap: config.bootstrap,
+            tried_joining: agent.tried_joining,
+            past,
             expect: config.bootstrap_expect,
             primary,
             config_entries: config.config_entries,
@@ -386,7 +392,7 @@ impl Server {
     }
 
     /// Completes with the reason when this server cannot continue and must be restarted.
-    pub async fn broken(&self) -> String {
+    pub async fn broken(&self) -> Fault {
         self.node.consensus.broken().await
     }
 

@@ -3,7 +3,8 @@
 //!
 //! Any server can report, so a datacenter without a leader still does. That server asks its
 //! gateways about the links, and every server about itself. The leader adds what concerns the whole
-//! datacenter. A report calls no other datacenter, except those that a role names.
+//! datacenter. A report calls no other datacenter, except those that a role names, and
+//! those of which an agent has old views.
 #![allow(
     clippy::disallowed_methods,
     reason = "reads the clock, and remembers in a file that DNS was published"
@@ -40,7 +41,7 @@ use self::hashes::Comparison;
 use self::lookups::Lookups;
 use crate::consensus::{Consensus, Leadership};
 use crate::leader::autopilot::monitor::Pilot;
-use crate::leader::peers::admission::Obstacle;
+use crate::leader::peers::admission::{Obstacle, Outsider};
 use crate::primary::Primary;
 use crate::replicate::keys::ReplicatedPrefixes;
 
@@ -226,7 +227,7 @@ impl Inspector {
             Box::pin(links::findings(&self.primary))
         );
         let members = parts.gateways.members.borrow().clone();
-        let troubles = members::troubles(&members, &parts.datacenter, &datacenters);
+        let troubles = Box::pin(members::troubles(parts, &members, &datacenters, &links)).await;
         report.datacenters = datacenters;
         report.is_standby = self.primary.standby().as_ref() == Some(&parts.datacenter);
 
@@ -349,13 +350,7 @@ impl Inspector {
         for server in self.pilot.health().servers.iter().filter(|it| !it.healthy) {
             findings.push(unhealthy_server(&server.name).since(server.stable_since_ms));
         }
-        findings.extend(
-            self.pilot
-                .outsiders
-                .lock()
-                .iter()
-                .map(|(name, obstacle)| outsider(name, *obstacle)),
-        );
+        findings.extend(self.pilot.outsiders.lock().iter().map(outsider));
         for drain in state.drains(now_ms()) {
             let subject = match drain.service.as_str() {
                 "" => drain.datacenter.clone(),
@@ -392,14 +387,15 @@ impl Inspector {
     }
 }
 
-fn outsider(name: &str, obstacle: Obstacle) -> Finding {
-    let (severity, summary, cost, advice) = match obstacle {
+fn outsider(server: &Outsider) -> Finding {
+    let name = &server.name;
+    let (severity, summary, cost, advice) = match server.obstacle {
         Obstacle::Foreign => (
             Severity::Failure,
             "has the data of another cluster",
             "Agents that ask it get that cluster's answers",
-            "If it belongs here, stop it, move its data directory away and start it without \
-             `bootstrap`. Otherwise, give the two clusters different gossip keys",
+            "Either cluster may have the data that you need, so follow \"Two clusters share a \
+             datacenter\" in docs/disasters.md",
         ),
         Obstacle::Silent => (
             Severity::Warning,
@@ -420,6 +416,7 @@ fn outsider(name: &str, obstacle: Obstacle) -> Finding {
         name,
         format!("the server {name} {summary}"),
     )
+    .because(&server.evidence)
     .costs(cost, advice)
 }
 

@@ -53,6 +53,8 @@ pub mod tag {
     pub const BUILD: &str = "build";
     /// `1`: access control is on.
     pub const ACLS: &str = "acls";
+    /// "1" on a server with `bootstrap`.
+    pub const BOOTSTRAP: &str = "bootstrap";
     /// `bootstrap_expect` of a server, if set.
     pub const EXPECT: &str = "expect";
     /// LAN RPC port of a gateway, on the member's address. Only gateways have this tag.

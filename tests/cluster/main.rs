@@ -29,6 +29,7 @@ mod large_federation;
 mod lock_exec_debug;
 mod log_files;
 mod login;
+mod lost_disks;
 mod lost_quorum;
 mod machine_restarts;
 mod malformed_input;

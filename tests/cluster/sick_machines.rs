@@ -12,7 +12,7 @@ use causeway_testkit::harness::{
 use serde_json::{Value, json};
 
 /// A node of dc1 without TLS, which has not started yet.
-fn node(dir: &Dir, name: &str, join: &[&Node], mut config: Value) -> Node {
+pub(crate) fn node(dir: &Dir, name: &str, join: &[&Node], mut config: Value) -> Node {
     let kind = if config["server"] == true {
         NodeKind::Server
     } else {
@@ -29,14 +29,14 @@ fn node(dir: &Dir, name: &str, join: &[&Node], mut config: Value) -> Node {
     node
 }
 
-fn server(dir: &Dir, name: &str, join: &[&Node], expect: usize) -> Node {
+pub(crate) fn server(dir: &Dir, name: &str, join: &[&Node], expect: usize) -> Node {
     let config = json!({ "server": true, "bootstrap_expect": expect, "autopilot": { "server_stabilization_time": "1s" } });
     let mut server = node(dir, name, join, config);
     server.start();
     server
 }
 
-fn await_length(node: &Node, path: &str, expected: usize) {
+pub(crate) fn await_length(node: &Node, path: &str, expected: usize) {
     wait(&format!("{expected} in {path}"), TEST_TIMEOUT, || {
         let list = node.get(path).json()?;
         (list.as_array().unwrap().len() == expected)
@@ -60,6 +60,10 @@ fn an_agent_that_joins_two_clusters_does_not_merge_their_data() {
         let (code, shown) = server.cli(&["health"]);
         assert!(
             code == Some(2) && shown.contains("data of another cluster"),
+            "{shown}"
+        );
+        assert!(
+            shown.contains("its cluster has 1 server, ") && !shown.contains("data directory"),
             "{shown}"
         );
         await_length(server, "/v1/status/peers", 1);

@@ -12,9 +12,10 @@
 //!   time does not count: all timers move by it, and for a while we are slower to accuse others.
 //! - **Suspects are notified** over UDP and TCP, instead of leaving it to chance whether they learn
 //!   of it in time.
-//! - **Paused is not dead**: if a suspect's host refuses the connection, the suspect is dead at
-//!   once. If the host accepts it and nothing answers, the process exists but does not run, and
-//!   gets more time. So does a member that has announced a restart.
+//! - **Silent is not dead**: if a suspect's host refuses the connection, the process is gone, and
+//!   the suspect is dead at once. A paused machine is as silent as one without power, so silence
+//!   gets the whole time, however many members confirm it. A member that has announced a restart
+//!   gets more.
 //! - **Failed is not left**: a record marked as `leaving` makes the difference, and a `down` update
 //!   carries it.
 //! - **Exchange of the whole state** with a random member now and then, and with failed ones, which
@@ -105,7 +106,7 @@ pub struct Timing {
     pub gossip_interval: Duration,
     /// Number of members that get updates in a round.
     pub gossip_nodes: usize,
-    /// Time for a suspect to refute its failure, in probe timeouts.
+    /// Time for a suspect to refute its failure, in probe intervals.
     pub suspicion_mult: u32,
     /// Transmissions of an update, as a multiple of the logarithm of the number of members.
     pub retransmit_mult: u32,
@@ -521,6 +522,10 @@ impl Machine {
             if self.backlog() > 0 {
                 self.gossip();
             }
+            // A machine that wakes just in time has only a few rounds left to refute it.
+            if self.timing.lifeguard {
+                self.notify_suspects();
+            }
         }
 
         if self.tick_at <= now {
@@ -678,9 +683,6 @@ impl Machine {
             self.calm_at = now + HEALTH_RECOVERY_INTERVAL;
         }
         self.event_history.tick();
-        if self.timing.lifeguard {
-            self.notify_suspects();
-        }
         if let Some(rival) = self
             .rival
             .take()

@@ -68,7 +68,6 @@ enum Command {
     Claim(oneshot::Sender<Claim>),
     Move(IpAddr),
     Refused(SocketAddr),
-    Listening(SocketAddr),
     Packets(Vec<Vec<u8>>, Option<oneshot::Sender<Vec<Vec<u8>>>>),
     ForceLeave(String, bool, oneshot::Sender<Result<(), ForceLeaveError>>),
     Leave(LeaveStep, oneshot::Sender<bool>),
@@ -167,6 +166,7 @@ struct Inner {
     tags: watch::Sender<BTreeMap<String, String>>,
     events: broadcast::Sender<Arc<Event>>,
     tracker: Tasks,
+    tried_rejoin: CancellationToken,
 }
 
 /// Handle to running gossip. Clones share it. Gossip stops with the token given to
@@ -289,15 +289,24 @@ impl Gossip {
             tags,
             events,
             tracker,
+            tried_rejoin: CancellationToken::new(),
         }));
-        if !known.peers.is_empty() {
+        let tried = gossip.0.tried_rejoin.clone();
+        if known.peers.is_empty() {
+            tried.cancel();
+        } else {
             let link = Arc::clone(&gossip.0.link);
             gossip
                 .0
                 .tracker
-                .spawn(async move { join::rejoin(&link, known.peers).await });
+                .spawn(async move { join::rejoin(&link, known.peers, tried).await });
         }
         Ok(gossip)
+    }
+
+    /// Completes after the first attempt to reach the members that were saved before the restart.
+    pub async fn tried_rejoin(&self) {
+        self.0.tried_rejoin.cancelled().await;
     }
 
     /// Lets rotations change the settings of this node.

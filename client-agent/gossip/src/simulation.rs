@@ -296,13 +296,6 @@ impl World {
                             .handle_packet(now, &answer);
                     }
                     self.effects(from);
-                } else if self.up(from)
-                    && self.sides.get(&from) == self.sides.get(&to)
-                    && self.nodes.contains_key(&to)
-                {
-                    // The kernel accepts connections for a paused process.
-                    self.nodes.get_mut(&from).unwrap().listening(now, to);
-                    self.nodes[&from].check_invariants();
                 } else if self.hosts_live && !self.nodes.contains_key(&to) && self.up(from) {
                     self.nodes.get_mut(&from).unwrap().refused(now, to);
                     self.nodes[&from].check_invariants();

@@ -44,11 +44,11 @@ use super::network::{Addresses, Channels, Moment, Network};
 use super::promises::{Promises, SHORTEST_LEASE_MS};
 use super::read_index_batch::ReadIndexBatch;
 use super::recovery::peers_file::recover;
-use super::service::RaftService;
+use super::service::{Follower, RaftService};
 use super::staleness::tracker::LeaderContact;
 use super::suspension::Suspension;
 use super::types::{Command, Instant, Peer, StoredMembership, Types};
-use super::{OpenError, audit};
+use super::{Fault, OpenError, audit};
 use crate::feature::{self, Levels};
 use crate::store::Store;
 
@@ -225,6 +225,8 @@ pub struct Consensus {
     snapshots: PathBuf,
     quiet: watch::Sender<bool>,
     stopping: watch::Sender<bool>,
+    /// Once it is set, this server refuses the messages of other servers.
+    fault: watch::Sender<Option<Fault>>,
     started: Instant,
     clock: Arc<SuspendedClock>,
     log_time: parking_lot::Mutex<LogTime>,
@@ -413,6 +415,7 @@ impl Consensus {
             snapshots: settings.dir.join("snapshots"),
             quiet,
             stopping: watch::channel(false).0,
+            fault: watch::Sender::default(),
             started: Instant::now(),
             clock,
             log_time: parking_lot::Mutex::default(),
@@ -488,29 +491,41 @@ impl Consensus {
         self.contact.is_leader_leaving()
     }
 
-    /// Completes with the reason when Raft cannot continue in this process, usually after a failed
-    /// disk write. Only a restart can then tell what the log contains.
-    pub async fn broken(&self) -> String {
+    /// Completes with the reason when Raft cannot continue in this process.
+    pub async fn broken(&self) -> Fault {
         // They end with Raft, as its metrics do, but do not change with each tick.
         let mut changes = self.leadership_changes();
-        while changes.changed().await.is_ok() {}
-        match &self.metrics.borrow_watched().running_state {
+        let mut faults = self.fault.subscribe();
+        tokio::select! {
+            _ = faults.wait_for(Option::is_some) => {}
+            () = async { while changes.changed().await.is_ok() {} } => {}
+        }
+        if let Some(fault) = self.fault.borrow().clone() {
+            return fault;
+        }
+        Fault::Raft(match &self.metrics.borrow_watched().running_state {
             Err(reason) => reason.to_string(),
             Ok(()) => "Raft stopped without an error; see the log".to_owned(),
-        }
+        })
+    }
+
+    /// Stops serving, and completes [`Self::broken`].
+    pub(crate) fn fail(&self, fault: Fault) {
+        self.stopping.send_replace(true);
+        self.fault.send_replace(Some(fault));
     }
 
     /// The `Raft` service of this server.
     pub fn service(&self) -> RaftService {
-        RaftService::new(
-            self.raft.clone(),
-            self.snapshots.clone(),
-            self.quiet.subscribe(),
-            self.contact.clone(),
-            self.applied.clone(),
-            self.promises.clone(),
-            self.lease,
-        )
+        let follower = Follower {
+            raft: self.raft.clone(),
+            contact: self.contact.clone(),
+            applied: self.applied.clone(),
+            promises: self.promises.clone(),
+            lease: self.lease,
+            fault: self.fault.clone(),
+        };
+        RaftService::new(follower, self.snapshots.clone(), self.quiet.subscribe())
     }
 
     /// openraft's handle.

@@ -15,16 +15,18 @@ use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest,
 };
 use openraft::type_config::alias::SnapshotOf;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tonic::{Request, Response, Status, Streaming};
 
+use super::fault::{Fault, contradicts};
 use super::machine::storage::{Applied, Incoming};
 use super::machine::{Machine, SnapshotFile, file};
 use super::promises::Promises;
 use super::staleness::Call;
 use super::staleness::tracker::LeaderContact;
 use super::types::{
-    MessageError, SnapshotMeta, Types, entry_in, log_id_opt, log_id_out, vote_in, vote_out,
+    Entry, LogId, MessageError, SnapshotMeta, Types, Vote, entry_in, log_id_opt, log_id_out,
+    vote_in, vote_out,
 };
 
 /// The `Raft` service.
@@ -32,16 +34,17 @@ pub struct RaftService {
     follower: Arc<Follower>,
     snapshots: Arc<PathBuf>,
     /// While true, this server gives no vote: see [`super::node`].
-    quiet: tokio::sync::watch::Receiver<bool>,
+    quiet: watch::Receiver<bool>,
 }
 
 /// Accepts a leader's entries.
-struct Follower {
-    raft: openraft::Raft<Types, Machine>,
-    contact: Arc<LeaderContact>,
-    applied: Arc<Applied>,
-    promises: Arc<Promises>,
-    lease: Duration,
+pub(super) struct Follower {
+    pub(super) raft: openraft::Raft<Types, Machine>,
+    pub(super) contact: Arc<LeaderContact>,
+    pub(super) applied: Arc<Applied>,
+    pub(super) promises: Arc<Promises>,
+    pub(super) lease: Duration,
+    pub(super) fault: watch::Sender<Option<Fault>>,
 }
 
 /// Messages of one stream that may wait for the disk: more than a leader has in flight.
@@ -50,22 +53,12 @@ const MAX_QUEUED_APPENDS: usize = 8;
 impl RaftService {
     /// The service of this Raft. `snapshots`: directory in which it receives snapshots.
     pub(super) fn new(
-        raft: openraft::Raft<Types, Machine>,
+        follower: Follower,
         snapshots: PathBuf,
-        quiet: tokio::sync::watch::Receiver<bool>,
-        contact: Arc<LeaderContact>,
-        applied: Arc<Applied>,
-        promises: Arc<Promises>,
-        lease: Duration,
+        quiet: watch::Receiver<bool>,
     ) -> Self {
         Self {
-            follower: Arc::new(Follower {
-                raft,
-                contact,
-                applied,
-                promises,
-                lease,
-            }),
+            follower: Arc::new(follower),
             snapshots: Arc::new(snapshots),
             quiet,
         }
@@ -74,8 +67,11 @@ impl RaftService {
 
 impl Follower {
     /// Rejects messages for another Raft ID. A server that lost its log has a new ID at the same
-    /// address, and must neither acknowledge nor vote for the old one.
+    /// address, and must neither acknowledge nor vote for the old one. After a fault, it rejects all.
     fn check_addressee(&self, to: u64) -> Result<(), Status> {
+        if let Some(fault) = &*self.fault.borrow() {
+            return Err(Reason::Draining.status(fault.to_string()));
+        }
         let own = *self.raft.node_id();
         if to == 0 || to == own {
             return Ok(());
@@ -107,9 +103,39 @@ impl Follower {
         Ok(())
     }
 
+    /// Stops this server if a position in a leader's log contradicts a committed entry. openraft
+    /// would skip the leader's entries up to that one, and the store would mix two histories.
+    async fn check_history(
+        &self,
+        sender: Vote,
+        mut positions: impl Iterator<Item = LogId>,
+    ) -> Result<(), Status> {
+        let committed = {
+            let metrics = self.raft.data_metrics();
+            let metrics = metrics.borrow_watched();
+            metrics.local_committed.max(metrics.last_applied)
+        };
+        let Some(committed) = committed else {
+            return Ok(());
+        };
+        let Some(theirs) = positions.find(|id| contradicts(*id, committed)) else {
+            return Ok(());
+        };
+        // A deposed leader may lack committed entries, and Raft refuses it. The metrics may not
+        // have the latest vote yet.
+        let vote = self.raft.with_raft_state(|state| *state.vote_ref());
+        if sender.leader_id < Box::pin(vote).await.map_err(internal)?.leader_id {
+            return Ok(());
+        }
+        let fault = Fault::Contradicted { committed, theirs };
+        let status = Reason::Draining.status(fault.to_string());
+        self.fault.send_replace(Some(fault));
+        Err(status)
+    }
+
     /// Decodes a message. The returned [`Call`] is to be recorded once Raft has accepted the
     /// message.
-    fn read(
+    async fn read(
         &self,
         request: wire::AppendRequest,
     ) -> Result<(Call, AppendEntriesRequest<Types>), Status> {
@@ -139,6 +165,9 @@ impl Follower {
                 .map_err(malformed)?,
             leader_commit: log_id_opt(request.commit.as_ref()).map_err(malformed)?,
         };
+        let entries = rpc.entries.iter().map(|entry: &Entry| entry.log_id);
+        let positions = entries.chain(rpc.prev_log_id).chain(rpc.leader_commit);
+        self.check_history(rpc.vote, positions).await?;
         self.promises.record_commit(rpc.leader_commit);
         Ok((call, rpc))
     }
@@ -162,7 +191,7 @@ impl Follower {
     }
 
     async fn append(&self, request: wire::AppendRequest) -> Result<wire::AppendReply, Status> {
-        let (call, rpc) = self.read(request)?;
+        let (call, rpc) = self.read(request).await?;
         Ok(self.reply(call, self.raft.append_entries(rpc).await.map_err(internal)?))
     }
 
@@ -183,11 +212,11 @@ impl Follower {
             move |(mut messages, calls, broken)| {
                 let reader = Arc::clone(&reader);
                 async move {
-                    match messages
-                        .next()
-                        .await?
-                        .and_then(|message| reader.read(message))
-                    {
+                    let read = match messages.next().await? {
+                        Ok(message) => reader.read(message).await,
+                        Err(status) => Err(status),
+                    };
+                    match read {
                         Ok((call, rpc)) => {
                             calls.send(call).await.ok()?;
                             Some((rpc, (messages, calls, broken)))
@@ -235,6 +264,10 @@ impl RaftService {
         self.follower.check_addressee(head.to)?;
         self.follower.check_sender(head.vote.as_ref())?;
         let meta = file::meta(&head).map_err(malformed)?;
+        let sender = vote_in(head.vote.as_ref()).map_err(malformed)?;
+        self.follower
+            .check_history(sender, meta.last_log_id.into_iter())
+            .await?;
         let mut incoming = Incoming::begin(self.snapshots.clone(), meta.clone(), head.size)
             .await
             .map_err(internal)?;

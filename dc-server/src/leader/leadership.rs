@@ -4,11 +4,12 @@
     reason = "this file reads the clock for the leader's timers"
 )]
 
+mod founding;
 mod missing;
 mod outsiders;
 mod recovery;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -34,14 +35,14 @@ use super::duties::Duties;
 use super::expiry::{Expiry, Renewal};
 use super::moving;
 use super::peers::membership::configuration;
-use super::peers::{self, Bootstrap, Candidate, Probe, Rules, Tracker};
+use super::peers::{self, Candidate, Rules, Tracker};
 use super::reconcile::{self, CatalogNode, SERF_HEALTH};
 use crate::access::signing;
 use crate::consensus::network::Addresses;
 use crate::consensus::node::{MembershipError, leadership};
+use crate::consensus::past::Past;
 use crate::consensus::types::Peer;
 use crate::consensus::{Consensus, Leadership};
-use crate::feature;
 use crate::moving::Mover;
 use crate::primary::Primary;
 use crate::replicate::keys::Replicator;
@@ -121,8 +122,10 @@ pub struct Leader {
     pub own: Peer,
     /// Replicates keys from other datacenters.
     pub replicator: Replicator,
-    /// Whether to bootstrap a cluster with this server alone.
-    pub bootstrap: bool,
+    /// Is cancelled once `members` has the results of the first attempts to join.
+    pub tried_joining: Option<CancellationToken>,
+    /// What this server remembers beside its log.
+    pub(crate) past: Arc<Past>,
     /// Number of servers with which to bootstrap a cluster; 0: never.
     pub expect: usize,
     /// The role of the primary datacenter.
@@ -160,7 +163,7 @@ impl Leader {
         };
         tokio::select! {
             () = stop.cancelled() => {}
-            _ = futures::future::join(self.upload.expire(), self.discard_unused_snapshot()) => {}
+            _ = futures::future::join3(self.upload.expire(), self.discard_unused_snapshot(), self.remember_servers()) => {}
             _ = futures::future::join4(elections, self.follow_addresses(), self.begin(), self.lead_when_elected()) => {}
         }
         self.timers.lock().follow();
@@ -189,75 +192,6 @@ impl Leader {
                 return;
             }
         }
-    }
-
-    /// Bootstraps a cluster, if that is this server's task.
-    async fn begin(&self) {
-        let mut members = self.members.clone();
-        let mut outdated = false;
-        while !self.consensus.is_initialized().await {
-            members.mark_unchanged();
-            let begin = if self.bootstrap {
-                Bootstrap::Begin(BTreeMap::from([(self.consensus.id(), self.own.clone())]))
-            } else {
-                let servers = self.servers();
-                let mut probes = self.probe(&servers).await;
-                if self.startup.is_pending() {
-                    probes.insert(self.consensus.id(), Probe::HasSnapshot);
-                }
-                let newer = probes.values().find_map(|probe| {
-                    if let Probe::Newer(level) = probe {
-                        Some(*level)
-                    } else {
-                        None
-                    }
-                });
-                if let Some(level) = newer.filter(|_| !std::mem::replace(&mut outdated, true)) {
-                    tracing::error!(
-                        level,
-                        knows = feature::KNOWN,
-                        "this server is too old to join: the datacenter runs a later release; upgrade it"
-                    );
-                }
-                peers::bootstrap(self.consensus.id(), self.expect, &servers, &probes)
-            };
-
-            if let Bootstrap::Begin(voters) = begin {
-                let names: Vec<_> = voters.values().map(|p| p.node.as_str()).collect();
-                tracing::info!(servers = %names.join(","), "bootstrapping the cluster");
-                match self.consensus.initialize(voters).await {
-                    Ok(()) => return,
-                    Err(error) => tracing::warn!(
-                        error = error.to_string(),
-                        "cannot bootstrap the cluster; retrying"
-                    ),
-                }
-            }
-            let _ = timeout(Duration::from_secs(1), members.changed()).await;
-            tokio::time::sleep(COALESCE_DELAY).await;
-        }
-    }
-
-    /// Asks the other servers whether they belong to a cluster.
-    async fn probe(&self, servers: &[Candidate]) -> HashMap<u64, Probe> {
-        let probes = servers
-            .iter()
-            .filter(|s| s.id != self.consensus.id() && s.status == MemberStatus::Alive)
-            .map(|s| async {
-                let reply = self.configuration_at(s).await?;
-                let probe = match reply.feature_level {
-                    level if level > feature::KNOWN => Probe::Newer(level),
-                    _ if reply.servers.is_empty() && reply.has_snapshot => Probe::HasSnapshot,
-                    _ if reply.servers.is_empty() => Probe::Fresh,
-                    _ => Probe::Initialised,
-                };
-                Some((s.id, probe))
-            });
-        futures::future::join_all(probes)
-            .await
-            .into_iter()
-            .flatten()
-            .collect()
     }
 
     /// Performs the duties whenever this server leads.

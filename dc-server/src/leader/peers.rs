@@ -48,7 +48,7 @@ pub struct Candidate {
     pub peer: Peer,
     /// Gossip status.
     pub status: MemberStatus,
-    /// Its `bootstrap_expect`; 0: none.
+    /// Its `bootstrap_expect`, or 1 with `bootstrap`; 0: neither.
     pub expect: usize,
     /// The highest feature level that it supports.
     pub feature_level: u32,
@@ -68,7 +68,8 @@ pub fn servers(members: &[Member], datacenter: &str) -> Vec<Candidate> {
                     address: m.rpc_addr()?.to_string(),
                 },
                 status: m.status,
-                expect: m.tag(tag::EXPECT).parse().unwrap_or(0),
+                expect: (m.tag(tag::EXPECT).parse())
+                    .unwrap_or(usize::from(m.tag(tag::BOOTSTRAP) == "1")),
                 feature_level: feature::of_tag(m.tag(tag::FEATURE_LEVEL)),
             })
         })

@@ -12,6 +12,7 @@ use causeway_proto::operator::Autopilot;
 use causeway_rpc::dial::Dialer;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::access::acl;
 use crate::access::exports::Policy;
@@ -36,8 +37,6 @@ pub struct ServerConfig {
     pub data_dir: PathBuf,
     /// `ip:port` of its RPC for the other servers.
     pub rpc_addr: SocketAddr,
-    /// Whether to bootstrap a cluster of this server alone if it has no data.
-    pub bootstrap: bool,
     /// Number of servers with the same value with which to bootstrap a cluster; 0: never.
     pub bootstrap_expect: usize,
     /// Factor for Raft's times, 1 to 10. At 1: heartbeats every 100 ms, an election 600 to 800 ms
@@ -101,7 +100,6 @@ impl ServerConfig {
             domain: "consul".into(),
             data_dir,
             rpc_addr,
-            bootstrap: false,
             bootstrap_expect: 0,
             raft_multiplier: 1,
             snapshot_threshold: 16_384,
@@ -131,6 +129,9 @@ impl ServerConfig {
 pub struct Dependencies {
     /// LAN members, including this one.
     pub members: watch::Receiver<Members>,
+    /// Is cancelled once `members` has the results of the first attempts to join. The server founds
+    /// no cluster before that. `None`: there are no such attempts.
+    pub tried_joining: Option<CancellationToken>,
     /// Connects to the other servers and gateways.
     pub dialer: Dialer,
     /// The gateway in this process.
@@ -147,6 +148,7 @@ pub struct Dependencies {
 /// Parts of [`Dependencies`] from the agent in this process.
 #[derive(Default)]
 pub(crate) struct Agent {
+    pub(crate) tried_joining: Option<CancellationToken>,
     pub(crate) events: Option<Channel>,
     pub(crate) keyring: Option<Channel>,
     pub(crate) large_reads: Option<Handle>,

@@ -18,6 +18,7 @@ use tonic::{Request, Response, Status};
 
 use crate::access::exports::enforcer::Exports;
 use crate::access::exports::readers::merged;
+use crate::consensus::past::Past;
 use crate::consensus::{Consensus, Leadership, Standing};
 use crate::replicate::keys::ReplicatedPrefixes;
 use crate::restore::startup::StartupSnapshot;
@@ -34,17 +35,19 @@ pub struct StatusService {
     exports: Exports,
     copies: ReplicatedPrefixes,
     startup: Arc<StartupSnapshot>,
+    past: Arc<Past>,
 }
 
 impl StatusService {
     /// Reports about these parts.
-    pub fn new(
+    pub(crate) fn new(
         consensus: Arc<Consensus>,
         store: Arc<Store>,
         datacenter: String,
         exports: Exports,
         copies: ReplicatedPrefixes,
         startup: Arc<StartupSnapshot>,
+        past: Arc<Past>,
     ) -> Self {
         Self {
             consensus,
@@ -53,6 +56,7 @@ impl StatusService {
             exports,
             copies,
             startup,
+            past,
         }
     }
 
@@ -108,9 +112,9 @@ pub(crate) fn servers(consensus: &Consensus) -> RaftConfigurationReply {
         servers: servers.collect(),
         index: membership.log_id().as_ref().map_or(0, |id| id.index),
         raft_ids: membership.nodes().map(|(id, _)| *id).collect(),
-        has_snapshot: false,
         own_id: consensus.id(),
         feature_level: consensus.feature_level(),
+        ..RaftConfigurationReply::default()
     }
 }
 
@@ -258,6 +262,8 @@ impl Service for StatusService {
     ) -> Result<Response<RaftConfigurationReply>, Status> {
         Ok(Response::new(RaftConfigurationReply {
             has_snapshot: self.startup.is_pending(),
+            known_addresses: self.past.addresses(),
+            began_ms: self.past.began_ms().unwrap_or(0),
             ..servers(&self.consensus)
         }))
     }

@@ -118,6 +118,7 @@ impl Datacenter {
         let world = Dependencies {
             members: self.members.subscribe(),
             dialer: Dialer::new(None, "dc1", "consul"),
+            tried_joining: None,
             local_gateway: None,
             events: None,
             keyring: None,
@@ -425,7 +426,6 @@ async fn a_leader_writes_what_it_could_not_while_it_was_not_heard() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fresh_server_gets_a_snapshot_and_then_votes() {
     let mut datacenter = Datacenter::new(2, |c| {
-        c.bootstrap = c.bootstrap_expect == 1;
         c.snapshot_threshold = 50;
         c.snapshot_interval = Duration::ZERO;
         c.trailing_logs = 5;
@@ -493,7 +493,6 @@ async fn a_fresh_server_gets_a_snapshot_and_then_votes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn feature_level_waits_for_every_server_and_keeps_earlier_releases_out() {
     let mut datacenter = Datacenter::new(4, |c| {
-        c.bootstrap = c.bootstrap_expect == 1;
         c.snapshot_threshold = 20;
         c.snapshot_interval = Duration::ZERO;
         c.trailing_logs = 5;
@@ -788,8 +787,8 @@ async fn a_leader_that_stops_hands_over() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_directory_serves_one_process() {
-    let mut datacenter = Datacenter::new(1, |c| c.bootstrap = true);
-    datacenter.start(0, 0).await;
+    let mut datacenter = Datacenter::new(1, |_| {});
+    datacenter.start(0, 1).await;
     let config = ServerConfig::new(
         "s0",
         &uuid(0),
@@ -800,6 +799,7 @@ async fn one_directory_serves_one_process() {
     let world = || Dependencies {
         members: datacenter.members.subscribe(),
         dialer: Dialer::new(None, "dc1", "consul"),
+        tried_joining: None,
         local_gateway: None,
         events: None,
         keyring: None,
@@ -825,8 +825,8 @@ async fn one_directory_serves_one_process() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_datacenter_without_a_gateway_is_no_path() {
-    let mut datacenter = Datacenter::new(1, |c| c.bootstrap = true);
-    datacenter.start(0, 0).await;
+    let mut datacenter = Datacenter::new(1, |_| {});
+    datacenter.start(0, 1).await;
     datacenter.wait_leader().await;
     let meta = Meta {
         datacenter: Some("dc9".into()),
@@ -874,6 +874,7 @@ async fn the_only_gateway_may_be_silent_for_a_while() {
     let world = Dependencies {
         members: members.subscribe(),
         dialer: Dialer::new(None, "dc1", "consul"),
+        tried_joining: None,
         local_gateway: Some(gateway),
         events: None,
         keyring: None,
@@ -957,6 +958,7 @@ async fn a_server_that_lost_its_log_has_another_name() {
         let world = Dependencies {
             members: datacenter.members.subscribe(),
             dialer: Dialer::new(None, "dc1", "consul"),
+            tried_joining: None,
             local_gateway: None,
             events: None,
             keyring: None,

@@ -160,7 +160,7 @@ fn describe(reports: &[Verdict], now_ms: u64) -> String {
         let worst = report
             .findings
             .iter()
-            .filter(|it| it.severity != "note")
+            .filter(|it| !["note", "planned"].contains(&it.severity.as_str()))
             .min_by_key(|it| it.cause.is_some());
         let reason =
             match worst.filter(|_| ["failing", "unavailable"].contains(&report.state.as_str())) {

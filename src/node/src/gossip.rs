@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use causeway_config::options::{ConfigError, table as t};
 use causeway_config::plan::Plan;
@@ -10,16 +11,27 @@ use causeway_config::version;
 use causeway_gossip::{Event, Gossip, RetryJoin};
 use causeway_proto::member::{Members, listeners_tag, tag};
 use tokio::sync::{broadcast, watch};
+use tokio_util::sync::CancellationToken;
 
 use super::error::StartError;
 use super::shared::Shared;
 
-/// Joins the datacenter. `server`: receives the members if this process is a server. The returned
-/// receiver has all events since the start.
+/// The longest time for which an empty server waits for its first attempts to join.
+const FIRST_JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What gossip tells the server of this process.
+#[derive(Default)]
+pub(super) struct ToServer {
+    pub(super) members: watch::Sender<Members>,
+    /// Is cancelled once `members` has the results of the first attempts to join.
+    pub(super) tried_joining: CancellationToken,
+}
+
+/// Joins the datacenter. The returned receiver has all events since the start.
 pub(super) async fn start(
     shared: &Shared,
     config: causeway_gossip::Config,
-    server: Option<watch::Sender<Members>>,
+    server: Option<ToServer>,
 ) -> Result<(Gossip, broadcast::Receiver<Arc<Event>>), StartError> {
     let gossip = Gossip::start(config, shared.stop.clone()).await?;
     let events = gossip.events();
@@ -27,24 +39,16 @@ pub(super) async fn start(
         tracing::warn!("gossip is not encrypted: set \"encrypt\" to a key from `causeway keygen`");
     }
 
+    let tried = CancellationToken::new();
     if let Some(to) = server {
-        let mut from = gossip.members();
-        shared.spawn(async move {
-            loop {
-                let now = from.borrow_and_update().clone();
-                to.send_replace(now);
-                if from.changed().await.is_err() {
-                    return;
-                }
-            }
-        });
+        shared.spawn(inform_server(gossip.clone(), tried.clone(), to));
     }
 
     let plan = &shared.plan;
     if let Some(replacement) = plan.cloud_join_replacement() {
         let mut members = gossip.members();
         shared.spawn(async move {
-            let mut delay = std::time::Duration::from_secs(5);
+            let mut delay = Duration::from_secs(5);
             while tokio::time::timeout(
                 delay,
                 members.wait_for(|all| all.iter().filter(|it| it.is_alive()).count() > 1),
@@ -60,8 +64,11 @@ pub(super) async fn start(
             }
         });
     }
-    if !plan.join.is_empty() {
+    if plan.join.is_empty() {
+        tried.cancel();
+    } else {
         let retry = RetryJoin {
+            tried,
             addrs: plan.join.clone(),
             interval: plan.settings.duration(&t::RETRY_INTERVAL),
             max: u32::try_from(plan.settings.integer(&t::RETRY_MAX)).unwrap_or(0),
@@ -75,6 +82,24 @@ pub(super) async fn start(
         });
     }
     Ok((gossip, events))
+}
+
+async fn inform_server(gossip: Gossip, tried_retry_join: CancellationToken, to: ToServer) {
+    let mut members = gossip.members();
+    let both = futures::future::join(tried_retry_join.cancelled(), gossip.tried_rejoin());
+    let mut attempts = std::pin::pin!(tokio::time::timeout(FIRST_JOIN_TIMEOUT, both));
+    let mut has_tried = false;
+    loop {
+        let now = members.borrow_and_update().clone();
+        to.members.send_replace(now);
+        if has_tried {
+            to.tried_joining.cancel();
+        }
+        tokio::select! {
+            _ = &mut attempts, if !has_tried => has_tried = true,
+            changed = members.changed() => if changed.is_err() { return },
+        }
+    }
 }
 
 /// Converts the plan to the configuration of gossip.
@@ -139,7 +164,7 @@ fn tags(plan: &Plan, node_id: &str) -> BTreeMap<String, String> {
             put(tag::EXPECT, plan.bootstrap_expect.to_string());
         }
         if plan.bootstrap {
-            put("bootstrap", "1".to_owned());
+            put(tag::BOOTSTRAP, "1".to_owned());
         }
     }
 
@@ -188,8 +213,6 @@ fn tags(plan: &Plan, node_id: &str) -> BTreeMap<String, String> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     /// The effect of each key is tested in `client-agent/gossip/src/simulation/keys.rs`.

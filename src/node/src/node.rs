@@ -250,12 +250,8 @@ impl Node {
                 () = next(term) => return by_signal(plan.leave_on_terminate, &t::LEAVE_ON_TERMINATE),
                 Some(end) = self.ends.recv() => return end,
                 () = &mut orphaned => return ShutdownReason::Stop,
-                reason = &mut broken => {
-                    tracing::error!(
-                        error = %reason,
-                        "this server cannot go on and ends; nothing that it acknowledged is lost: see that there is room in data_dir and that it \
-                         can be written, then start it again"
-                    );
+                fault = &mut broken => {
+                    tracing::error!(error = %fault, advice = fault.advice(), "this server cannot go on and ends");
                     return ShutdownReason::Broken;
                 }
                 () = next(hup) => {

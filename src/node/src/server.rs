@@ -9,7 +9,6 @@ use causeway_config::plan::Plan;
 use causeway_config::version;
 use causeway_gossip::Gossip;
 use causeway_proto::channel::Channel;
-use causeway_proto::member::Members;
 use causeway_proto::operator::Autopilot;
 use causeway_server::access::acl::Settings;
 use causeway_server::access::login::remote_keys as login;
@@ -17,10 +16,10 @@ use causeway_server::access::signing::ProofCheck;
 use causeway_server::server::{Dependencies, Server, ServerConfig};
 use futures::FutureExt as _;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
 
 use super::calls::DeferredChannel;
 use super::error::StartError;
+use super::gossip::ToServer;
 use super::rate_limits::{body_size, call_timeout};
 use super::shared::Shared;
 
@@ -49,8 +48,7 @@ impl Neighbors {
 /// A running server, and its inputs.
 pub(super) struct RunningServer {
     pub(super) server: Server,
-    /// Receives the members known from gossip.
-    pub(super) members: watch::Sender<Members>,
+    pub(super) from_gossip: ToServer,
     pub(super) neighbors: Neighbors,
 }
 
@@ -65,10 +63,11 @@ pub(super) async fn start(
         return Ok(None);
     }
 
-    let members = watch::Sender::new(Members::default());
+    let from_gossip = ToServer::default();
     let neighbors = Neighbors::default();
     let dependencies = Dependencies {
-        members: members.subscribe(),
+        members: from_gossip.members.subscribe(),
+        tried_joining: Some(from_gossip.tried_joining.clone()),
         dialer: shared.dialer.clone(),
         local_gateway: plan.gateway.is_some().then(|| neighbors.gateway.channel()),
         events: Some(neighbors.events.channel()),
@@ -107,7 +106,7 @@ pub(super) async fn start(
         .await?;
     Ok(Some(RunningServer {
         server,
-        members,
+        from_gossip,
         neighbors,
     }))
 }
@@ -152,8 +151,7 @@ fn config(plan: &Plan, node_id: &str, acl: Option<Settings>) -> ServerConfig {
 
     let mut config = ServerConfig {
         domain: plan.domain.clone(),
-        bootstrap: plan.bootstrap,
-        bootstrap_expect: plan.bootstrap_expect,
+        bootstrap_expect: plan.bootstrap_expect.max(plan.bootstrap.into()),
         raft_multiplier: u32::try_from(s.integer(&t::PERF_RAFT_MULTIPLIER)).unwrap_or(1),
         snapshot_threshold: count(&t::RAFT_SNAPSHOT_THRESHOLD),
         snapshot_interval: s.duration(&t::RAFT_SNAPSHOT_INTERVAL),

@@ -110,12 +110,12 @@ pub(super) async fn start(
             .tags
             .insert(tag::FEATURE_LEVEL.to_owned(), feature::KNOWN.to_string());
     }
-    let (server, members, neighbors) = match server {
+    let (server, to_server, neighbors) = match server {
         Some(server::RunningServer {
             server,
-            members,
+            from_gossip,
             neighbors,
-        }) => (Some(server), Some(members), Some(neighbors)),
+        }) => (Some(server), Some(from_gossip), Some(neighbors)),
         None => (None, None, None),
     };
 
@@ -128,7 +128,7 @@ pub(super) async fn start(
             .tags
             .insert(tag::UNCHECKED.to_owned(), "1".to_owned());
     }
-    let (gossip, events) = gossip::start(&shared, gossip_config, members).await?;
+    let (gossip, events) = gossip::start(&shared, gossip_config, to_server).await?;
     if let Some(server) = &server {
         crate::notices::of_server(&shared, server, gossip.clone());
     }

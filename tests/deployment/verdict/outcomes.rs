@@ -128,3 +128,52 @@ fn mistakes_in_checks_and_token_files_are_named() {
         .unwrap_err();
     assert!(text.contains("the token file empty is empty"), "{text}");
 }
+
+#[test]
+fn a_lost_datacenter_is_no_fault_of_those_that_read_it() {
+    let deployment = Deployment::on_loopback("lost-branch", &[1, 2]);
+    let [first, second, third] =
+        [("dc1", 0), ("dc2", 0), ("dc2", 1)].map(|(name, at)| deployment.servers(name)[at]);
+    let (hub, branch) = (first.address, [second.address, third.address]);
+    let create = format!(
+        "causeway federation create dc1={hub}:8443 dc2={}:8443,{}:8443",
+        branch[0], branch[1]
+    );
+    deployment.create(&create, &Options::default());
+    deployment.start_agents(&Options::default());
+    await_green(&deployment);
+    let (reader, root) = (deployment.agent("dc1"), deployment.token("dc1"));
+    wait("a view of dc2", TEST_TIMEOUT, || {
+        reader.resolve("web.service.dc2.consul")
+    });
+    first.run(&[
+        "federation",
+        "drain",
+        "-for",
+        "1h",
+        "-service",
+        "other",
+        "dc1",
+    ]);
+
+    // dc2 loses its leader, and then its link.
+    for (server, expected) in [(third, "servers"), (second, "link")] {
+        server.kill();
+        wait("the agent's report", TEST_TIMEOUT, || {
+            let members = first.get("/v1/agent/members", &root).ok()?.text();
+            members.contains("stale:dc2").then_some(()).ok_or(members)
+        });
+        let verdicts = wait(expected, TEST_TIMEOUT, || {
+            let verdicts = first.get("/v1/health/verdict", &root).json()?;
+            let has_it = verdicts[1]["Findings"][0]["Name"] == expected;
+            let is_alone = verdicts[0]["State"] == "healthy";
+            (has_it && is_alone)
+                .then_some(verdicts.clone())
+                .ok_or(verdicts.to_string())
+        });
+        assert!(!verdicts.to_string().contains("dc1-agent"), "{verdicts}");
+    }
+    await_finding(first, &root, "link", "failure");
+    let series = super::metric(first, &root).unwrap().concat();
+    assert!(!series.contains(r#"name="agent""#), "{series}");
+}

@@ -69,11 +69,10 @@ impl Datacenter {
         let address = self.address(to);
         if self.hosts[to].up && !self.runs(to) {
             if matches!(payload, Payload::ByTcp(_)) && self.runs(from) {
-                // The kernel accepts connections for a paused process.
-                self.hosts[from].gossip.listening(now, address);
-                return self.drive_gossip(from);
+                // The probe times out.
+                return;
             }
-            // Messages wait for it, too.
+            // Other messages wait for the paused process.
             let rest = self.hosts[to].paused - now;
             return self.push(rest, DatacenterEvent::Arrive { from, to, payload });
         }

@@ -10,9 +10,6 @@ use super::{Effect, HEALTH_RECOVERY_INTERVAL, MAX_HEALTH, Machine, RESTARTING_TA
 use crate::table::Entry;
 use crate::wire::{Header, Id, Message, State, Update};
 
-/// Factor for the time of a suspect whose process exists. With the defaults it has 4.5 s after the
-/// second of its probe, so that a pause of 5 s does not count as a failure.
-const PAUSED_SUSPECT_FACTOR: f64 = 2.25;
 /// Time for a suspect that has announced a restart. A closed port would otherwise make it fail
 /// within a second, which ends its sessions.
 const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(15);
@@ -39,8 +36,6 @@ pub(super) struct Suspicion {
     incarnation: u16,
     since: Duration,
     until: Duration,
-    /// Whether its process exists and it got more time, which happens once.
-    was_extended: bool,
 }
 
 impl Suspicion {
@@ -216,27 +211,18 @@ impl Machine {
         let current = |entry: &&Entry| {
             entry.id == *id && entry.is_active() && entry.incarnation == incarnation
         };
-        let Some(entry) = self.table.get(&id.name).filter(current) else {
+        if self.table.get(&id.name).filter(current).is_none() {
             return;
-        };
-        // If another member got no answer either, the shortest time applies: suspicion shrinks with
-        // confirmations.
-        let confirmed = entry.state == State::Suspect && self.timing.lifeguard;
-        let time = if confirmed {
-            self.shortest_suspicion()
-        } else {
-            self.suspicion_timeout()
-        };
-        let until = now
-            + self
-                .scaled_by_health(time)
-                .min(max_time.unwrap_or(Duration::MAX));
+        }
+        // The usual time already allows for a short stall of this process.
+        let time = self.suspicion_timeout();
+        let time = time.max(self.scaled_by_health(time / 2));
+        let until = now + time.min(max_time.unwrap_or(Duration::MAX));
         let suspicion = Suspicion {
             id: Arc::clone(id),
             incarnation,
             since: now,
             until,
-            was_extended: false,
         };
         let update = suspicion.update();
         self.apply(now, &update, Duration::ZERO, true);
@@ -290,32 +276,13 @@ impl Machine {
         })
     }
 
-    /// How long a suspect has to refute its failure. It grows above 30 members, since updates take
-    /// longer to spread.
+    /// How long a silent suspect has to refute its failure. With the defaults it has 4.5 s after the
+    /// second of its probe, so that a pause of 5 s does not count as a failure. The time grows above
+    /// 30 members, since updates take longer to spread.
     fn suspicion_timeout(&self) -> Duration {
         let log = ((self.active() + 2) as f64).log10();
-        self.shortest_suspicion().mul_f64((log - 0.5).max(1.0))
-    }
-
-    fn shortest_suspicion(&self) -> Duration {
-        self.timing.probe_timeout * self.timing.suspicion_mult.max(1)
-    }
-
-    /// The host of this address accepted a connection, but nothing has answered yet: the process is
-    /// paused or starved, not dead.
-    pub fn listening(&mut self, now: Duration, addr: SocketAddr) {
-        if !self.timing.lifeguard {
-            return;
-        }
-        let until = now + self.suspicion_timeout().mul_f64(PAUSED_SUSPECT_FACTOR);
-        for suspicion in self
-            .suspects
-            .values_mut()
-            .filter(|s| s.id.addr == addr && s.until < until && !s.was_extended)
-        {
-            suspicion.until = until;
-            suspicion.was_extended = true;
-        }
+        let intervals = self.timing.probe_interval * self.timing.suspicion_mult.max(1);
+        intervals.mul_f64((log - 0.5).max(1.0)) + self.timing.probe_timeout
     }
 
     /// The host of this address refused a connection. A member there that did not answer a probe is

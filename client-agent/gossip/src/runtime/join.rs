@@ -163,8 +163,12 @@ pub(super) async fn join(link: &Link, addrs: &[String], deadline: Duration) -> J
 }
 
 /// After a restart, contacts the saved members until one has answered. Each must still have its
-/// name and address.
-pub(super) async fn rejoin(link: &Link, peers: Vec<(SocketAddr, String)>) {
+/// name and address. `tried` is cancelled after the first attempt.
+pub(super) async fn rejoin(
+    link: &Link,
+    peers: Vec<(SocketAddr, String)>,
+    tried: CancellationToken,
+) {
     let search = async {
         for failures in 1..=20 {
             let answered = futures::stream::iter(peers.clone())
@@ -179,6 +183,7 @@ pub(super) async fn rejoin(link: &Link, peers: Vec<(SocketAddr, String)>) {
                 .take(3)
                 .count()
                 .await;
+            tried.cancel();
             if answered > 0 {
                 tracing::info!("rejoined the saved members");
                 return;
@@ -206,6 +211,8 @@ pub struct RetryJoin {
     pub interval: Duration,
     /// Maximum number of attempts until the first join; 0: unlimited.
     pub max: u32,
+    /// Is cancelled after the first attempt, when gossip lists the members that it has found.
+    pub tried: CancellationToken,
 }
 
 /// All attempts failed.
@@ -239,6 +246,7 @@ impl RetryJoin {
             let Some(joined) = stop.run_until_cancelled(Box::pin(attempt)).await else {
                 return Ok(());
             };
+            self.tried.cancel();
             let has_joined = joined.others > 0 || joined.failures.is_empty();
             let delay = joined.next_delay(&mut schedule, has_joined, link);
             let last = JoinError {

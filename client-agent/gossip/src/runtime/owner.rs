@@ -183,7 +183,6 @@ impl Owner {
                 machine.move_to(now, SocketAddr::new(ip, port));
             }
             Command::Refused(addr) => machine.refused(now, addr),
-            Command::Listening(addr) => machine.listening(now, addr),
             Command::Vacate(id) => machine.release_name(now, &id),
             Command::Dispute(claim) => {
                 if machine.active() > 0 && machine.dispute(now, &claim) {

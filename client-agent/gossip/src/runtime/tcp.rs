@@ -123,21 +123,8 @@ async fn read_answer(
 }
 
 async fn call(link: &Link, to: SocketAddr, frame: &Frame) -> Result<Frame, ExchangeError> {
-    round_trip(connect(to).await?, link, to, frame).await
-}
-
-async fn connect(to: SocketAddr) -> Result<TcpStream, ExchangeError> {
-    let stream = TcpStream::connect(to).await.map_err(|e| explain(to, &e))?;
+    let mut stream = TcpStream::connect(to).await.map_err(|e| explain(to, &e))?;
     let _ = stream.set_nodelay(true);
-    Ok(stream)
-}
-
-async fn round_trip(
-    mut stream: TcpStream,
-    link: &Link,
-    to: SocketAddr,
-    frame: &Frame,
-) -> Result<Frame, ExchangeError> {
     write_frame(&mut stream, link, frame)
         .await
         .map_err(|e| ExchangeError::Io(to, e))?;
@@ -232,15 +219,7 @@ pub(super) async fn operation(
 
 /// Sends a packet over TCP and passes the responses to the machine.
 pub(super) async fn packet(link: &Link, to: SocketAddr, packet: Vec<u8>) {
-    let request = async {
-        let stream = connect(to).await?;
-        link.send(Command::Listening(to)).await;
-        round_trip(stream, link, to, &Frame::Packets(vec![packet])).await
-    };
-    match timeout(CONNECTION_TIMEOUT, request)
-        .await
-        .unwrap_or(Err(ExchangeError::Timeout(to)))
-    {
+    match call_within(link, to, &Frame::Packets(vec![packet]), CONNECTION_TIMEOUT).await {
         Ok(Frame::Packets(answers)) => link.send(Command::Packets(answers, None)).await,
         Ok(_) => {}
         Err(ExchangeError::NobodyListens(_)) => link.send(Command::Refused(to)).await,

@@ -364,6 +364,7 @@ async fn retry_join_waits_for_the_other() {
     let refuses = refusing();
     let free = refuses.local_addr().unwrap();
     let retry = |max| join::RetryJoin {
+        tried: CancellationToken::new(),
         // Our own address in the list must not end the retries.
         addrs: vec![a.addr(), free.to_string()],
         interval: Duration::from_secs(1),
@@ -392,6 +393,7 @@ async fn pools_that_formed_apart_find_each_other() {
     let addrs = vec![b.addr(), free.to_string()];
     // Attempts are limited only until the first join.
     let retry = join::RetryJoin {
+        tried: CancellationToken::new(),
         addrs: addrs.clone(),
         interval: Duration::from_secs(1),
         max: 1,
@@ -466,6 +468,7 @@ fn what_callers_spawn_can_be_spawned() {
     sendable(|gossip, _| gossip.stopped());
     sendable(|gossip, stop| {
         join::RetryJoin {
+            tried: CancellationToken::new(),
             addrs: Vec::new(),
             interval: Duration::ZERO,
             max: 0,
@@ -879,6 +882,7 @@ async fn a_program_of_retry_join_is_asked_again_when_its_nodes_are_replaced() {
         Node::start(config("old")).await,
     );
     let retry = |command: &str, max| join::RetryJoin {
+        tried: CancellationToken::new(),
         addrs: vec![format!("exec={command}")],
         interval: Duration::from_secs(1),
         max,

@@ -408,10 +408,7 @@ impl Crowd {
                             let _ = machine.handle_packet(now, &answer);
                         });
                     }
-                } else if self.nodes[n as usize].machine.is_some() {
-                    // The kernel accepts connections for a paused process.
-                    self.act(from, |machine, now| machine.listening(now, addr(n)));
-                } else if self.hosts_live {
+                } else if self.hosts_live && self.nodes[n as usize].machine.is_none() {
                     self.act(from, |machine, now| machine.refused(now, addr(n)));
                 }
             }

@@ -49,16 +49,28 @@ fn a_killed_process_is_failed_everywhere_within_5_seconds() {
 }
 
 #[test]
-fn a_host_that_is_gone_is_failed_everywhere_in_about_5_seconds() {
+fn a_host_that_is_gone_is_failed_everywhere_in_about_6_seconds() {
     let (median, longest) = detection(false);
     assert!(
-        median < Duration::from_millis(5000) && longest < s(7),
+        median < Duration::from_millis(6500) && longest < s(8),
         "{median:?} {longest:?}"
     );
-    assert!(
-        median > Duration::from_millis(2500),
-        "a suspect must have time to speak up: {median:?}"
-    );
+}
+
+/// A hypervisor stops the kernel too, so no packet arrives and no connection is accepted.
+#[test]
+fn a_machine_that_stands_still_for_5_seconds_does_not_fail() {
+    for seed in 0..24 {
+        let mut world = World::cluster(seed, 0.01, [2, 3, 10, 30][seed as usize % 4]);
+        let phase = world.rng.random_range(0..1000);
+        world.run(Duration::from_millis(phase));
+        world.paused.insert(addr(1), world.now + s(5));
+        world.sides.insert(addr(1), 1);
+        world.run(s(5));
+        world.sides.clear();
+        world.run(s(20));
+        assert_eq!(world.failures, [], "seed {seed}");
+    }
 }
 
 #[test]
@@ -540,14 +552,9 @@ fn respite(accused: bool) -> Duration {
 }
 
 #[test]
-fn suspicion_shrinks_where_others_confirm_it() {
-    // One second until the next probe, then more than the shortest time for many members, or just
-    // the shortest.
-    let alone = respite(false);
-    let confirmed = respite(true);
-    assert!(alone > Duration::from_millis(3900), "{alone:?}");
-    assert!(
-        confirmed > Duration::from_millis(2900) && confirmed < Duration::from_millis(3100),
-        "{confirmed:?}"
-    );
+fn a_suspect_in_a_large_pool_has_more_time_even_if_others_accuse_it() {
+    for accused in [false, true] {
+        let time = respite(accused);
+        assert!(time > s(7) && time < s(8), "{accused}: {time:?}");
+    }
 }

@@ -50,7 +50,7 @@ fn watch(timing: Timing) -> Activity {
     let mut pings = 0;
     let mut now = Duration::ZERO;
 
-    while now < s(10) {
+    while now < s(14) {
         now += Duration::from_millis(5);
         one.handle_timeout(now);
         while let Some(effect) = one.poll_effect() {
@@ -62,7 +62,7 @@ fn watch(timing: Timing) -> Activity {
                     sent += packet.items.iter().filter(|item| ours(item)).count();
                     match packet.header.message {
                         Message::Ping(1..) => {
-                            pings += 1;
+                            pings += usize::from(now <= s(10));
                             probed.entry(to).or_insert(now);
                         }
                         Message::Gossip => *gossip.entry(now).or_default() += 1,
@@ -105,7 +105,7 @@ fn each_timing_key_does_what_it_says() {
     // Up to the time step of this simulation.
     let near = |a: Duration, b: Duration| a.abs_diff(b) <= ms(10);
     assert!(
-        near(plain.otherwise, ms(500)) && near(plain.failed, ms(3000)),
+        near(plain.otherwise, ms(500)) && near(plain.failed, ms(5500)),
         "{plain:?}"
     );
     let slow = watch(Timing {
@@ -113,7 +113,7 @@ fn each_timing_key_does_what_it_says() {
         ..timing()
     });
     assert!(
-        (4..=5).contains(&slow.pings) && near(slow.failed, ms(4000)),
+        (4..=5).contains(&slow.pings) && near(slow.failed, ms(2000 + 4 * 2000 + 500)),
         "{slow:?}"
     );
     let patient = watch(Timing {
@@ -121,7 +121,7 @@ fn each_timing_key_does_what_it_says() {
         ..timing()
     });
     assert!(
-        near(patient.otherwise, ms(800)) && near(patient.failed, ms(1000 + 4 * 800)),
+        near(patient.otherwise, ms(800)) && near(patient.failed, ms(1000 + 4 * 1000 + 800)),
         "{patient:?}"
     );
     let rare = watch(Timing {
@@ -138,7 +138,10 @@ fn each_timing_key_does_what_it_says() {
         suspicion_mult: 8,
         ..timing()
     });
-    assert!(near(lenient.failed, ms(1000 + 8 * 500)), "{lenient:?}");
+    assert!(
+        near(lenient.failed, ms(1000 + 8 * 1000 + 500)),
+        "{lenient:?}"
+    );
     let often = watch(Timing {
         retransmit_mult: 10,
         ..timing()

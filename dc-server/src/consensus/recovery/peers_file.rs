@@ -54,22 +54,13 @@ pub async fn recover(
         .map_err(|e| raft(e.to_string()))?;
     let membership = plan(&named, known.effective().membership(), (id, uuid)).map_err(refused)?;
 
-    // In a new term no other server can have written at this position; any later leader has a
-    // higher term.
     let state = log.get_log_state().await.map_err(io("read the log for"))?;
     let last = state.last_log_id.max(machine.applied());
     let vote = log.read_vote().await.map_err(io("read the vote for"))?;
-    let term = vote
-        .map_or(0, |v| v.leader_id.term)
-        .max(last.map_or(0, |l| l.leader_id.term))
-        .saturating_add(1);
-    let leader_id = LeaderId::new(term, id);
-    let log_id = LogId {
-        leader_id,
-        index: last.map_or(0, |l| l.index.saturating_add(1)),
-    };
+    let log_id = position_after(last, id);
+    let term = vote.map_or(0, |v| v.leader_id.term).saturating_add(1);
     log.save_vote(&Vote {
-        leader_id,
+        leader_id: LeaderId::new(term, id).max(log_id.leader_id),
         committed: false,
     })
     .await
@@ -105,6 +96,21 @@ pub async fn recover(
         "deleted peers.json after successful recovery"
     );
     Ok(())
+}
+
+/// The position of the new configuration in the log of the server `id`.
+///
+/// Every remaining server appends such an entry, and the one with the highest position wins the
+/// election. Positions are compared by term and leader first. So the leader's ID is made of the
+/// index, which keeps the order of the logs, and of some bits of the Raft ID, which keep it unique.
+fn position_after(last: Option<LogId>, id: u64) -> LogId {
+    const ID_BITS: u32 = 20;
+    let index = last.map_or(0, |last| last.index.saturating_add(1));
+    let term = last.map_or(0, |last| last.leader_id.term).saturating_add(1);
+    LogId {
+        leader_id: LeaderId::new(term, (index << ID_BITS) | (id % (1 << ID_BITS))),
+        index,
+    }
 }
 
 fn read(path: &Path) -> std::io::Result<Option<String>> {

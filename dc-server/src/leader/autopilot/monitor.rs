@@ -26,7 +26,7 @@ use tonic::Status;
 
 use super::{HealthHistory, LeaderState, ObservedServer, Report, stabilization};
 use crate::consensus::{Consensus, Leadership, Standing};
-use crate::leader::peers::admission::Obstacle;
+use crate::leader::peers::admission::Outsider;
 use crate::leader::peers::{self, Candidate};
 
 /// Interval at which the servers are polled.
@@ -107,7 +107,7 @@ pub struct Pilot {
     removal: tokio::sync::Mutex<()>,
     job: Job,
     /// The living servers that the leader has not added, each with the reason.
-    pub(crate) outsiders: Mutex<Vec<(String, Obstacle)>>,
+    pub(crate) outsiders: Mutex<Vec<Outsider>>,
     /// See [`admission::replaced`](peers::admission::replaced).
     pub(crate) replaced: watch::Sender<Vec<String>>,
     pub(crate) most_voters: AtomicUsize,

@@ -2,17 +2,19 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use causeway_proto::member::MemberStatus;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_proto::status::{RaftConfigurationReply, RaftConfigurationRequest};
+use causeway_util::clock::unix_ms;
+use causeway_util::duration;
 use futures::future::join_all;
 use tokio::time::timeout;
 
 use super::Leader;
 use crate::leader::peers::Candidate;
-use crate::leader::peers::admission::{self, Obstacle};
+use crate::leader::peers::admission::{self, Obstacle, Outsider};
 use crate::leader::peers::membership::configuration;
 
 /// The servers of a quorum are in several datacenters, so a first call can take some round trips.
@@ -50,26 +52,63 @@ impl Leader {
 
         servers.retain(|it| it.status == MemberStatus::Alive && !ours.peers.contains_key(&it.id));
         let answers = join_all(servers.iter().map(|it| self.configuration_at(it))).await;
+        for (server, answer) in servers.iter().zip(&answers) {
+            if let Some(theirs) = answer {
+                Box::pin(self.yield_to(server, theirs)).await;
+            }
+        }
+
         let mut outsiders = self.pilot.outsiders.lock();
         let before = std::mem::take(&mut *outsiders);
         let mut admitted = BTreeSet::new();
-        for (server, obstacle) in servers
-            .into_iter()
-            .zip(admission::obstacles(&ours, &answers))
-        {
+        let obstacles = admission::obstacles(&ours, &answers);
+        for ((server, answer), obstacle) in servers.into_iter().zip(answers).zip(obstacles) {
             let Some(obstacle) = obstacle else {
                 admitted.insert(server.id);
                 continue;
             };
-            let outsider = (server.peer.node, obstacle);
-            if obstacle == Obstacle::Foreign && !before.contains(&outsider) {
-                tracing::error!(
-                    server = outsider.0,
-                    "refused a server: it has the data of another cluster; `causeway health` says what to do"
+            let mut outsider = Outsider {
+                name: server.peer.node,
+                obstacle,
+                evidence: String::new(),
+            };
+            if let (Obstacle::Foreign, Some(theirs)) = (obstacle, answer) {
+                let last = theirs.servers.iter().map(|it| it.last_index).max();
+                outsider.evidence = format!(
+                    "its cluster has {}; this one has {}",
+                    size_and_age(theirs.servers.len(), last.unwrap_or(0), theirs.began_ms),
+                    size_and_age(
+                        ours.peers.len(),
+                        ours.last,
+                        self.past.began_ms().unwrap_or(0)
+                    ),
                 );
+                let is_same =
+                    |old: &Outsider| old.name == outsider.name && old.obstacle == obstacle;
+                if !before.iter().any(is_same) {
+                    tracing::error!(
+                        server = outsider.name,
+                        "refused a server: it has the data of another cluster; `causeway health` says what to do"
+                    );
+                }
             }
             outsiders.push(outsider);
         }
         admitted
     }
+}
+
+/// Describes a cluster. A server may have joined long after the first ones, so its own age is a
+/// lower bound. `began_ms` is 0 for data that an earlier release created.
+fn size_and_age(servers: usize, last_index: u64, began_ms: u64) -> String {
+    let seconds = unix_ms(SystemTime::now()).saturating_sub(began_ms) / 1000;
+    let age = match began_ms {
+        0 => "an unknown age".to_owned(),
+        _ => format!(
+            "an age of at least {}",
+            duration::format(Duration::from_secs(seconds))
+        ),
+    };
+    let plural = if servers == 1 { "" } else { "s" };
+    format!("{servers} server{plural}, {last_index} log entries and {age}")
 }

@@ -5,10 +5,16 @@
 //! log, so configurations of different clusters never share an ID. That test needs no stored
 //! identity, which restores, `peers.json` and earlier releases would have to agree on.
 
+use std::time::Duration;
+
 use causeway_proto::member::MemberStatus;
 use causeway_proto::status::RaftConfigurationReply;
 
 use super::{Candidate, Configuration};
+
+/// The age up to which a lone server gives up its cluster by itself. An older one may have been
+/// rebuilt on purpose, and then the other cluster is the outdated one.
+const MAX_ABANDONED_AGE: Duration = Duration::from_secs(3600);
 
 /// The reason why a living server is not added.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,18 +27,58 @@ pub enum Obstacle {
     Contested,
 }
 
+/// A living server that the leader has not added.
+#[derive(Debug, Clone)]
+pub struct Outsider {
+    /// Its node name.
+    pub name: String,
+    /// The reason.
+    pub obstacle: Obstacle,
+    /// The sizes and ages of both clusters, if it belongs to another one.
+    pub evidence: String,
+}
+
+/// A leader that meets a server of another cluster.
+#[derive(Debug, Clone, Copy)]
+pub struct Founder<'a> {
+    /// Its RPC address.
+    pub address: &'a str,
+    /// The time since it started with an empty disk, if that is known.
+    pub age: Option<Duration>,
+    /// Whether an operator has restored a snapshot in its cluster.
+    pub is_restored: bool,
+}
+
+fn is_foreign(ours: &Configuration, theirs: &RaftConfigurationReply) -> bool {
+    let shares = |(id, peer): (&u64, &super::Peer)| match theirs.raft_ids.is_empty() {
+        false => theirs.raft_ids.contains(id),
+        true => theirs.servers.iter().any(|it| it.id == peer.uuid),
+    };
+    !theirs.servers.is_empty() && !ours.peers.iter().any(shares)
+}
+
+/// Whether it is certain that a leader is a server of the other cluster that has lost its disk: it
+/// is alone, its data is new, and that cluster has or had a server at its address.
+pub fn has_lost_its_data(
+    founder: &Founder<'_>,
+    ours: &Configuration,
+    theirs: &RaftConfigurationReply,
+) -> bool {
+    let present = theirs.servers.iter().map(|server| &server.address);
+    let mut addresses = present.chain(&theirs.known_addresses);
+    ours.peers.len() == 1
+        && !founder.is_restored
+        && founder.age.is_some_and(|age| age < MAX_ABANDONED_AGE)
+        && is_foreign(ours, theirs)
+        && addresses.any(|address| address == founder.address)
+}
+
 /// Judges the answers of the servers outside the configuration, in their order.
 pub fn obstacles(
     ours: &Configuration,
     answers: &[Option<RaftConfigurationReply>],
 ) -> Vec<Option<Obstacle>> {
-    let is_foreign = |theirs: &RaftConfigurationReply| {
-        let shares = |(id, peer): (&u64, &super::Peer)| match theirs.raft_ids.is_empty() {
-            false => theirs.raft_ids.contains(id),
-            true => theirs.servers.iter().any(|it| it.id == peer.uuid),
-        };
-        !theirs.servers.is_empty() && !ours.peers.iter().any(shares)
-    };
+    let is_foreign = |theirs: &RaftConfigurationReply| is_foreign(ours, theirs);
     let mut foreign = answers.iter().flatten().filter(|theirs| is_foreign(theirs));
     let has_rival = foreign.any(|theirs| theirs.servers.iter().any(|it| it.leader));
     let judge = |answer: &Option<RaftConfigurationReply>| match answer {
@@ -107,6 +153,48 @@ mod tests {
             obstacles(&ours, &[answer(&[], false), answer(&[7], true)]),
             [Some(Contested), Some(Foreign)]
         );
+    }
+
+    #[test]
+    fn only_a_new_lone_server_at_a_known_address_has_lost_its_data() {
+        let founder = Founder {
+            address: "10.0.0.1:8300",
+            age: Some(Duration::from_secs(20)),
+            is_restored: false,
+        };
+        let cluster = |raft_id, present: &str, former: &str| RaftConfigurationReply {
+            servers: vec![RaftServer {
+                address: present.to_owned(),
+                ..RaftServer::default()
+            }],
+            raft_ids: vec![raft_id],
+            known_addresses: vec![former.to_owned()],
+            ..Default::default()
+        };
+        let (alone, other) = (configuration_of(&[1], &[]), "10.0.0.9:8300");
+        let old = cluster(7, founder.address, other);
+        for (theirs, expected) in [
+            (&old, true),
+            (&cluster(7, other, founder.address), true),
+            (&cluster(7, other, other), false),
+            (&cluster(1, founder.address, other), false),
+        ] {
+            assert_eq!(has_lost_its_data(&founder, &alone, theirs), expected);
+        }
+        for (age, is_restored) in [
+            (None, false),
+            (Some(MAX_ABANDONED_AGE), false),
+            (founder.age, true),
+        ] {
+            let founder = Founder {
+                age,
+                is_restored,
+                ..founder
+            };
+            assert!(!has_lost_its_data(&founder, &alone, &old), "{founder:?}");
+        }
+        let grown = configuration_of(&[1], &[2]);
+        assert!(!has_lost_its_data(&founder, &grown, &old));
     }
 
     #[test]

@@ -34,7 +34,7 @@ async fn memory_answers_tokens_that_see_some_nodes() {
         dir.path().to_owned(),
         "127.0.0.1:1".parse().unwrap(),
     );
-    config.bootstrap = true;
+    config.bootstrap_expect = 1;
     let access = access_control(DefaultPolicy::Deny);
     access.initial_management.set(Some(ROOT.to_owned()));
     let reader = acl::InitialToken {
@@ -51,6 +51,7 @@ async fn memory_answers_tokens_that_see_some_nodes() {
     let world = Dependencies {
         members: members.subscribe(),
         dialer: Dialer::new(None, "dc1", "consul"),
+        tried_joining: None,
         local_gateway: None,
         events: None,
         keyring: None,
@@ -151,7 +152,7 @@ async fn large_read_has_no_place_before_its_token_is_resolved() {
         dir.path().to_owned(),
         "127.0.0.1:1".parse().unwrap(),
     );
-    config.bootstrap = true;
+    config.bootstrap_expect = 1;
     config.primary_datacenter = Some("dc1".into());
     config.acl = Some(access_control(DefaultPolicy::Allow));
     let questions = Arc::new(AtomicUsize::new(0));
@@ -174,6 +175,7 @@ async fn large_read_has_no_place_before_its_token_is_resolved() {
     let world = Dependencies {
         members: members.subscribe(),
         dialer: Dialer::new(None, "dc2", "consul"),
+        tried_joining: None,
         local_gateway: Some(silent),
         events: None,
         keyring: None,

@@ -37,7 +37,7 @@ options! {
     NODE_META = "node_meta", Map, "", Some("node-meta"), Reloadable, "Metadata of this node, in the catalog and in DNS TXT records.";
     DATA_DIR = "data_dir", Text, "", Some("data-dir"), Used, "Directory for state. Required except with `-dev`.";
     SERVER = "server", Flag, "false", Some("server"), Used, "Run a server of the datacenter in this process.";
-    BOOTSTRAP = "bootstrap", Flag, "false", Some("bootstrap"), Used, "Let this server elect itself; only for the single server of a datacenter.";
+    BOOTSTRAP = "bootstrap", Flag, "false", Some("bootstrap"), Used, "Let this server found a cluster alone, unless the servers that it joins have one; the same as bootstrap_expect = 1.";
     BOOTSTRAP_EXPECT = "bootstrap_expect", Number, "0", Some("bootstrap-expect"), Used, "Number of servers to wait for before the first election.";
     DEV_MODE = "dev_mode", Flag, "false", Some("dev"), Used, "Run a single server on this machine for trying things out; state is removed at the end.";
     PRIMARY_DATACENTER = "primary_datacenter", Text, "", Some("primary-datacenter"), Used, "Datacenter that owns tokens, policies and config entries. Writes are forwarded to it, the others replicate it. Set the same on every server; `federation promote` overrides it. Default: each datacenter has its own.";
@@ -109,7 +109,7 @@ options! {
     GOSSIP_WAN_PROBE_INTERVAL = "gossip_wan.probe_interval", Duration, "1s", None, Unsupported, "Consul's WAN gossip.";
     GOSSIP_LAN_PROBE_TIMEOUT = "gossip_lan.probe_timeout", Duration, "500ms", None, Used, "Timeout of a probe.";
     GOSSIP_WAN_PROBE_TIMEOUT = "gossip_wan.probe_timeout", Duration, "500ms", None, Unsupported, "Consul's WAN gossip.";
-    GOSSIP_LAN_SUSPICION_MULT = "gossip_lan.suspicion_mult", Number, "4", None, Used, "Multiplier for the time a suspected member has to refute.";
+    GOSSIP_LAN_SUSPICION_MULT = "gossip_lan.suspicion_mult", Number, "4", None, Used, "Probe intervals for which a suspected member may stay silent, in a pool of up to 30 members.";
     GOSSIP_WAN_SUSPICION_MULT = "gossip_wan.suspicion_mult", Number, "4", None, Unsupported, "Consul's WAN gossip.";
     GOSSIP_LAN_RETRANSMIT_MULT = "gossip_lan.retransmit_mult", Number, "4", None, Used, "Multiplier for the number of retransmissions of an update.";
     GOSSIP_WAN_RETRANSMIT_MULT = "gossip_wan.retransmit_mult", Number, "4", None, Unsupported, "Consul's WAN gossip.";
