@@ -1,7 +1,7 @@
 //! Measures many services and thin lines with the reference company. It needs root.
 //!
 //! Arguments select the rows: `views`, `replicas`, `idle`, `websocket` and `watch`. `SERVICES` (500)
-//! sets the size of the last, and `PATIENCE` (300) the seconds after which a figure counts as never reached.
+//! and `PROGRAMS` (1) set the size of the last, and `PATIENCE` (300) the seconds after which a figure counts as never reached.
 #![allow(clippy::disallowed_methods, reason = "a benchmark touches the world")]
 
 mod websocket;
@@ -179,13 +179,14 @@ fn idle() {
     }
 }
 
-/// A load balancer that watches every service through a drain among three datacenters.
+/// Load balancers that each watch every service through a drain among three datacenters.
 fn watch() {
     let mut files = rustix::process::getrlimit(rustix::process::Resource::Nofile);
     files.current = files.maximum;
     rustix::process::setrlimit(rustix::process::Resource::Nofile, files).unwrap();
 
-    let services = setting("SERVICES", 500);
+    let (services, programs) = (setting("SERVICES", 500), setting("PROGRAMS", 1));
+    let watches = services * programs;
     let size = Size {
         rules: 100,
         ..Size::at_scale(services as f64 / 500.0)
@@ -202,31 +203,57 @@ fn watch() {
             ..size
         },
     );
-    let report = |name: &str, datacenter: &str| {
-        let served = || company.readers.served_by(datacenter);
-        let seconds = seconds_until(|| served() == services);
-        let [agent, server] = [deployment.agent("dc1"), deployment.leader("dc1")]
-            .map(|machine| usage::status_kb(machine.pid(), "RssAnon") / 1e3);
+    let machines = [
+        deployment.agent("dc1"),
+        deployment.leader("dc1"),
+        deployment.server("dc2"),
+    ];
+    let idle = |name: &str| {
+        let cpu = || machines.map(|machine| usage::cpu(&[machine.pid()]));
+        let before = cpu();
+        sleep(Duration::from_secs(10));
+        let shares = cpu()
+            .into_iter()
+            .zip(before)
+            .map(|(after, before)| (after - before) * 10.0);
         println!(
-            "{name}: {} of {services} after {seconds:.1} s; agent {agent:.0} MB, leader {server:.0} MB",
+            "{name}, % of a core at the agent, the leader and dc2: {:.1?}",
+            Vec::from_iter(shares)
+        );
+    };
+    let link_bytes = || deployment.namespaces().bytes("dc2").iter().sum::<u64>();
+    let report = |name: &str, datacenter: &str, change: &dyn Fn()| {
+        let served = || company.readers.served_by(datacenter);
+        let before = link_bytes();
+        change();
+        let seconds = seconds_until(|| served() == watches);
+        let bytes = (link_bytes() - before) / watches as u64;
+        let [agent, server, _] =
+            machines.map(|machine| usage::status_kb(machine.pid(), "RssAnon") / 1e3);
+        println!(
+            "{name}: {} of {watches} after {seconds:.1} s; agent {agent:.0} MB, leader {server:.0} MB; \
+             {bytes} bytes on the link for each",
             served()
         );
-        if let Some(error) = company.readers.error() {
-            println!("one error: {error}");
+        let wrong = company.readers.wrong();
+        if let Some(one) = wrong.first().cloned().or(company.readers.error()) {
+            println!("{} wrong answers so far, such as: {one}", wrong.len());
         }
     };
-    company.watch_all_services();
-    report("the start", "dc1");
+    let drain = |flags: &[&str]| {
+        let line = [&["federation", "drain"], flags, &["dc1"]].concat();
+        deployment.server("dc1").run(&line);
+    };
+    idle("without watches");
+    report("the start", "dc1", &|| {
+        company.watch("dc1", programs, services, false)
+    });
     // The views of the other datacenters open meanwhile.
     sleep(Duration::from_secs(20));
-    deployment
-        .server("dc1")
-        .run(&["federation", "drain", "dc1"]);
-    report("a drain", "dc2");
-    deployment
-        .server("dc1")
-        .run(&["federation", "drain", "-undo", "dc1"]);
-    report("its end", "dc1");
+    idle("with watches");
+    report("a drain", "dc2", &|| drain(&[]));
+    idle("while drained");
+    report("its end", "dc1", &|| drain(&["-undo"]));
 }
 
 fn main() {

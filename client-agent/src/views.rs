@@ -12,7 +12,8 @@
 //! | module | what it holds |
 //! |---|---|
 //! | [`view`] | the sans-I/O state machine of one view: its content, and how old that is |
-//! | [`table`] | the published states, and the versions by which caches notice a change |
+//! | [`table`] | the published states |
+//! | [`version`] | the versions by which caches notice a change, and by which waiting tasks are woken |
 //! | [`subscriptions`] | [`Views`], and the task that drives the machine of each view |
 //! | [`observations`] | the agent's own knowledge, which corrects stale views of its datacenter |
 //! | [`saved`] | copies of other datacenters' views in a file, for a restart during an outage |
@@ -29,7 +30,7 @@
 //! 4. **Dropped.** The view was idle ([`Limits::idle`]), it was evicted from a full table, its
 //!    subject does not exist, it failed for good, or the agent got another token. Stale views are
 //!    not dropped as idle while they may be served, since they could not be fetched again. A view on
-//!    which a failover decision rests is neither idle nor evicted.
+//!    which a failover decision or a blocking query rests is neither idle nor evicted.
 //!
 //! # Guarantees
 //!
@@ -66,6 +67,7 @@ mod reverse;
 mod saved;
 mod subscriptions;
 mod table;
+mod version;
 pub mod view;
 
 #[cfg(any(test, fuzzing, feature = "testing"))]
@@ -85,8 +87,8 @@ use causeway_proto::rejection::Reason;
 pub use observations::Observer;
 pub use reverse::Owners;
 pub use subscriptions::{Limits, Lookup, Views};
-pub(crate) use table::ViewPin;
-pub use table::{LiveValue, ViewVersion};
+pub use table::LiveValue;
+pub use version::{Inputs, ViewVersion};
 pub use view::{NamesView, NodeView, ServiceView, State};
 
 /// Largest message accepted from a server, in bytes.

@@ -141,14 +141,17 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
     // A change is pushed to a view and to a blocking query, even while nothing from dc1 reaches
     // dc2.
     let index = here.get(WEB_PATH).ok().unwrap().index();
-    // Other calls cross the link as well, so this one is recognised by its trace.
+    // Only a consistent query waits in dc2. Other calls cross the link as well, so it is recognised
+    // by its trace.
     let trace = "0af7651916cd43dd8448eb211c80319c";
     let path = format!("{WEB_PATH}&index={index}&wait=10m");
     let parent = format!("00-{trace}-b7ad6b7169203331-01");
     std::thread::scope(|scope| {
         let blocked = scope.spawn(|| {
+            let path = format!("{path}&consistent");
             http::request_with(here.http, "GET", &path, &[("traceparent", &parent)], b"")
         });
+        let on_view = scope.spawn(|| here.get(&path));
         wait("the blocking query at dc2", TEST_TIMEOUT, || {
             if federation.node("dc2-gateway").log().contains(trace) {
                 Ok(())
@@ -160,6 +163,7 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
         register(there, 1);
         let instances = |answer: &http::Answer| answer.json().unwrap().as_array().map(Vec::len);
         assert_eq!(instances(&blocked.join().unwrap()), Some(2));
+        assert_eq!(instances(&on_view.join().unwrap()), Some(2));
         wait("the change in the view", TEST_TIMEOUT, || {
             match instances(&here.get(&format!("{WEB_PATH}&stale"))) {
                 Some(2) => Ok(()),

@@ -17,6 +17,9 @@ type Fault = fn(&mut Company);
 
 /// The faults, in their order. A new kind of fault is one more row.
 const FAULTS: &[(&str, Fault)] = &[
+    ("two lost services", |company| {
+        company.catalog.lose_services()
+    }),
     ("a cut", cut),
     ("a killed gateway", |company| kill(company, false)),
     ("a killed leader", |company| kill(company, true)),
@@ -108,12 +111,14 @@ fn stall(company: &mut Company) {
 
 fn endures(faults: &[(&str, Fault)], scale: f64, prepare: &dyn Fn(&Machine)) {
     let mut company = Company::start("company", Size::at_scale(scale), prepare);
-    company.watch_all_services();
+    company.watch("dc1", 1, company.catalog.size.services, true);
+    company.look_up_plain_names();
     company.endure("empty branches", |company| {
         for branch in ["dc3", "dc4"] {
             company.open_branch(branch, prepare);
             company.look_up_names(branch);
         }
+        company.watch("dc3", 1, 3, false);
     });
     for (name, fault) in faults {
         company.endure(name, fault);

@@ -9,6 +9,7 @@ mod locality;
 mod matrix;
 mod narrow_tokens;
 mod neighbours;
+mod own_tokens;
 mod patroni;
 mod rules;
 mod sockets;

@@ -40,10 +40,7 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use super::cache::ResponseCache;
-use super::call::backend::{
-    BackendError, BodyLimits, CachedReads, CachedService, Context, Info, LocalMembers,
-    LocalRegistry,
-};
+use super::call::backend::{BackendError, BodyLimits, Context, Info, LocalMembers, LocalRegistry};
 use super::message::access::Access;
 
 pub(crate) fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
@@ -898,39 +895,6 @@ impl LocalMembers for FakeMembers {
     }
 }
 
-struct FakeViews;
-
-impl CachedReads for FakeViews {
-    fn service<'a>(
-        &'a self,
-        _: Option<&'a str>,
-        name: &'a str,
-        _: Option<&'a str>,
-        _: Duration,
-    ) -> BoxFuture<'a, Result<CachedService, Status>> {
-        let entry = ServiceHealth {
-            node: Some(ext_node()),
-            service: Some(ext_service()),
-            checks: vec![ext_check()],
-        };
-        let age = (name == "old").then_some(Duration::from_secs(7));
-        Box::pin(async move {
-            let down = age.map(|_| Reason::Unreachable);
-            Ok(CachedService {
-                instances: vec![Arc::new(entry)],
-                index: 60,
-                age,
-                down,
-                hit: true,
-            })
-        })
-    }
-
-    fn stale_limit(&self) -> Duration {
-        Duration::from_secs(3600)
-    }
-}
-
 /// A context with fakes.
 pub(crate) fn context(servers: &Servers) -> (Context, Arc<FakeRegistry>) {
     let registry = Arc::new(FakeRegistry::new());
@@ -954,7 +918,6 @@ pub(crate) fn context(servers: &Servers) -> (Context, Arc<FakeRegistry>) {
         tokens: None,
         registry: registry.clone(),
         members: Arc::new(FakeMembers::new(false)),
-        views: Some(Arc::new(FakeViews)),
         events: causeway_agent::events::fake::agent(&causeway_agent::events::fake::Echo::new()),
         resolver: None,
         tunnel: None,

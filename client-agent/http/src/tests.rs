@@ -452,18 +452,6 @@ async fn headers_of_reads() {
         (answer.code.as_u16(), answer.header("allow")),
         (200, "OPTIONS,GET,PUT,DELETE")
     );
-    let answer = agent
-        .request("GET", "/v1/health/service/old?cached", "")
-        .await;
-    assert_eq!(
-        (answer.header("x-cache"), answer.header("age")),
-        ("HIT", "7")
-    );
-    assert_eq!(answer.json()[0]["Node"]["Node"], "ext");
-    let answer = agent
-        .request("GET", "/v1/health/service/exts?cached&tag=zz", "")
-        .await;
-    assert_eq!(answer.text(), "[]");
 }
 
 #[tokio::test]

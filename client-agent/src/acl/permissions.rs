@@ -28,12 +28,6 @@ impl Permissions {
         token.authorizer(datacenter)
     }
 
-    /// Whether they allow reading all services and nodes in every datacenter.
-    pub fn read_every_instance(&self, own: &str) -> bool {
-        Authorizers::new(self, own)
-            .is_ok_and(|all| TokenState::Valid(all.into()).reads_everywhere(None))
-    }
-
     /// Whether both allow the same in every datacenter.
     pub fn are_same(&self, other: &Self) -> bool {
         self.here.has_same_permissions(&other.here)
@@ -50,6 +44,8 @@ pub struct Authorizers {
     /// For the datacenters that its policies and identities name, and for all others.
     named: BTreeMap<String, Authorizer>,
     others: Authorizer,
+    /// Version of the token in this datacenter.
+    pub(crate) own_version: u64,
 }
 
 impl Authorizers {
@@ -66,11 +62,35 @@ impl Authorizers {
             here: here.authorizer(own)?,
             named,
             others: elsewhere.authorizer("")?,
+            own_version: here.version(),
         })
     }
 
+    /// The permissions in a datacenter; `None`: in the agent's own.
+    pub(crate) fn at(&self, datacenter: Option<&str>) -> &Authorizer {
+        datacenter.map_or(&self.here, |name| {
+            self.named.get(name).unwrap_or(&self.others)
+        })
+    }
+
+    /// Whether they allow reading every instance of a service, or with `None` of all services, in
+    /// every datacenter.
+    pub(crate) fn read_everywhere(&self, service: Option<&str>) -> bool {
+        let reads_all = |authorizer: &Authorizer| {
+            let reads = |name| authorizer.service(name, Access::Read);
+            authorizer.can_read_all(Kind::Node)
+                && service.map_or_else(|| authorizer.can_read_all(Kind::Service), reads)
+        };
+        reads_all(&self.here) && reads_all(&self.others) && self.named.values().all(reads_all)
+    }
+
+    /// A number that changes with the permissions in any datacenter.
+    pub(crate) fn whole_version(&self) -> u64 {
+        self.own_version ^ self.version << 1
+    }
+
     fn may_read(&self, datacenter: &str, content: &Change) -> bool {
-        let authorizer = self.named.get(datacenter).unwrap_or(&self.others);
+        let authorizer = self.at(Some(datacenter));
         let node = |name: &str| authorizer.node(name, Access::Read);
         let service = |name: &str| authorizer.service(name, Access::Read);
         let instance = |instance: &ServiceHealth| {
@@ -132,19 +152,5 @@ impl TokenState {
             }
             other => other.may_read_copies(),
         }
-    }
-
-    /// Whether the token is known to read every instance of a service, or with `None` of all
-    /// services, in every datacenter.
-    pub fn reads_everywhere(&self, service: Option<&str>) -> bool {
-        let Self::Valid(all) = self else { return false };
-        [&all.here, &all.others]
-            .into_iter()
-            .chain(all.named.values())
-            .all(|authorizer| {
-                let reads = |name| authorizer.service(name, Access::Read);
-                authorizer.can_read_all(Kind::Node)
-                    && service.map_or_else(|| authorizer.can_read_all(Kind::Service), reads)
-            })
     }
 }

@@ -9,6 +9,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use causeway_proto::catalog::{Check, ServiceHealth};
 use causeway_proto::member::{MemberStatus, Members};
+use futures::stream::BoxStream;
 
 /// The check with which the leader reports the result of gossip.
 const MEMBER_CHECK: &str = "serfHealth";
@@ -22,6 +23,8 @@ pub trait Observer: Send + Sync {
     fn checks(&self, service_id: &str) -> Option<Vec<Check>>;
     /// The members of the datacenter.
     fn members(&self) -> Members;
+    /// Yields whenever the checks or the members may have changed.
+    fn changes(&self) -> BoxStream<'static, ()>;
 }
 
 /// The names of the members that have failed or left.
@@ -147,6 +150,10 @@ mod tests {
 
         fn checks(&self, _: &str) -> Option<Vec<Check>> {
             Some(vec![check(self.0)])
+        }
+
+        fn changes(&self) -> BoxStream<'static, ()> {
+            Box::pin(futures::stream::empty())
         }
 
         fn members(&self) -> Members {

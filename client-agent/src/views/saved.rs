@@ -1,8 +1,12 @@
 //! Saves views of other datacenters on disk, so that an agent that restarts while a link is down
 //! can still answer for them.
 //!
-//! Saved views are used only when a view is opened and its datacenter cannot be reached. A
-//! second file of the same form has the HTTP responses that other tokens have read.
+//! Saved views are used only when a view is opened and its datacenter cannot be reached. One store
+//! has those of the agent's own token and those of its clients, whose keys begin with a digest of
+//! their token. It also has the responses to `?stale` reads for which there are no views, such as
+//! lists of nodes.
+//!
+//! Changes are appended to the file, so that their cost does not depend on its size.
 
 pub(super) mod file;
 
@@ -11,6 +15,7 @@ use std::time::Duration;
 
 use causeway_proto::view::{SavedView, SavedViews, TopicKind, ViewEvent};
 use prost::Message;
+use prost::encoding::{decode_key, decode_varint};
 
 use crate::acl::TokenState;
 
@@ -24,50 +29,151 @@ const CLOCK_STEP_MS: u64 = 60_000;
 /// Copies of views, by kind and key.
 #[derive(Debug, Default)]
 struct ViewCopies {
-    views: BTreeMap<(i32, String), SavedView>,
+    views: BTreeMap<Key, SavedView>,
     /// Their keys, by the time at which they were last current.
-    by_age: BTreeSet<(u64, (i32, String))>,
+    by_age: BTreeSet<(u64, Key)>,
     bytes: usize,
-    /// Whether the file is out of date.
-    changed: bool,
+    /// The copies whose content the file lacks, or which it still has after their removal.
+    changed: BTreeSet<Key>,
+    /// Those that can wait: new times of confirmation, and responses.
+    confirmed: BTreeSet<Key>,
+    postponed: BTreeSet<Key>,
+    /// Whether the file must be replaced, because it is damaged or has data that must go.
+    needs_rewrite: bool,
+}
+
+/// The kind of a copy, and its name.
+type Key = (i32, String);
+
+/// Whether a copy was read with the agent's own token.
+fn is_agents((kind, name): &Key) -> bool {
+    let datacenter = name.split('/').next().unwrap_or_default();
+    *kind != i32::from(TopicKind::Unspecified) && !datacenter.contains('@')
+}
+
+/// The length of the whole fields at the start of a message. A crash may have torn the last one.
+fn whole_fields(file: &[u8]) -> usize {
+    let mut rest = file;
+    loop {
+        let mut field = rest;
+        let length = decode_key(&mut field).and_then(|_| decode_varint(&mut field));
+        match length
+            .ok()
+            .and_then(|length| field.get(usize::try_from(length).ok()?..))
+        {
+            Some(next) => rest = next,
+            None => return file.len() - rest.len(),
+        }
+    }
 }
 
 impl ViewCopies {
-    /// Decodes a file. Ignores its views if they were read with another token, which may have other
-    /// rights.
-    fn decode(file: &[u8], token_digest: &[u8]) -> Result<Self, prost::DecodeError> {
-        let file = SavedViews::decode(file)?;
+    /// Decodes a file. Ignores the agent's own views if they were read with another token, which
+    /// may have other rights.
+    fn decode(bytes: &[u8], token_digest: &[u8]) -> Result<Self, prost::DecodeError> {
+        let whole = whole_fields(bytes);
+        let file = SavedViews::decode(bytes.get(..whole).unwrap_or_default())?;
         let mut saved = Self::default();
-        if file.token_digest == token_digest {
-            for view in file.views {
-                saved.insert(view);
+        for view in file.views {
+            match view.event.is_empty() {
+                true => saved.remove(&(view.kind, view.key)),
+                false => saved.insert(view),
             }
         }
-        saved.changed = false;
+        for view in file.confirmed {
+            saved.confirm((view.kind, view.key), view.heard_unix_ms);
+        }
+        if file.token_digest != token_digest {
+            saved.discard_agents();
+        }
+        saved.needs_rewrite |= whole < bytes.len();
+        saved.mark_written();
         Ok(saved)
     }
 
-    fn encode(&self, token_digest: &[u8]) -> Vec<u8> {
-        let views = self.views.values().cloned().collect();
-        SavedViews {
+    fn mark_written(&mut self) {
+        (self.changed, self.confirmed, self.postponed) = Default::default();
+    }
+
+    /// The whole file.
+    fn encode(&mut self, token_digest: &[u8]) -> Vec<u8> {
+        self.mark_written();
+        self.needs_rewrite = false;
+        let header = SavedViews {
             token_digest: token_digest.to_vec(),
-            views,
+            ..SavedViews::default()
+        };
+        let mut bytes = header.encode_to_vec();
+        bytes.reserve(self.bytes + 64 * self.views.len());
+        for view in self.views.values() {
+            prost::encoding::message::encode(2, view, &mut bytes);
         }
-        .encode_to_vec()
+        bytes
+    }
+
+    /// The bytes to append to the file. `is_complete`: also for the changes that can wait.
+    fn encode_changes(&mut self, is_complete: bool) -> Vec<u8> {
+        let mut changed = std::mem::take(&mut self.changed);
+        let mut confirmed = BTreeSet::new();
+        if is_complete {
+            changed.append(&mut self.postponed);
+            confirmed.append(&mut self.confirmed);
+        }
+        let bare = |(kind, key): &Key| SavedView {
+            kind: *kind,
+            key: key.clone(),
+            ..SavedView::default()
+        };
+        let content = |key| self.views.get(key).cloned().unwrap_or_else(|| bare(key));
+        let time = |key| {
+            Some(SavedView {
+                heard_unix_ms: self.views.get(key)?.heard_unix_ms,
+                ..bare(key)
+            })
+        };
+        let changes = SavedViews {
+            token_digest: Vec::new(),
+            views: changed.iter().map(content).collect(),
+            confirmed: confirmed.difference(&changed).filter_map(time).collect(),
+        };
+        changes.encode_to_vec()
     }
 
     fn insert(&mut self, view: SavedView) {
         let key = (view.kind, view.key.clone());
-        let same = self
-            .views
-            .get(&key)
-            .is_some_and(|old| old.event == view.event && old.permissions == view.permissions);
-        self.changed |= !same;
-        self.remove(&key);
+        let old = self.views.get(&key);
+        if old.is_some_and(|old| old.event == view.event && old.permissions == view.permissions) {
+            return self.confirm(key, view.heard_unix_ms);
+        }
+        // A response may be large, and change all the time.
+        let can_wait = old.is_some() && view.kind == i32::from(TopicKind::Unspecified);
+        self.unlist(&key);
+        match can_wait {
+            true => self.postponed.insert(key.clone()),
+            false => self.changed.insert(key.clone()),
+        };
         self.bytes += view.event.len();
         self.by_age.insert((view.heard_unix_ms, key.clone()));
         self.views.insert(key, view);
         self.evict(0);
+    }
+
+    /// Records a later time at which the content of a copy was current.
+    fn confirm(&mut self, key: Key, heard_unix_ms: u64) {
+        let view = self.views.get_mut(&key);
+        if let Some(view) = view.filter(|view| view.heard_unix_ms < heard_unix_ms) {
+            self.by_age.remove(&(view.heard_unix_ms, key.clone()));
+            view.heard_unix_ms = heard_unix_ms;
+            self.by_age.insert((heard_unix_ms, key.clone()));
+            self.confirmed.insert(key);
+        }
+    }
+
+    /// Removes the views of the agent's own token.
+    fn discard_agents(&mut self) {
+        let keys = Vec::from_iter(self.views.keys().filter(|key| is_agents(key)).cloned());
+        keys.iter().for_each(|key| self.remove(key));
+        self.needs_rewrite = true;
     }
 
     /// Removes the views that were last current before this time, and the oldest beyond the limits.
@@ -78,43 +184,49 @@ impl ViewCopies {
                 || self.bytes > MAX_BYTES)
         {
             self.remove(&oldest.clone());
-            self.changed = true;
         }
     }
 
-    fn remove(&mut self, key: &(i32, String)) {
-        if let Some(old) = self.views.remove(key) {
-            self.bytes -= old.event.len();
-            self.by_age.remove(&(old.heard_unix_ms, key.clone()));
+    /// Returns whether there was such a copy.
+    fn unlist(&mut self, key: &Key) -> bool {
+        let Some(old) = self.views.remove(key) else {
+            return false;
+        };
+        self.bytes -= old.event.len();
+        self.by_age.remove(&(old.heard_unix_ms, key.clone()));
+        true
+    }
+
+    fn remove(&mut self, key: &Key) {
+        if self.unlist(key) {
+            self.changed.insert(key.clone());
         }
     }
 
     /// Removes a view whose subject no longer exists.
     fn forget(&mut self, kind: TopicKind, key: &str) {
-        let key = (kind.into(), key.to_owned());
-        self.changed |= self.views.contains_key(&key);
-        self.remove(&key);
+        self.remove(&(kind.into(), key.to_owned()));
     }
 
-    /// Removes the views that the token may no longer read.
-    fn discard_unreadable(&mut self, token: &TokenState) {
+    /// Removes the views that a token may no longer read. `owner`: the prefix of their keys.
+    fn discard_unreadable(&mut self, owner: &str, token: &TokenState) {
         // Without an answer of the servers nothing is known to be revoked.
         if matches!(token, TokenState::Pending | TokenState::Unconfirmed) {
             return;
         }
-        let is_readable = |view: &SavedView| {
-            let datacenter = view.key.split('/').next().unwrap_or_default();
-            token.may_read_copy(datacenter, view.permissions, || {
-                ViewEvent::decode(view.event.as_slice()).ok()?.change
-            })
+        let is_unreadable = |(key, view): &(&Key, &SavedView)| {
+            let Some(name) = key.1.strip_prefix(owner) else {
+                return false;
+            };
+            let datacenter = name.split('/').next().unwrap_or_default();
+            let content = || ViewEvent::decode(view.event.as_slice()).ok()?.change;
+            (!owner.is_empty() || is_agents(key))
+                && !token.may_read_copy(datacenter, view.permissions, content)
         };
-        let unreadable: Vec<_> = self
-            .views
-            .iter()
-            .filter(|(_, view)| !is_readable(view))
-            .map(|(key, _)| key.clone())
-            .collect();
-        self.changed |= !unreadable.is_empty();
+        let unreadable = self.views.iter().filter(is_unreadable);
+        let unreadable = Vec::from_iter(unreadable.map(|(key, _)| key.clone()));
+        // The tokens of clients may end all the time.
+        self.needs_rewrite |= owner.is_empty() && !unreadable.is_empty();
         unreadable.iter().for_each(|key| self.remove(key));
     }
 
@@ -153,6 +265,9 @@ impl ViewCopies {
 
 #[cfg(test)]
 mod tests {
+    use rand::rngs::StdRng;
+    use rand::{RngExt, SeedableRng};
+
     use super::*;
 
     fn view(name: &str, heard_unix_ms: u64, index: u64) -> SavedView {
@@ -206,10 +321,37 @@ mod tests {
                 .views
                 .is_empty()
         );
-        assert!(
-            ViewCopies::decode(&file[..file.len() - 3], b"token").is_err(),
-            "a torn file"
-        );
+    }
+
+    #[test]
+    fn a_file_with_appended_changes_has_the_content_of_the_store_even_if_its_end_is_torn() {
+        for seed in 0..30 {
+            let mut rng = StdRng::seed_from_u64(seed);
+            let mut saved = ViewCopies::default();
+            let mut file = saved.encode(b"token");
+            for time in 0..60 {
+                let name = rng.random_range(0..6).to_string();
+                match rng.random_range(0..4) {
+                    0 => saved.forget(TopicKind::ServiceHealth, &format!("dc2/{name}")),
+                    _ => saved.insert(view(&name, time, rng.random_range(1..3))),
+                }
+                file.extend(saved.encode_changes(rng.random_bool(0.3)));
+            }
+            file.extend(saved.encode_changes(true));
+            let read = ViewCopies::decode(&file, b"token").unwrap();
+            assert!(
+                read.views == saved.views && !read.needs_rewrite,
+                "seed {seed}"
+            );
+
+            let before = saved.views.clone();
+            saved.insert(view("new", 100, 1));
+            let change = saved.encode_changes(false);
+            assert!(change.len() < 32);
+            file.extend(&change[..rng.random_range(1..change.len())]);
+            let read = ViewCopies::decode(&file, b"token").unwrap();
+            assert!(read.views == before && read.needs_rewrite, "seed {seed}");
+        }
     }
 
     #[test]
@@ -224,10 +366,10 @@ mod tests {
                 .recall(TopicKind::ServiceHealth, "dc2/0", 0, Duration::MAX)
                 .is_none()
         );
-        saved.changed = false;
+        saved.mark_written();
         saved.insert(view("5", 90_000, 1));
-        assert!(!saved.changed, "it is only newer");
+        assert!(saved.changed.is_empty(), "it is only newer");
         saved.insert(view("5", 90_000, 2));
-        assert!(saved.changed);
+        assert_eq!(saved.changed.len(), 1);
     }
 }

@@ -4,6 +4,7 @@
     reason = "reads the clock, draws random numbers and owns the stream tasks"
 )]
 
+mod codec;
 mod follow;
 mod frozen;
 pub(super) mod outage;
@@ -15,7 +16,7 @@ mod written;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
@@ -39,12 +40,13 @@ use super::expiring_cache::ExpiringCache;
 use super::observations::Observer;
 use super::reverse::{Catalog, Owners, Reverse};
 use super::saved::file::SavedFile;
-use super::table::{LiveValue, Slot, Table, ViewVersion};
+use super::table::{LiveValue, Slot, Table};
+use super::version::{Inputs, ViewVersion};
 use super::view::{
     Content, NamesContent, NamesView, NodeContent, NodeView, ServiceContent, ServiceView,
 };
 use super::{ViewError, ViewValue};
-use crate::acl::TokenState;
+use crate::acl::{Acls, TokenState};
 
 /// Default limit on the staleness of an unreachable datacenter's answers. RFC 8767 recommends one
 /// to three days.
@@ -53,6 +55,8 @@ const DEFAULT_STALE_LIMIT: Duration = Duration::from_secs(72 * 3600);
 const METRICS_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the first lookup of a name waits for the servers while the list of names is stale.
 const STALE_NAMES_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a view that nobody waits for may take to find the spelling of its name.
+const PREFETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Limits on the memory of views.
 #[derive(Debug, Clone)]
@@ -94,6 +98,16 @@ struct Inner {
     /// Notified when the token is replaced by another one.
     token_replaced: Notify,
     token_state: watch::Sender<TokenState>,
+    /// Changes with the token and with its state.
+    permissions_version: Arc<ViewVersion>,
+    /// The version of the permissions with which the saved copies were last compared.
+    checked_version: AtomicU64,
+    /// By the leader, and by any server.
+    confirmations: [token::Confirmations; 2],
+    /// Resolves tokens; not set if access control is off.
+    acls: OnceLock<Acls>,
+    /// The views for the tokens of clients, which are saved with these.
+    clients: Mutex<Vec<Weak<Inner>>>,
     services: Table<ServiceView>,
     nodes: Table<NodeView>,
     names: Table<NamesView>,
@@ -102,14 +116,14 @@ struct Inner {
     outages: Outages,
     windows: Windows,
     observer: OnceLock<Arc<dyn Observer>>,
+    /// Changes with what the observer sees.
+    observations_version: Arc<ViewVersion>,
     reverse: Reverse,
     /// Copies of views of other datacenters.
     saved: SavedFile,
-    /// Responses of other datacenters to the tokens of clients.
-    saved_responses: SavedFile,
     absent_version: Arc<ViewVersion>,
     /// Milliseconds; see [`Views::set_stale_limit`].
-    stale_limit: AtomicU64,
+    stale_limit: Arc<AtomicU64>,
     started: Instant,
     stop: CancellationToken,
     tasks: Tasks,
@@ -166,27 +180,37 @@ impl Views {
         limits: Limits,
         stop: CancellationToken,
     ) -> Self {
-        let views = Self::new(channel, datacenter, limits, stop, Handle::current());
+        let views = Self::new(channel, datacenter, limits, stop, None);
         views.0.tasks.spawn(report_metrics(views.0.clone()));
         views
     }
 
+    /// `client`: the agent's own views and a client's token, if these are for that client.
     fn new(
         channel: Channel,
         datacenter: String,
         limits: Limits,
         stop: CancellationToken,
-        home: Handle,
+        client: Option<(&Inner, Option<&str>)>,
     ) -> Self {
         let max_views = limits.views;
         let started = Instant::now();
+        let version = || Arc::new(ViewVersion::new(started));
+        let agent = client.map(|(agent, _)| agent);
         let inner = Arc::new(Inner {
             channel,
             datacenter: datacenter.to_lowercase(),
             written: Mutex::new(ExpiringCache::new(4096)),
-            token: ArcSwapOption::empty(),
+            token: ArcSwapOption::from_pointee(
+                client.and_then(|(_, token)| token.map(str::to_owned)),
+            ),
             token_replaced: Notify::new(),
             token_state: watch::Sender::new(TokenState::Unchecked),
+            permissions_version: version(),
+            checked_version: AtomicU64::new(0),
+            confirmations: Default::default(),
+            acls: agent.map_or_else(OnceLock::new, |agent| agent.acls.clone()),
+            clients: Mutex::default(),
             services: Table::new(max_views),
             nodes: Table::new(max_views.min(4096)),
             names: Table::new(max_views.min(1024)),
@@ -194,17 +218,20 @@ impl Views {
             absences: Mutex::new(ExpiringCache::new(4096)),
             outages: Outages::default(),
             windows: Windows::default(),
-            observer: OnceLock::new(),
+            observer: agent.map_or_else(OnceLock::new, |agent| agent.observer.clone()),
+            observations_version: agent.map_or_else(version, |it| it.observations_version.clone()),
             reverse: Reverse::default(),
-            saved: SavedFile::default(),
-            saved_responses: SavedFile::default(),
-            absent_version: Arc::new(ViewVersion::new(started)),
-            stale_limit: AtomicU64::new(millis(DEFAULT_STALE_LIMIT)),
+            saved: client.map_or_else(SavedFile::default, |(it, token)| it.saved.for_client(token)),
+            absent_version: version(),
+            stale_limit: agent.map_or_else(
+                || Arc::new(millis(DEFAULT_STALE_LIMIT).into()),
+                |agent| agent.stale_limit.clone(),
+            ),
             started,
             tasks: Tasks::new(),
             limits,
             stop,
-            home,
+            home: agent.map_or_else(Handle::current, |agent| agent.home.clone()),
         });
 
         inner
@@ -228,6 +255,7 @@ impl Views {
         // token.
         if self.0.token.swap(token.clone()) != token {
             self.0.token_replaced.notify_one();
+            self.0.permissions_version.invalidate();
         }
         self.0.saved.set_token(token.as_deref().map(String::as_str));
         self.0.services.drop_where(|_| true);
@@ -300,6 +328,10 @@ impl Views {
             // A list older than this agent's last write to the service cannot prove that it does
             // not exist.
             if names.value.find(name).is_none() && names.index >= inner.written(&key) {
+                // An outage must not bring back a copy from before its removal.
+                if dc != inner.datacenter {
+                    inner.saved.forget(ServiceContent::KIND, &key);
+                }
                 return Lookup::Warm(absent_service(&names));
             }
         } else if let Some(index) = inner.absences.lock().get(now, &key)
@@ -310,6 +342,55 @@ impl Views {
         inner
             .failure::<ServiceContent>(now, dc, &key)
             .map_or(Lookup::Cold, Lookup::Failed)
+    }
+
+    /// As [`Views::cached_service`], and adds everything on which the result depends to `inputs`.
+    pub fn tracked_service(
+        &self,
+        dc: &str,
+        name: &str,
+        inputs: &mut Inputs,
+    ) -> Lookup<ServiceView> {
+        let inner = &*self.0;
+        let observations = inner.observations_version.version();
+        let opening = inner.services.get(&key(dc, name));
+        let opening = opening.map(|slot| (slot.view_version.version(), slot));
+        let found = self.cached_service(dc, name);
+        match (&found, opening) {
+            (Lookup::Warm(live), _) if Arc::ptr_eq(&live.view_version, &inner.absent_version) => {
+                inputs.expire_at(Instant::now() + follow::ABSENCE_TTL);
+            }
+            (Lookup::Warm(live), _) => {
+                inputs.add_version(&live.view_version, live.version);
+                if self.is_frozen(dc, live) {
+                    inputs.add_version(&inner.observations_version, observations);
+                }
+                if dc != inner.datacenter
+                    && let Some(age) = live.age(Instant::now())
+                    && let Some(at) =
+                        Instant::now().checked_add(inner.stale_limit().saturating_sub(age))
+                {
+                    inputs.expire_at(at + Duration::from_millis(1));
+                }
+            }
+            (_, Some((version, slot))) => inputs.add_version(&slot.view_version, version),
+            (_, None) => {}
+        }
+        found
+    }
+
+    /// Starts to open the view of a service, or with `None` the list of names, and does not wait.
+    pub(crate) fn prefetch(&self, dc: &str, name: Option<&str>) {
+        let Some(name) = name else {
+            return drop(self.open::<NamesContent>(dc, "", ""));
+        };
+        let is_opening = self.0.services.get(&key(dc, name)).is_some();
+        if matches!(self.cached_service(dc, name), Lookup::Cold) && !is_opening {
+            let (views, dc, name) = (self.clone(), dc.to_owned(), name.to_owned());
+            let deadline = Instant::now() + PREFETCH_TIMEOUT;
+            let open = async move { drop(views.live_service(&dc, &name, deadline).await) };
+            self.0.tasks.spawn_on(open, &self.0.home);
+        }
     }
 
     /// Whether an open view shows a node. This does not count as a use of that view.
@@ -476,6 +557,7 @@ impl Views {
                     self.0.services.remove(&slot_key, &service);
                     service.fail(ViewError::Deadline);
                     service.cancel.cancel();
+                    self.0.saved.forget(ServiceContent::KIND, &slot_key);
                 }
                 Ok(absent_service(&known))
             }
@@ -601,6 +683,12 @@ impl Inner {
         }
     }
 
+    fn live_clients(&self) -> Vec<Arc<Self>> {
+        let mut clients = self.clients.lock();
+        clients.retain(|client| client.strong_count() > 0);
+        clients.iter().filter_map(Weak::upgrade).collect()
+    }
+
     /// Whether the list of a datacenter's names has a service in this spelling.
     fn lists(&self, dc: &str, spelled: &str) -> bool {
         let names = self.names.get(&key(dc, "")).and_then(|slot| slot.live());
@@ -634,7 +722,8 @@ impl Inner {
             confirmed_at: None,
             down: None,
             view_version: self.absent_version.clone(),
-            version: u64::MAX,
+            version: self.absent_version.version(),
+            corrections: 0,
         }
     }
 }
@@ -649,6 +738,7 @@ fn absent_service(names: &LiveValue<NamesView>) -> LiveValue<ServiceView> {
         down: names.down,
         view_version: names.view_version.clone(),
         version: names.version,
+        corrections: 0,
     }
 }
 
@@ -690,6 +780,10 @@ async fn drop_idle_views(inner: Arc<Inner>) {
         let second = inner.started.elapsed().as_secs();
         let idle = inner.limits.idle.as_secs();
         let unused = |view: &ViewVersion| {
+            // The idle time begins when the last holder has let go.
+            if view.is_pinned() {
+                view.touch(Instant::now());
+            }
             !view.is_pinned() && u64::from(view.touched.load(Ordering::Relaxed)) + idle < second
         };
         // Views of unreachable datacenters cannot be fetched again, so they stay for as long as
@@ -733,6 +827,9 @@ fn count_all_views(inner: &Inner, now: Instant, into: &mut BTreeMap<String, (u32
     count_views(&inner.services, now, into);
     count_views(&inner.nodes, now, into);
     count_views(&inner.names, now, into);
+    for client in inner.live_clients() {
+        count_all_views(&client, now, into);
+    }
 }
 
 /// Reports the number of views and the age of the oldest one, for each datacenter.

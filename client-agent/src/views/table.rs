@@ -27,7 +27,7 @@
 //!
 //! - Every key is in the shard that its hash selects.
 //! - No shard exceeds its share of the capacity. A full shard evicts its least recently used view
-//!   that has no [`ViewPin`], or refuses the new one.
+//!   that is among no [`Inputs`](super::Inputs), or refuses the new one.
 //! - A slot that is `Ready` has content.
 //!
 //! Evicting or dropping a slot cancels its task. That task removes only its own slot, so that it
@@ -36,7 +36,7 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
@@ -45,128 +45,11 @@ use parking_lot::RwLock;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::view::{self, STALE_THRESHOLD, State};
+use super::version::ViewVersion;
+use super::view::{self, State};
 use super::{ViewError, ViewValue};
 
 const SHARD_COUNT: usize = 16;
-/// A time that never comes, so that a view without a stream is never silent.
-const NO_STREAM: u64 = u64::MAX;
-
-/// Version of a view. Caches compare it, without a lock, to see whether a response made from the
-/// view is still current.
-#[derive(Debug)]
-pub struct ViewVersion {
-    pub(super) version: AtomicU64,
-    pub(super) touched: AtomicU32,
-    /// The number of its [`ViewPin`]s.
-    pins: AtomicU32,
-    /// When the view's stream last sent something, in milliseconds since `started`; [`NO_STREAM`]:
-    /// it has none.
-    last_event_ms: AtomicU64,
-    started: Instant,
-    /// How far the clock by which the stream dates the content is ahead of the readers', since it
-    /// counts suspensions of the machine.
-    suspended: fn() -> Duration,
-}
-
-impl ViewVersion {
-    /// Version 0 of something without a stream. Times of use and of events count from `started`.
-    pub fn new(started: Instant) -> Self {
-        let last_event_ms = AtomicU64::new(NO_STREAM);
-        Self {
-            version: AtomicU64::new(0),
-            touched: AtomicU32::new(0),
-            pins: AtomicU32::new(0),
-            last_event_ms,
-            started,
-            suspended: || Duration::ZERO,
-        }
-    }
-
-    /// A reader's time by the clock of the stream, which is ahead of the reader's own after a
-    /// suspension.
-    fn stream_time(&self, now: Instant) -> Instant {
-        now + (self.suspended)()
-    }
-
-    fn millis(&self, now: Instant) -> u64 {
-        u64::try_from(now.saturating_duration_since(self.started).as_millis()).unwrap_or(NO_STREAM)
-    }
-
-    /// Records that the stream sent something.
-    pub fn record_event(&self, now: Instant) {
-        self.last_event_ms
-            .store(self.millis(now), Ordering::Release);
-    }
-
-    /// How long the stream has been silent, if that is too long for its content to count as
-    /// current. After a pause of the process, readers may run before the stream's own timer.
-    pub fn silence(&self, now: Instant) -> Option<Duration> {
-        let now = self.stream_time(now);
-        let silence = Duration::from_millis(
-            self.millis(now)
-                .saturating_sub(self.last_event_ms.load(Ordering::Acquire)),
-        );
-        (silence >= STALE_THRESHOLD).then_some(silence)
-    }
-
-    /// Changes whenever the content, or the state of its stream, changes.
-    pub fn version(&self) -> u64 {
-        self.version.load(Ordering::Acquire)
-    }
-
-    /// Invalidates everything cached from the view.
-    pub fn invalidate(&self) {
-        self.version.fetch_add(1, Ordering::AcqRel);
-    }
-
-    /// Time since the last use, to the second.
-    pub(crate) fn idle_time(&self, now: Instant) -> Duration {
-        let touched = Duration::from_secs(self.touched.load(Ordering::Relaxed).into());
-        now.saturating_duration_since(self.started)
-            .saturating_sub(touched)
-    }
-
-    pub(super) fn is_pinned(&self) -> bool {
-        self.pins.load(Ordering::Relaxed) > 0
-    }
-
-    /// Marks the view as used, which keeps it from being dropped as idle.
-    pub fn touch(&self, now: Instant) {
-        let second = u32::try_from(now.saturating_duration_since(self.started).as_secs())
-            .unwrap_or(u32::MAX);
-        if self.touched.load(Ordering::Relaxed) != second {
-            self.touched.store(second, Ordering::Relaxed);
-        }
-    }
-}
-
-/// Keeps a view from being evicted or dropped as idle, because a decision rests on it.
-#[derive(Debug)]
-pub(crate) struct ViewPin(Arc<ViewVersion>);
-
-impl ViewPin {
-    pub(crate) fn new(view: Arc<ViewVersion>) -> Self {
-        view.pins.fetch_add(1, Ordering::Relaxed);
-        Self(view)
-    }
-
-    pub(crate) fn view(&self) -> &ViewVersion {
-        &self.0
-    }
-}
-
-impl Clone for ViewPin {
-    fn clone(&self) -> Self {
-        Self::new(Arc::clone(&self.0))
-    }
-}
-
-impl Drop for ViewPin {
-    fn drop(&mut self) {
-        self.0.pins.fetch_sub(1, Ordering::Relaxed);
-    }
-}
 
 /// The current content of a view.
 #[derive(Debug)]
@@ -188,6 +71,18 @@ pub struct LiveValue<T> {
     pub view_version: Arc<ViewVersion>,
     /// Version of the view when the content was read. The content is at least as new.
     pub version: u64,
+    /// The fingerprint of the agent's own corrections to the content; 0: there are none.
+    pub corrections: u64,
+}
+
+impl<T> Clone for LiveValue<T> {
+    fn clone(&self) -> Self {
+        Self {
+            value: self.value.clone(),
+            view_version: self.view_version.clone(),
+            ..*self
+        }
+    }
 }
 
 impl<T> LiveValue<T> {
@@ -240,6 +135,8 @@ pub(super) struct Slot<T> {
     token_version: u64,
     /// See [`Reader::permissions`].
     permissions: AtomicU64,
+    /// Its version and its permissions when it was last saved.
+    pub(super) saved: parking_lot::Mutex<Option<(u64, u64)>>,
 }
 
 impl<T> Slot<T> {
@@ -250,10 +147,7 @@ impl<T> Slot<T> {
         token_version: u64,
     ) -> Self {
         Self {
-            view_version: Arc::new(ViewVersion {
-                suspended,
-                ..ViewVersion::new(started)
-            }),
+            view_version: Arc::new(ViewVersion::with_clock(started, suspended)),
             state: ArcSwap::from_pointee(State {
                 value: None,
                 index: 0,
@@ -266,6 +160,7 @@ impl<T> Slot<T> {
             cancel,
             token_version,
             permissions: AtomicU64::new(0),
+            saved: Default::default(),
         }
     }
 
@@ -303,13 +198,14 @@ impl<T> Slot<T> {
             down,
             view_version,
             version,
+            corrections: 0,
         })
     }
 
     pub(super) fn publish(&self, state: State<T>) {
         let ready = state.value.is_some();
         self.state.store(Arc::new(state));
-        self.view_version.version.fetch_add(1, Ordering::AcqRel);
+        self.view_version.invalidate();
         if ready {
             self.progress.send_replace(Progress::Ready);
         }
@@ -317,7 +213,7 @@ impl<T> Slot<T> {
 
     /// Ends the view: readers get this error, and cached responses are invalidated.
     pub(super) fn fail(&self, error: ViewError) {
-        self.view_version.version.fetch_add(1, Ordering::AcqRel);
+        self.view_version.invalidate();
         self.progress.send_replace(Progress::Failed(error));
     }
 
@@ -432,7 +328,7 @@ impl<T> Table<T> {
     }
 
     /// Calls `visit` for every view with its key.
-    pub(super) fn for_each(&self, mut visit: impl FnMut(&str, &Slot<T>)) {
+    pub(super) fn for_each(&self, mut visit: impl FnMut(&str, &Arc<Slot<T>>)) {
         for shard in &self.shards {
             for (key, slot) in shard.read().iter() {
                 visit(key, slot);

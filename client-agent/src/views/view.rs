@@ -147,7 +147,9 @@ impl Content for ServiceContent {
         for gone in change.remove {
             self.0.remove(&(gone.node.to_lowercase(), gone.service_id));
         }
-        for instance in change.upsert {
+        for mut instance in change.upsert {
+            // Decoding leaves room for four checks, which takes more memory than all the rest.
+            instance.checks.shrink_to_fit();
             let node = instance
                 .node
                 .as_ref()

@@ -6,8 +6,8 @@
 //! * **A lookup** reads the [`published`] table. If that has no answer, [`lookup`] gets the exports
 //!   ([`remote_exports`]) and the instances, adds the name, and opens its ports before it returns.
 //!   [`peers`] and [`listeners`] look up the names that no program asks for.
-//! * **The periodic task** ([`upkeep`]) applies the rules to every name ([`selected`]), adjusts its
-//!   ports ([`reconcile`]), and drops unused selections ([`eviction`]).
+//! * **The periodic task** ([`upkeep`]) applies the rules to each name whose inputs have changed
+//!   ([`selected`]), adjusts its ports ([`reconcile`]), and drops unused selections ([`eviction`]).
 //! * **A connection** arrives at a port of a name, or at the one port of the firewall rule
 //!   ([`redirect`]). [`accept_loop`] gives it a target under the rules of that moment, and [`dial`]
 //!   replaces its streams. From then on the flow does not depend on its name.
@@ -175,6 +175,8 @@ struct Inner {
     published: ArcSwap<NameTable>,
     /// Invalidated when any [`Addressing`] changes.
     view_version: Arc<ViewVersion>,
+    /// Invalidated when the exports of any datacenter change.
+    exports_version: Arc<ViewVersion>,
     flows: Arc<Quotas<Arc<Host>>>,
     sessions: Sessions<Arc<Host>>,
     budgets: Budgets,
@@ -277,8 +279,17 @@ impl Inner {
             before.get(name).is_some_and(|old| old.is_same(names))
         };
         if published.len() != before.len() || !published.iter().all(same) {
+            let has_same_exports = |(name, names): (&String, &Arc<DatacenterNames>)| {
+                before
+                    .get(name)
+                    .is_some_and(|old| old.exports == names.exports)
+            };
+            let are_exports_new = !published.iter().all(has_same_exports);
             self.published.store(Arc::new(published));
             self.view_version.invalidate();
+            if are_exports_new {
+                self.exports_version.invalidate();
+            }
         }
     }
 

@@ -161,6 +161,18 @@ impl Authorizer {
                 .all(|access| access.grants(Access::Read))
     }
 
+    /// As [`Self::can_read_all`], whatever the default policy is.
+    pub fn has_rule_for_all(&self, kind: Kind) -> bool {
+        let names = self.names.get(&kind);
+        names.is_some_and(|names| names.prefix.contains_key("")) && self.can_read_all(kind)
+    }
+
+    /// Whether this name may be read, whatever the default policy is.
+    pub fn has_rule_for(&self, kind: Kind, name: &str) -> bool {
+        let rule = self.names.get(&kind).and_then(|names| names.rule(name));
+        rule.is_some_and(|access| access.grants(Access::Read))
+    }
+
     /// Tokens, policies and roles. Never allowed by default.
     pub fn acl(&self, needed: Access) -> bool {
         self.acl.is_some_and(|access| access.grants(needed))

@@ -94,6 +94,20 @@ impl views::Observer for OwnKnowledge {
     fn members(&self) -> Members {
         self.members.borrow().clone()
     }
+
+    fn changes(&self) -> futures::stream::BoxStream<'static, ()> {
+        let both = (self.registry.changed(), self.members.clone());
+        Box::pin(futures::stream::unfold(
+            both,
+            |(mut own, mut members)| async {
+                let changed = tokio::select! {
+                    changed = own.changed() => changed,
+                    changed = members.changed() => changed,
+                };
+                changed.is_ok().then_some(((), (own, members)))
+            },
+        ))
+    }
 }
 
 /// Starts all components except the HTTP API. `events`: those that gossip has received since its

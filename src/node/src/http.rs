@@ -156,7 +156,6 @@ pub(super) async fn start(shared: &Shared, parts: Parts) -> Result<Api, StartErr
             sync: agent.sync.clone(),
         }),
         members: Arc::new(adapters::MembersAdapter(parts.gossip)),
-        views: Some(Arc::new(adapters::ViewsAdapter(agent.views.clone()))),
         events: agent.events.clone(),
         resolver: Some(agent.resolver.clone()),
         tunnel: Some(agent.tunnel.clone()),

@@ -168,7 +168,7 @@ fn a_stale_read_with_any_token_survives_a_restart_but_no_revocation(deployment: 
     for token in [&revoked, &other] {
         assert_eq!(read(&token.secret), [None, None, None]);
     }
-    let saved = fs::read(host.config_dir.join("data/remote-responses")).unwrap();
+    let saved = fs::read(host.config_dir.join("data/remote-views")).unwrap();
     assert!(!String::from_utf8_lossy(&saved).contains(&kept.secret));
 }
 

@@ -6,8 +6,8 @@
 //! | branches, which only dial out | dc3 behind 2 Mbit/s; dc4 behind 256 kbit/s and a proxy. Both round trips are 80 ms |
 //! | catalog of each hub | 500 services of ten instances on 1,000 nodes, except that `s0` has 500 |
 //! | shared data | a failover rule for `*`, 100 other rules, and 2 MB of random keys that the branches replicate |
-//! | readers | a load balancer in dc1 that watches every service with its own token; 100 names of dc1 by DNS in each branch |
-//! | background | one instance changes each second, and one name comes or goes |
+//! | readers | a load balancer in dc1 that watches every service with its own token, and a small one in dc3; 100 names of dc1 by DNS in each branch, and two plain names in dc1 |
+//! | background | one instance changes or fails each second, and one name comes or goes |
 //!
 //! A test causes a fault with [`Company::endure`], which then runs the judge.
 
@@ -27,6 +27,7 @@ use serde_json::{Value, json};
 
 pub use self::catalog::Catalog;
 pub use self::readers::Readers;
+use self::readers::Watch;
 use crate::deployment::{Deployment, Machine, Options, Uplink};
 use crate::harness::http::{self, Answer};
 use crate::harness::{TEST_TIMEOUT, wait};
@@ -101,8 +102,8 @@ impl Program {
 pub struct Branch {
     pub name: &'static str,
     pub kbit: u32,
-    /// The bytes a second on its line when the judge first found it at rest.
-    idle_rate: Option<u64>,
+    /// When the judge first found its line at rest: the bytes a second, and all bytes until then.
+    at_rest: Option<(u64, u64)>,
 }
 
 pub struct Company {
@@ -160,6 +161,12 @@ impl Company {
             let rule = json!({"Kind": "service-resolver", "Name": name, "Failover": failover});
             company.catalog.operator.write("/v1/config", &rule);
         }
+        let query = json!({"Name": "s1", "Service": {"Service": "s1", "OnlyPassing": true}});
+        let created = company
+            .catalog
+            .operator
+            .request("POST", "/v1/query", &query.to_string());
+        created.ok().unwrap();
         company.write_keys(size.keys);
         company
     }
@@ -212,20 +219,46 @@ impl Company {
         self.branches.push(Branch {
             name,
             kbit,
-            idle_rate: None,
+            at_rest: None,
         });
     }
 
-    /// Starts the load balancer.
-    pub fn watch_all_services(&self) {
+    /// Starts load balancers in a datacenter, each of which watches this many services. `may_fail`:
+    /// whether that datacenter will lose its servers.
+    pub fn watch(
+        &self,
+        datacenter: &'static str,
+        programs: usize,
+        services: usize,
+        may_fail: bool,
+    ) {
         let token = self.deployment.create_token(READS_CATALOG);
-        let program = Program::new(self.deployment.agent("dc1"), &token.secret);
-        self.readers.watch(&program, self.catalog.size.services);
+        let at = Program::new(self.deployment.agent(datacenter), &token.secret);
+        for program in 0..programs {
+            for service in 0..services {
+                let watch = Watch {
+                    datacenter,
+                    service,
+                    program,
+                };
+                self.readers.watch(&at, watch, may_fail);
+            }
+        }
+    }
+
+    /// Starts the programs in dc1 that use the plain names of [`Catalog::losable`].
+    pub fn look_up_plain_names(&self) {
+        for service in self.catalog.losable() {
+            let name = format!("s{service}.service.consul");
+            self.readers.look_up(self.deployment.agent("dc1"), name);
+        }
     }
 
     /// Starts the programs that use services of dc1 in a branch.
     pub fn look_up_names(&self, branch: &str) {
-        self.readers
-            .look_up(self.deployment.agent(branch), self.catalog.size.names);
+        for service in 0..self.catalog.size.names {
+            let name = format!("s{service}.service.dc1.consul");
+            self.readers.look_up(self.deployment.agent(branch), name);
+        }
     }
 }

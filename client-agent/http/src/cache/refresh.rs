@@ -1,6 +1,6 @@
 //! Refreshes cached responses in the background while clients ask for them, as Consul's cache does:
 //! a blocking read waits for the next change. While it fails, the cached response is still served,
-//! with its age.
+//! with its age, unless the read is denied.
 #![allow(
     clippy::disallowed_methods,
     reason = "the clock, chance and tasks of answers that are renewed"
@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use causeway_agent::views::view::backoff;
 use causeway_proto::meta::ResponseMeta;
+use causeway_proto::rejection::Reason;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::task::{AbortHandle, JoinSet};
@@ -164,6 +165,11 @@ async fn renew<T>(entries: Arc<Entries<T>>, key: String, fetch: Fetch<T>) {
                 entries.renewed(&key, Ok(Arc::new(answer)));
                 sleep(REFRESH_DELAY).await;
             }
+            // The next request gets the refusal itself.
+            Err(failure) if failure.reason == Some(Reason::Denied.as_str()) => {
+                entries.lock().remove(&key);
+                return;
+            }
             Err(_) => {
                 failures += 1;
                 entries.renewed(&key, Err(Instant::now()));
@@ -267,6 +273,19 @@ mod tests {
             matches!(get(None).await.unwrap(), (value, Some(age)) if value.0 == 3 && age.is_zero())
         })
         .await;
+    }
+
+    #[tokio::test]
+    async fn a_denied_refresh_ends_the_cached_response() {
+        let fetch: Fetch<u64> = Arc::new(|index| {
+            let denied = Failure::of(Reason::Denied, "no");
+            Box::pin(std::future::ready(
+                (index == 0).then(|| answer(1)).ok_or(denied),
+            ))
+        });
+        let cache = Refreshed::default();
+        cache.get("k".into(), None, fetch).await.unwrap();
+        until("its end", || async { cache.entries.lock().is_empty() }).await;
     }
 
     #[tokio::test]

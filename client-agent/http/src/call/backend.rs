@@ -15,13 +15,11 @@ use causeway_agent::resolver::runtime::Resolver;
 use causeway_api::definition::{CheckDefinition, Secret, ServiceDefinition, Status};
 use causeway_api::render::Setting;
 use causeway_proto::access::Tokens;
-use causeway_proto::catalog::ServiceHealth;
 use causeway_proto::channel::Channel;
 use causeway_proto::coordinate::Coordinate;
 use causeway_proto::federation::DirectoryReply;
 use causeway_proto::in_process::InProcess;
 use causeway_proto::member::Members;
-use causeway_proto::rejection::Reason;
 use causeway_proto::verdict::Finding;
 use causeway_tunnel::Tunnel;
 use futures::future::BoxFuture;
@@ -110,37 +108,6 @@ pub trait LocalMembers: Send + Sync + 'static {
     fn coordinate(&self) -> Option<Coordinate>;
     /// Statistics for `agent/self`, under `serf_lan`.
     fn stats(&self) -> BTreeMap<String, String>;
-}
-
-/// Instances of a service from a view.
-#[derive(Debug, Clone, PartialEq)]
-pub struct CachedService {
-    /// Instances with their checks.
-    pub instances: Vec<Arc<ServiceHealth>>,
-    /// Index of the view's topic.
-    pub index: u64,
-    /// Time since the view's stream broke; `None`: it is connected.
-    pub age: Option<Duration>,
-    /// Why the stream is down; `None`: it is connected.
-    pub down: Option<Reason>,
-    /// Whether the view existed before this read.
-    pub hit: bool,
-}
-
-/// Reads from views in the agent's memory, for `?cached`, and for `?stale` of another datacenter.
-pub trait CachedReads: Send + Sync + 'static {
-    /// Instances of a service; `datacenter: None` is the local one. Waits for the view's first
-    /// snapshot until the deadline.
-    fn service<'a>(
-        &'a self,
-        datacenter: Option<&'a str>,
-        service: &'a str,
-        token: Option<&'a str>,
-        deadline: Duration,
-    ) -> BoxFuture<'a, Result<CachedService, tonic::Status>>;
-    /// Maximum age of responses about an unreachable datacenter
-    /// (`federation.stale_if_unreachable`).
-    fn stale_limit(&self) -> Duration;
 }
 
 /// Purpose of a join token.
@@ -343,11 +310,10 @@ pub struct Context {
     pub registry: Arc<dyn LocalRegistry>,
     /// LAN gossip.
     pub members: Arc<dyn LocalMembers>,
-    /// Views, for `?cached`; `None`: such reads go to the servers.
-    pub views: Option<Arc<dyn CachedReads>>,
     /// User events.
     pub events: Events,
-    /// Chooses the datacenter that answers for a service; `None`: always the local one.
+    /// Chooses the datacenter that answers for a service, and has the views; `None`: the servers
+    /// answer every read, for the datacenter that it names.
     pub resolver: Option<Resolver>,
     /// Connections to services of other datacenters.
     pub tunnel: Option<Tunnel>,

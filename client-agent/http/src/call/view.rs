@@ -1,39 +1,295 @@
-//! Reads from views in the agent's memory: `?cached`, and `?stale` of another datacenter. They need
-//! no network and work while the datacenter is unreachable. Responses carry their age, and the
-//! reason if they are not current.
+//! Reads instances from views in the agent's memory. That needs no network, and works while their
+//! datacenter is unreachable. Responses carry their age, and the reason if they are not current.
+#![allow(clippy::disallowed_methods, reason = "the clock of reads from views")]
 
-use std::collections::BTreeMap;
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use causeway_agent::acl::Permissions;
-use causeway_agent::views::{LiveValue, Lookup, ServiceView};
-use causeway_proto::access::Access;
+use causeway_agent::resolver::runtime::{Instances, Reader, Sought};
+use causeway_agent::views::{Inputs, LiveValue, Lookup, ServiceView, ViewError};
 use causeway_proto::catalog::ServiceHealth;
+use causeway_proto::health::ServiceHealthRequest;
 use causeway_proto::meta::{Consistency, ResponseMeta};
 use causeway_proto::rejection::Reason;
 use http::{HeaderName, header};
+use tokio::time::timeout_at;
 
 use super::Call;
-use super::backend::CachedService;
 use crate::message::failure::Failure;
 use crate::message::params::Options;
-use crate::message::reply::Reply;
+use crate::message::reply::{BACKEND, Reply};
 
-/// Timeout for a view's first snapshot.
+/// Timeout for a view's first snapshot, and the same for a client that waits for changes anyway.
 const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(5);
+const WATCHED_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a blocking query waits for a view that lags behind its client, or has lost its stream,
+/// before it goes to a server.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a leader to improve on a stale read. It may have failed a moment ago.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 const CACHE: HeaderName = HeaderName::from_static("x-cache");
 /// Milliseconds since the view lost contact with its datacenter; 0 while it is connected.
-pub(crate) const AGE: HeaderName = HeaderName::from_static("x-causeway-view-age");
-const REASON: HeaderName = HeaderName::from_static("x-causeway-reason");
+const AGE: HeaderName = HeaderName::from_static("x-causeway-view-age");
 
-/// Whether the instance has these tags (in any case, as in Consul) and its node this metadata.
-pub(crate) fn matches(
-    entry: &ServiceHealth,
-    tags: &[String],
-    node_meta: &BTreeMap<String, String>,
-) -> bool {
+pub(crate) fn now() -> Instant {
+    Instant::now()
+}
+
+/// The instances of one service in one datacenter.
+#[derive(Debug, Default)]
+pub(crate) struct Found {
+    pub(crate) instances: Vec<Arc<ServiceHealth>>,
+    pub(crate) answer: ResponseMeta,
+    pub(crate) consistency: Consistency,
+    /// The fingerprint of the agent's corrections, or 0.
+    pub(crate) corrections: u64,
+    /// Set if a view has answered: whether it was open before.
+    pub(crate) is_hit: Option<bool>,
+    /// Why a datacenter has not answered itself.
+    pub(crate) reason: Option<&'static str>,
+}
+
+impl Found {
+    /// Whether their datacenter confirms the instances now.
+    pub(crate) fn is_current(&self) -> bool {
+        self.is_hit.is_none() || self.answer.known_leader
+    }
+
+    /// Adds the headers of the read. Consul sends those of its cache only if that was asked for.
+    pub(crate) fn headed(&self, reply: Reply, is_cached: bool) -> Reply {
+        let age = self.answer.last_contact;
+        let mut reply = reply.meta(&self.answer).effective(self.consistency);
+        if self.is_hit.is_some() || self.reason.is_some() {
+            reply = reply.header(AGE, &age.as_millis().to_string());
+        }
+        if let Some(is_hit) = self.is_hit {
+            reply = reply.header(BACKEND, "streaming");
+            if is_cached {
+                reply = reply.header(CACHE, if is_hit { "HIT" } else { "MISS" });
+            }
+            if is_cached && is_hit {
+                reply = reply.header(header::AGE, &age.as_secs().to_string());
+            }
+        }
+        match self.reason {
+            Some(reason) => reply.reason(reason),
+            None => reply,
+        }
+    }
+}
+
+/// A read of the instances of one service in one datacenter.
+#[derive(Clone)]
+pub(crate) struct Read<'a> {
+    pub(crate) call: &'a Call<'a>,
+    /// `None`: the agent has no views.
+    pub(crate) reader: Option<&'a Reader>,
+    pub(crate) request: ServiceHealthRequest,
+    pub(crate) options: Options,
+    /// Whether the client sent an index, which may be of another target than this one.
+    pub(crate) is_watch: bool,
+    /// Whether the agent has chosen to answer from another datacenter. The client has asked for
+    /// neither part of that answer, so the failure of one must not become its error.
+    pub(crate) is_chosen: bool,
+    /// The fingerprint of the corrections that the client has seen.
+    pub(crate) corrections: u64,
+}
+
+impl Read<'_> {
+    fn names(&self) -> (String, String) {
+        let own = &self.call.ctx.info.datacenter;
+        let datacenter = self.options.meta.datacenter.as_ref().unwrap_or(own);
+        (
+            datacenter.to_lowercase(),
+            self.request.service.to_lowercase(),
+        )
+    }
+
+    fn sought<'a>(&self, names: &'a (String, String), reports_hidden: bool) -> Sought<'a> {
+        Sought {
+            datacenter: &names.0,
+            service: &names.1,
+            is_chosen: self.is_chosen,
+            reports_hidden,
+        }
+    }
+
+    /// Whether the last known instances may stand in for a datacenter that does not answer.
+    fn accepts_last_known(&self) -> bool {
+        match self.options.meta.consistency {
+            Consistency::Consistent => false,
+            Consistency::Stale if self.options.remote() => true,
+            Consistency::Stale | Consistency::Default => self.is_chosen || self.options.cached,
+        }
+    }
+
+    fn accepts_age(&self, age: Duration) -> bool {
+        let options = &self.options;
+        options.cached || self.is_chosen || options.max_stale.is_none_or(|max| age <= max)
+    }
+
+    /// Whether a view in this state is as good as a server's response.
+    fn accepts(&self, live: &LiveValue<ServiceView>) -> bool {
+        let is_stale = self.options.meta.consistency == Consistency::Stale;
+        live.age(now()).is_none_or(|age| {
+            // Servers may answer where a view is refused for a limit.
+            self.accepts_age(age)
+                && live.down != Some(Reason::Overloaded)
+                && (self.accepts_last_known() || is_stale && live.up)
+        })
+    }
+
+    async fn look(
+        &self,
+        reports_hidden: bool,
+        inputs: &mut Inputs,
+    ) -> Result<Option<Instances>, ViewError> {
+        let Some(reader) = self.reader else {
+            return Ok(None);
+        };
+        let wait = self
+            .options
+            .meta
+            .wait
+            .filter(|_| self.is_watch)
+            .unwrap_or_default();
+        let deadline = now() + wait.clamp(FIRST_SNAPSHOT_TIMEOUT, WATCHED_SNAPSHOT_TIMEOUT);
+        let names = self.names();
+        let sought = self.sought(&names, reports_hidden);
+        // Boxed to keep the future of a waiting query small.
+        Box::pin(reader.instances(sought, deadline, inputs)).await
+    }
+
+    fn found(&self, seen: &Instances) -> Found {
+        let (instances, filtered) = seen.select(|one| matches(one, &self.request));
+        let live = seen.live();
+        let age = live.age(now());
+        Found {
+            instances,
+            answer: ResponseMeta {
+                index: live.index,
+                known_leader: age.is_none(),
+                last_contact: age.unwrap_or_default(),
+                filtered,
+            },
+            consistency: self.options.meta.consistency,
+            corrections: live.corrections,
+            is_hit: Some(seen.is_hit),
+            reason: live.down.filter(|_| age.is_some()).map(Reason::as_str),
+        }
+    }
+
+    /// Whether what has been read may be sent. The agent learns of a revocation a moment after the
+    /// servers, so it asks them again, as the leader if the client wants that. All queries that are
+    /// due together share one small call. Only reads that never reach a server go without it.
+    async fn is_allowed(&self) -> bool {
+        let is_from_memory =
+            |reader: &&Reader| !self.is_watch && (self.options.cached || reader.is_agents());
+        let Some(reader) = self.reader.filter(|reader| !is_from_memory(reader)) else {
+            return true;
+        };
+        let consistency = match self.accepts_last_known() {
+            true => Consistency::Stale,
+            false => self.options.meta.consistency,
+        };
+        let is_unchanged = Box::pin(reader.confirm(consistency)).await;
+        is_unchanged.unwrap_or(self.accepts_last_known())
+    }
+
+    /// Answers from a view. A blocking query waits on it until it is due, or until `end`. `None`: a
+    /// server must answer.
+    pub(crate) async fn ask_view(&self, end: Instant) -> Option<Found> {
+        let meta = &self.options.meta;
+        let may_answer = match self.is_watch {
+            true => {
+                self.call.ctx.reads.use_streaming && meta.consistency != Consistency::Consistent
+            }
+            false => self.accepts_last_known(),
+        };
+        // Views do not know distances.
+        if !may_answer || !self.request.near.is_empty() {
+            return None;
+        }
+        // A client without a token is never told of hidden results, and released programs with the
+        // agent's token are not told by its cache.
+        let reports_hidden = meta.token.is_some() && (self.is_watch || !self.reader?.is_agents());
+
+        let known = meta.min_index;
+        let mut catch_up_by = None;
+        loop {
+            let mut inputs = Inputs::default();
+            let seen = self.look(reports_hidden, &mut inputs).await.ok()??;
+            let (live, is_over) = (seen.live(), known == 0 || now() >= end);
+            let is_current = live.age(now()).is_none();
+            // For a service without instances, the servers have another index than its view.
+            if self.is_watch && !self.is_chosen && is_current && seen.is_empty() {
+                return None;
+            }
+
+            // The index of a chosen target comes from its view, so any other one is a change.
+            let lags = is_current && live.index < known && !self.is_chosen;
+            if self.accepts(live) && !lags {
+                let has_changed = live.index > known
+                    || self.is_chosen && is_current && live.index != known
+                    || live.corrections != self.corrections;
+                if has_changed || is_over {
+                    return self.is_allowed().await.then(|| self.found(&seen));
+                }
+                catch_up_by = None;
+            } else {
+                let by = *catch_up_by.get_or_insert(now() + CATCH_UP_TIMEOUT);
+                if is_over || now() >= by || live.down == Some(Reason::Unreachable) {
+                    return None;
+                }
+                inputs.expire_at(by);
+            }
+            drop(seen);
+            let _ = timeout_at(end.into(), inputs.changed()).await;
+        }
+    }
+
+    /// The last known instances in place of a server's failure, if the client accepts them.
+    pub(crate) async fn last_known(&self, failure: Failure) -> Result<Found, Failure> {
+        let is = |reason: Reason| failure.reason == Some(reason.as_str());
+        let is_outage = is(Reason::Unreachable) || self.is_chosen && !is(Reason::Denied);
+        if !is_outage || !self.accepts_last_known() {
+            return Err(failure);
+        }
+        match self.look(false, &mut Inputs::default()).await {
+            Ok(Some(seen))
+                if seen
+                    .live()
+                    .age(now())
+                    .is_none_or(|age| self.accepts_age(age))
+                    && self.is_allowed().await =>
+            {
+                Ok(Found {
+                    reason: failure.reason,
+                    ..self.found(&seen)
+                })
+            }
+            Err(error @ ViewError::TooOld { .. }) => {
+                Err(Failure::of(error.reason(), error.to_string()))
+            }
+            _ => Err(failure),
+        }
+    }
+
+    /// Call this after a server has answered, so that a later outage finds instances that are at
+    /// least as new.
+    pub(crate) fn keep_for_outage(&self) {
+        if let Some(reader) = self.reader.filter(|_| self.options.remote()) {
+            reader.prefetch(self.sought(&self.names(), false));
+        }
+    }
+}
+
+/// Whether the instance has the requested tags (in any case, as in Consul), and its node the
+/// requested metadata.
+fn matches(entry: &ServiceHealth, request: &ServiceHealthRequest) -> bool {
+    let ServiceHealthRequest {
+        tags, node_meta, ..
+    } = request;
     let has = |tag: &String| {
         entry.service.as_ref().is_some_and(|s| {
             s.tags
@@ -48,110 +304,6 @@ pub(crate) fn matches(
                 .as_ref()
                 .is_some_and(|n| n.meta.get(k) == Some(v))
         })
-}
-
-/// Instances of a service from its view; `None`: a server must answer this read.
-pub(crate) async fn service(
-    call: &Call<'_>,
-    name: &str,
-    tags: &[String],
-    node_meta: &BTreeMap<String, String>,
-    options: &Options,
-) -> Result<Option<CachedService>, Failure> {
-    let meta = &options.meta;
-    let stale = meta.consistency == Consistency::Stale && options.remote();
-    // Views do not know distances and never block: blocking reads go to a server, unless it is
-    // unreachable.
-    let waits = meta.min_index > 0;
-    let fits = (stale || options.cached && !waits) && call.params.get("near").is_empty();
-    // Views are read with the agent's token. A client with another token may have other rights, so
-    // the servers answer.
-    let own = || call.ctx.tokens.as_ref().and_then(|port| port.tokens.dns());
-    let fits = fits && (call.ctx.acls.is_none() || meta.token.as_deref() == own().as_deref());
-
-    let Some(views) = call.ctx.views.as_ref().filter(|_| fits) else {
-        return Ok(None);
-    };
-    let mut found = match views
-        .service(
-            meta.datacenter.as_deref(),
-            name,
-            meta.token.as_deref(),
-            FIRST_SNAPSHOT_TIMEOUT,
-        )
-        .await
-    {
-        Ok(found) => found,
-        // Servers may answer where no view can be opened.
-        Err(status) if !options.cached && Reason::from_status(&status) != Reason::Unreachable => {
-            return Ok(None);
-        }
-        Err(status) => return Err(Failure::from_status(&status, options.remote())),
-    };
-
-    if waits && found.age.is_none() {
-        return Ok(None);
-    }
-    if !options.cached
-        && options
-            .max_stale
-            .is_some_and(|max_age| found.age.is_some_and(|age| age > max_age))
-    {
-        return Ok(None);
-    }
-
-    if !tags.is_empty() || !node_meta.is_empty() {
-        found
-            .instances
-            .retain(|entry| matches(entry, tags, node_meta));
-    }
-    Ok(Some(found))
-}
-
-/// The instances that a client may read in an open view, in place of a stored response of this
-/// index and age. `None`: the view is older, or may lack instances that the client can see.
-pub(crate) fn newer_than(
-    call: &Call<'_>,
-    permissions: Option<&Permissions>,
-    (datacenter, service): (&str, &str),
-    (index, age): (u64, Duration),
-) -> Option<CachedService> {
-    let resolver = call.ctx.resolver.as_ref()?;
-    let Lookup::Warm(live) = resolver.views().cached_service(datacenter, service) else {
-        return None;
-    };
-    let view_age = live
-        .age(resolver.deadline(Duration::ZERO))
-        .unwrap_or_default();
-    if view_age > age && live.index < index {
-        return None;
-    }
-
-    let mut instances = live.value.instances.clone();
-    if let Some(permissions) = permissions {
-        if !resolver.sees_all_of(Some(service)) {
-            return None;
-        }
-        let token = permissions
-            .authorizer(resolver.datacenter(), datacenter)
-            .ok()?;
-        instances.retain(|one| {
-            one.node
-                .iter()
-                .all(|node| token.node(&node.name, Access::Read))
-                && one
-                    .service
-                    .iter()
-                    .all(|service| token.service(&service.name, Access::Read))
-        });
-    }
-    Some(CachedService {
-        instances,
-        index: live.index,
-        age: Some(view_age.min(age)),
-        down: Some(Reason::Unreachable),
-        hit: true,
-    })
 }
 
 /// The options for asking the leader, if a follower has answered a stale read with older data than
@@ -196,30 +348,33 @@ pub(crate) fn aged(reply: Reply, age: Duration) -> Reply {
         .made_stale()
         .contact(&answer)
         .header(AGE, &age.as_millis().to_string());
-    reply.header(REASON, Reason::Unreachable.as_str())
+    reply.reason(Reason::Unreachable.as_str())
 }
 
-/// Adds the headers of a read from a view.
-pub(crate) fn headed(reply: Reply, found: &CachedService, options: &Options) -> Reply {
-    let age = found.age.unwrap_or_default();
-    let answer = ResponseMeta {
-        index: found.index,
-        known_leader: found.age.is_none(),
-        last_contact: age,
-        filtered: false,
-    };
-    let mut reply =
-        super::headed(reply, &answer, options).header(AGE, &age.as_millis().to_string());
-    reply = reply.header(crate::message::reply::BACKEND, "streaming");
-    // Consul sends cache headers only to `?cached`.
-    if options.cached {
-        reply = reply.header(CACHE, if found.hit { "HIT" } else { "MISS" });
-        if found.hit {
-            reply = reply.header(header::AGE, &age.as_secs().to_string());
-        }
-    }
-    match found.down {
-        Some(reason) => reply.header(REASON, reason.as_str()),
-        None => reply,
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cached_response_has_the_age_of_its_view() {
+        let found = Found {
+            answer: ResponseMeta {
+                last_contact: Duration::from_secs(7),
+                ..ResponseMeta::default()
+            },
+            is_hit: Some(true),
+            ..Found::default()
+        };
+        let headers = found.headed(Reply::empty(), true).headers;
+        assert_eq!(
+            [&headers[CACHE], &headers[header::AGE], &headers[AGE]],
+            ["HIT", "7", "7000"]
+        );
+        assert!(
+            !found
+                .headed(Reply::empty(), false)
+                .headers
+                .contains_key(CACHE)
+        );
     }
 }

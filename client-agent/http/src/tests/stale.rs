@@ -1,4 +1,4 @@
-//! A stale read is never older than the agent's view.
+//! Reads that accept old data, and the agent's views.
 
 use causeway_agent::resolver::runtime::fake::stage;
 use causeway_agent::views::fake::instance;
@@ -59,4 +59,40 @@ async fn the_leader_is_asked_only_if_a_follower_lags_behind_the_view() {
             );
         }
     }
+}
+
+#[tokio::test]
+async fn a_cached_read_comes_from_the_view_also_during_an_outage() {
+    let (stage, servers) = (stage(), Servers::new());
+    let (mut context, registry) = context(&servers);
+    context.resolver = Some(stage.resolver.clone());
+    let agent = Agent {
+        router: Api::new(context),
+        servers,
+        registry,
+    };
+    let get = async |query: &str| {
+        let path = format!("/v1/health/service/web?dc=dc2&cached{query}");
+        agent.request("GET", &path, "").await
+    };
+    assert_eq!(get("").await.header("x-cache"), "MISS");
+    assert_eq!(get("&tag=zz").await.text(), "[]");
+
+    stage
+        .fake
+        .refuse("dc2", Some(causeway_proto::rejection::Reason::Unreachable));
+    stage
+        .views
+        .wait_for_service("dc2", "web", |live| !live.up)
+        .await;
+    let answer = get("").await;
+    assert_eq!(
+        (
+            answer.header("x-cache"),
+            answer.header("x-consul-knownleader")
+        ),
+        ("HIT", "false")
+    );
+    assert_eq!(answer.json()[0]["Service"]["Port"], 82);
+    assert!(agent.servers.seen.lock().unwrap().is_empty());
 }

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use causeway_agent::acl::Permissions;
 use causeway_agent::resolver::Matcher;
 use causeway_api::decode::{DecodeError, Fields};
 use causeway_api::render::{NodeJson, Object, Rendering, Seq, ServiceJson, ServiceNodeJson};
@@ -14,6 +13,7 @@ use causeway_proto::catalog::{
     DatacentersRequest, DeregisterRequest, InventoryRequest, ListNodesRequest, ListServicesRequest,
     Node, NodeServicesRequest, RegisterRequest, ServiceNodesRequest, ServicesReply,
 };
+use causeway_proto::health::ServiceHealthRequest;
 use causeway_proto::registration;
 use causeway_proto::selector::{Selector, normalized};
 use causeway_tunnel::host::Host;
@@ -23,7 +23,7 @@ use serde_json::json;
 
 use super::no_effect;
 use crate::cache;
-use crate::call::backend::CachedService;
+use crate::call::view::{Found, Read, now};
 use crate::call::{
     Call, MAX_RESPONSE_BYTES, call_once, filtered_by_name, headed, once, read, view,
 };
@@ -279,15 +279,23 @@ pub(crate) async fn services(call: &Call<'_>) -> Result<Reply, Failure> {
         call.json(&Object(services.map(|(name, tags)| (name, &tags.values))))
     };
 
-    // A cached response outlives the right to read it, so with access control the servers answer.
-    if options.cached && options.meta.min_index == 0 && call.ctx.acls.is_none() {
+    // A cached response must not outlive the right to read it, so its key has the token's version.
+    let permissions = match &call.ctx.resolver {
+        _ if !options.cached || options.meta.min_index > 0 => None,
+        Some(resolver) if call.ctx.acls.is_some() => {
+            let reader = resolver.reader(options.meta.token.as_deref()).await;
+            reader.permissions_version()
+        }
+        _ => call.ctx.acls.is_none().then_some(0),
+    };
+    if let Some(permissions) = permissions {
         // Refreshes do not belong to the trace of this request.
         let meta = causeway_proto::meta::Meta {
             trace: None,
             ..options.meta.clone()
         };
         let key = format!(
-            "{:?} {:?} {:?} {:?}",
+            "{permissions} {:?} {:?} {:?} {:?}",
             meta.datacenter, meta.token, meta.consistency, request.node_meta
         );
         let channel = call.channel();
@@ -353,13 +361,15 @@ async fn rendering_of_service<'a>(
     }
 }
 
-async fn from_view(
-    call: &Call<'_>,
-    options: &Options,
-    service: &str,
-    found: &CachedService,
-) -> Result<Reply, Failure> {
-    let rendering = rendering_of_service(call, options, service, !found.instances.is_empty()).await;
+async fn list_found(read: &Read<'_>, found: &Found) -> Result<Reply, Failure> {
+    let Read {
+        call,
+        options,
+        request,
+        ..
+    } = read;
+    let has_instances = !found.instances.is_empty();
+    let rendering = rendering_of_service(call, options, &request.service, has_instances).await;
     let parts = found
         .instances
         .iter()
@@ -370,53 +380,59 @@ async fn from_view(
         options.filter.as_ref(),
         &filter_fields::SERVICE_NODE,
     )?;
-    Ok(view::headed(list, found, options))
-}
-
-/// Answers in place of a stored response of this index and age; see [`view::newer_than`].
-pub(crate) async fn from_newer_view(
-    call: &Call<'_>,
-    permissions: Option<&Permissions>,
-    read_at: (u64, Duration),
-) -> Option<Reply> {
-    let options = call.options().ok()?;
-    let datacenter = options.meta.datacenter.as_ref()?.to_lowercase();
-    let service = call.named("Missing service name").ok()?;
-    let mut found = view::newer_than(
-        call,
-        permissions,
-        (&datacenter, &service.to_lowercase()),
-        read_at,
-    )?;
-    let tags: Vec<String> = call.params.all("tag").map(str::to_owned).collect();
-    let node_meta = call.params.node_meta();
-    found
-        .instances
-        .retain(|entry| view::matches(entry, &tags, &node_meta));
-    from_view(call, &options, service, &found).await.ok()
+    Ok(found.headed(list, options.cached))
 }
 
 pub(crate) async fn service(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
     let service = call.named("Missing service name")?.to_owned();
-    let tags: Vec<String> = call.params.all("tag").map(str::to_owned).collect();
-    let node_meta = call.params.node_meta();
-    if let Some(found) = view::service(call, &service, &tags, &node_meta, &options).await? {
-        return from_view(call, &options, &service, &found).await;
-    }
     let request = ServiceNodesRequest {
         service: service.clone(),
-        tags,
-        node_meta,
+        tags: call.params.all("tag").map(str::to_owned).collect(),
+        node_meta: call.params.node_meta(),
         near: call.near(),
     };
-    let (mut reply, mut answer) = read!(
+    let reader = match &call.ctx.resolver {
+        Some(resolver) if options.cached || options.remote() => {
+            Some(resolver.reader(options.meta.token.as_deref()).await)
+        }
+        _ => None,
+    };
+    let of_view = reader.as_ref().map(|reader| Read {
+        call,
+        reader: Some(reader),
+        request: ServiceHealthRequest {
+            service: service.clone(),
+            tags: request.tags.clone(),
+            node_meta: request.node_meta.clone(),
+            near: request.near.clone(),
+        },
+        options: options.clone(),
+        is_watch: false,
+        is_chosen: false,
+        corrections: 0,
+    });
+    // The index of a view also rises with health, so blocking queries wait at a server.
+    if let Some(read) = of_view.as_ref().filter(|_| options.meta.min_index == 0)
+        && let Some(found) = Box::pin(read.ask_view(now())).await
+    {
+        return Box::pin(list_found(read, &found)).await;
+    }
+    let result = read!(
         call,
         &mut options,
         CatalogClient<_>,
         service_nodes,
         &request
-    )?;
+    );
+    let (mut reply, mut answer) = match (result, &of_view) {
+        (Err(failure), Some(read)) => {
+            let found = Box::pin(read.last_known(failure)).await?;
+            return Box::pin(list_found(read, &found)).await;
+        }
+        (result, _) => result?,
+    };
+    of_view.inspect(Read::keep_for_outage);
     let older = view::for_leader_if_older(call, &service, (&options, &answer), |live| {
         let services = live.value.instances.iter().flat_map(|one| &one.service);
         services

@@ -9,7 +9,7 @@ pub(crate) mod ui;
 
 use std::time::Duration;
 
-use causeway_agent::resolver::runtime::{RemoteServices, Resolver};
+use causeway_agent::resolver::runtime::RemoteServices;
 use causeway_api::documents::exports::{Export, Exports, Replica};
 use causeway_api::render::Seq;
 use causeway_proto::access::Access;
@@ -19,7 +19,6 @@ use causeway_proto::status::{ExportsRequest, Reader, ReplicationRequest};
 use http::HeaderName;
 use serde::Serialize;
 
-use super::health::resolved::{Concerns, client_resolver};
 use super::health::steering::way;
 use crate::call::{Call, call_once};
 use crate::message::failure::Failure;
@@ -92,8 +91,8 @@ pub(crate) async fn elsewhere(call: &Call<'_>) -> Result<Reply, Failure> {
     let Some(resolver) = &call.ctx.resolver else {
         return call.json(&Seq(std::iter::empty::<()>()));
     };
-    let own = client_resolver(call, resolver, Concerns::AllServices).await;
-    let resolver: &Resolver = own.as_deref().map_or(resolver, |own| own);
+    let reader = resolver.reader(call.meta()?.token.as_deref()).await;
+    let resolver = reader.resolver_of_all();
     let plain = Selector::default();
     let RemoteServices {
         mut found,

@@ -7,14 +7,14 @@ use std::time::Duration;
 use causeway_proto::access::ResolvedToken;
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::{ResolveReply, ResolveRequest};
-use causeway_proto::meta::Meta;
+use causeway_proto::meta::{Consistency, Meta};
 use causeway_proto::rejection::Reason;
 use causeway_util::backoff;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Status;
 
-use super::super::{Authorizers, DownPolicy, Permissions, TokenState};
+use super::super::{AclError, Authorizers, DownPolicy, Permissions, TokenState};
 use super::{Acls, SERVER_TIMEOUT};
 
 /// How long the servers hold a request for a change.
@@ -31,6 +31,8 @@ struct Watched<'a> {
     secret: Option<&'a str>,
     token: Arc<ResolvedToken>,
     wait: Duration,
+    /// The token ends then, even if no leader says so.
+    expiry: Option<Instant>,
 }
 
 impl Acls {
@@ -41,10 +43,23 @@ impl Acls {
         let publish = |new: TokenState| {
             state.send_if_modified(|old| std::mem::replace(old, new.clone()) != new)
         };
-        let mut is_first = true;
+        let mut is_first = *state.borrow() == TokenState::Pending;
+        let mut expiry = None;
         let mut began = Instant::now();
         loop {
-            let mut answer = std::pin::pin!(self.ask_until_answered(secret));
+            let expired = async {
+                if let Some(at) = expiry {
+                    sleep_until(at).await;
+                    publish(TokenState::Unconfirmed);
+                }
+                std::future::pending().await
+            };
+            let mut answer = Box::pin(async {
+                tokio::select! {
+                    answer = self.ask_until_answered(secret) => answer,
+                    never = expired => never,
+                }
+            });
             let limit = if is_first {
                 START_TIMEOUT
             } else {
@@ -58,14 +73,16 @@ impl Acls {
                     } else if is_first {
                         publish(TokenState::Unchecked);
                     }
-                    answer.await
+                    (&mut answer).await
                 }
             };
+            drop(answer);
+            expiry = watched.first().and_then(|own| own.expiry);
 
             let is_unknown = new == TokenState::Unknown;
             if !publish(new) {
                 sleep_until(began + POLL_INTERVAL).await;
-            } else if is_unknown {
+            } else if is_unknown && secret == settings.tokens.dns().as_deref() {
                 tracing::warn!(
                     "the token for DNS does not exist, so no copies of unreachable datacenters \
                      are served; set acl.tokens.dns or acl.tokens.default to a valid one"
@@ -85,6 +102,41 @@ impl Acls {
         }
     }
 
+    /// As [`Acls::watch`], for a client's token. Any server can give the first answer, and without
+    /// one the token is never taken to be valid.
+    pub(crate) async fn watch_client(
+        &self,
+        secret: Option<&str>,
+        state: &watch::Sender<TokenState>,
+    ) {
+        state.send_replace(match self.permissions(secret, Duration::ZERO).await {
+            Ok(all) => Authorizers::new(&all, &self.0.settings.datacenter)
+                .map_or(TokenState::Unknown, |all| TokenState::Valid(Arc::new(all))),
+            Err(AclError::Disabled) => TokenState::Unchecked,
+            Err(AclError::Unanswered(..)) => TokenState::Unconfirmed,
+            Err(_) => TokenState::Unknown,
+        });
+        self.watch(secret, state).await;
+    }
+
+    /// The version of a token at a server, without the cache.
+    pub(crate) async fn version_of(
+        &self,
+        secret: Option<&str>,
+        consistency: Consistency,
+    ) -> Result<u64, Status> {
+        let meta = Meta {
+            token: secret.map(str::to_owned),
+            consistency,
+            ..Meta::default()
+        };
+        let mut client = AclClient::new(self.0.channel.clone());
+        let reply = client
+            .resolve(meta.request(ResolveRequest::default()))
+            .await?;
+        Ok(ResolvedToken::new(reply.into_inner()).version())
+    }
+
     async fn ask_until_answered<'a>(
         &self,
         secret: Option<&'a str>,
@@ -97,7 +149,7 @@ impl Acls {
                     return (TokenState::Unknown, Vec::new());
                 }
                 Err(status) => {
-                    tracing::debug!(error = status.message(), "cannot resolve the token for DNS")
+                    tracing::debug!(error = status.message(), "cannot resolve a token")
                 }
             }
             failures = failures.saturating_add(1);
@@ -183,7 +235,9 @@ impl<'a> Watched<'a> {
         } else {
             BLOCKING_QUERY_WAIT.min(Duration::from_millis(reply.expires_in_ms))
         };
+        let left = (reply.expires_in_ms > 0).then(|| Duration::from_millis(reply.expires_in_ms));
         Self {
+            expiry: left.and_then(|left| Instant::now().checked_add(left)),
             secret,
             token: Arc::new(ResolvedToken::new(reply)),
             wait,

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::Choice;
+use super::choice::Choice;
 use crate::resolver::{Request, Rules};
 
 /// Maximum number of choices.
@@ -23,10 +23,6 @@ pub(super) struct Choices {
 }
 
 impl Choices {
-    pub(super) fn is_empty(&self) -> bool {
-        self.len == 0
-    }
-
     pub(super) fn get(&self, request: &Request) -> Option<&Arc<Choice>> {
         self.by_service.get(&request.service)?.get(request)
     }
@@ -48,14 +44,21 @@ impl Choices {
         self.len += usize::from(others.insert(request, choice).is_none());
     }
 
-    pub(super) fn remove(&mut self, request: &Request) -> Option<Arc<Choice>> {
-        let others = self.by_service.get_mut(&request.service)?;
-        let removed = others.remove(request)?;
-        if others.is_empty() {
-            self.by_service.remove(&request.service);
+    /// Retires a choice, and removes it unless its request has a newer one.
+    pub(super) fn remove(&mut self, choice: &Arc<Choice>) {
+        choice.retire();
+        let request = &choice.plan.request;
+        if self
+            .get(request)
+            .is_some_and(|stored| Arc::ptr_eq(stored, choice))
+            && let Some(others) = self.by_service.get_mut(&request.service)
+        {
+            others.remove(request);
+            if others.is_empty() {
+                self.by_service.remove(&request.service);
+            }
+            self.len -= 1;
         }
-        self.len -= 1;
-        Some(removed)
     }
 
     /// Lets `renew` replace or drop each choice, unless all hold these rules already.
@@ -94,13 +97,10 @@ impl Choices {
             "some lookups are decided anew each time, which costs more",
         );
         let oldest = rivals()
-            .filter(|(_, choice)| choice.changes.receiver_count() == 0)
+            .filter(|(_, choice)| !choice.moves.is_pinned())
             .max_by_key(|(_, choice)| choice.view_version.idle_time(now))
-            .map(|(other, _)| other.clone());
-        let dropped = oldest.and_then(|other| self.remove(&other));
-        dropped
-            .inspect(|choice| choice.view_version.invalidate())
-            .is_some()
+            .map(|(_, choice)| choice.clone());
+        oldest.inspect(|choice| self.remove(choice)).is_some()
     }
 
     #[cfg(any(test, fuzzing, feature = "testing"))]

@@ -1,21 +1,16 @@
-//! Decides with a client's token where the agent's own one does not show the same instances.
-//!
-//! No token of an agent is sure to read another datacenter, and what it cannot read looks like a
-//! service without instances. So such a client gets views and choices of its own, under the same
-//! rules.
+//! Keeps the state of clients' tokens: their permissions, and the views and choices that they cannot
+//! share with the agent's own token. The rules are the same for all.
 
 use std::collections::HashMap;
-use std::ops::Deref;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_util::tasks::Tasks;
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::Notify;
 use tokio::time::sleep;
 use tokio_util::sync::DropGuard;
 
-use super::{Inner, Resolver, Variants};
+use super::{Inner, NewChoices, Resolver, Variants};
 
 /// Maximum number of tokens whose decisions are kept between requests. The least recently used one
 /// is evicted, unless a request is using it.
@@ -26,17 +21,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Failover decisions for one token. Their tasks and streams end when the last reference is
 /// dropped.
 #[derive(Debug)]
-pub struct ClientResolver {
-    resolver: Resolver,
+pub(super) struct ClientResolver {
+    pub(super) resolver: Resolver,
     _stop: DropGuard,
-}
-
-impl Deref for ClientResolver {
-    type Target = Resolver;
-
-    fn deref(&self) -> &Resolver {
-        &self.resolver
-    }
 }
 
 struct Client {
@@ -49,14 +36,8 @@ struct Client {
 pub(super) struct Clients(Mutex<HashMap<Option<String>, Client>>);
 
 impl Resolver {
-    /// Whether these decisions are known to rest on every instance of a service, or with `None` of
-    /// all services.
-    pub fn sees_all_of(&self, service: Option<&str>) -> bool {
-        self.0.views.reads_everywhere(service)
-    }
-
     /// The decisions for a client with this token.
-    pub fn for_token(&self, token: Option<String>) -> Arc<ClientResolver> {
+    pub(super) fn for_token(&self, token: Option<String>) -> Arc<ClientResolver> {
         let inner = &*self.0;
         let now = Instant::now();
         let mut clients = inner.clients.0.lock();
@@ -93,11 +74,11 @@ impl Inner {
             rules_state: self.rules_state.clone(),
             datacenters: Arc::clone(&self.datacenters),
             choices: RwLock::default(),
-            chosen: Notify::new(),
+            new_choices: NewChoices::default(),
             opened: Mutex::default(),
             resuming: Mutex::default(),
             rules_version: Arc::clone(&self.rules_version),
-            inputs_version: Arc::clone(&self.inputs_version),
+            datacenters_version: Arc::clone(&self.datacenters_version),
             last_turn: Arc::clone(&self.last_turn),
             needs_datacenters: Arc::clone(&self.needs_datacenters),
             wake: Arc::clone(&self.wake),
@@ -108,7 +89,7 @@ impl Inner {
             tasks: Tasks::new(),
             stop: stop.clone(),
         }));
-        self.tasks.spawn(resolver.clone().tick());
+        self.tasks.spawn(resolver.0.clone().follow());
         ClientResolver {
             resolver,
             _stop: stop.drop_guard(),

@@ -11,7 +11,7 @@ use causeway_proto::federation::{DirectoryRequest, GatewayState, GatewayStatus};
 use causeway_proto::meta::{Meta, ResponseMeta};
 use tokio::time::{sleep, timeout};
 
-use super::{Datacenters, FIRST_LOOKUP_TIMEOUT, Inner, MAX_RESPONSE_BYTES, RPC_TIMEOUT};
+use super::{FIRST_LOOKUP_TIMEOUT, Inner, MAX_RESPONSE_BYTES, RPC_TIMEOUT};
 use crate::resolver::KnownDatacenter;
 use crate::resolver::machine::is_clearly_nearer;
 
@@ -22,6 +22,14 @@ const DATACENTERS_QUERY_WAIT: Duration = Duration::from_secs(5);
 const DATACENTERS_QUERY_DELAY: Duration = Duration::from_millis(200);
 /// The same delay if the gateway answers at once, or not at all.
 const DATACENTERS_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The known datacenters.
+#[derive(Debug, Default)]
+pub(super) struct Datacenters {
+    pub(super) list: Vec<KnownDatacenter>,
+    /// Whether a gateway has reported them.
+    pub(super) known: bool,
+}
 
 /// Keeps the round-trip times that have hardly changed. The spokes of a hub are about equally far
 /// away, so noise would bring each of them among the nearest in turn, and open a link to it.
@@ -45,6 +53,12 @@ fn without_noise(
 }
 
 impl Inner {
+    pub(super) fn request_datacenters(&self) {
+        if !self.needs_datacenters.swap(true, Ordering::AcqRel) {
+            self.wake.notify_one();
+        }
+    }
+
     pub(super) fn set_datacenters(&self, list: Vec<KnownDatacenter>) {
         let last = self.datacenters.load();
         if last.known && last.list == list {
@@ -52,7 +66,7 @@ impl Inner {
         }
         self.datacenters
             .store(Arc::new(Datacenters { list, known: true }));
-        self.inputs_version.fetch_add(1, Ordering::AcqRel);
+        self.datacenters_version.invalidate();
     }
 
     /// Requests the datacenters and returns the response's index. `index`: the known one; 0: answer

@@ -89,12 +89,11 @@ impl Stage {
             .unwrap()
     }
 
-    /// Waits until the lookup selects this datacenter, and runs the ticks.
+    /// Waits until the lookup selects this datacenter.
     pub async fn until(&self, request: Request, datacenter: &str) {
         let end = Instant::now() + TEST_TIMEOUT;
         loop {
             let now = Instant::now();
-            self.resolver.reevaluate(now);
             let selection = self.decide(request.clone()).await;
             self.resolver.check_invariants();
             if at(&selection) == datacenter {

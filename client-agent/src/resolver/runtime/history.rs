@@ -2,7 +2,6 @@
 //! all agents return from a failover together.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
 use causeway_util::clock::unix_ms;
@@ -119,7 +118,7 @@ impl Inner {
                 let (choice, _) = inner.choice_for(plan.clone(), Instant::now());
                 if choice.plan.fails_over_like(&plan) {
                     *choice.machine.lock() = machine;
-                    inner.inputs_version.fetch_add(1, Ordering::AcqRel);
+                    choice.control.invalidate();
                 }
             }
             inner.resuming.lock().remove(&plan.request);

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
 use causeway_proto::config::config_client::ConfigClient;
@@ -14,7 +15,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use super::{Inner, MAX_RESPONSE_BYTES, RPC_TIMEOUT, RulesState, rules_file};
+use super::{Inner, MAX_RESPONSE_BYTES, RPC_TIMEOUT, rules_file};
+use crate::resolver::Rules;
 
 /// How long the servers hold a request for the rules.
 const RULES_QUERY_WAIT: Duration = Duration::from_secs(300);
@@ -26,8 +28,68 @@ const FILTERED_RULES_QUERY_WAIT: Duration = Duration::from_secs(10);
 const FAILURE_LOG_DELAY: Duration = Duration::from_secs(5);
 /// How long an agent that has just started waits for its servers before it uses the saved rules.
 const SAVED_RULES_DELAY: Duration = Duration::from_millis(500);
+/// Number of turns that an agent can start at. Indexes have room for twice as many.
+const STARTING_TURNS: u64 = 4096;
+
+/// How far the agent has come with reading the rules.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RulesState {
+    /// The agent has none yet, and lookups wait.
+    Awaited,
+    /// The servers refuse to send any. Lookups go on without rules.
+    Refused,
+    /// The agent uses those that it saved before its restart.
+    Saved,
+    /// The servers have sent them.
+    Loaded,
+}
+
+impl RulesState {
+    pub(super) fn is_loaded(self) -> bool {
+        self == Self::Loaded
+    }
+}
 
 impl Inner {
+    /// Applies new rules, and ends or renews the choices that hold the old ones.
+    pub(super) fn define(&self, reply: EntriesReply, state: RulesState) {
+        let entries = &reply.entries;
+        let old = self.rules.load_full();
+        let mut new = Rules::new(&self.own, entries, reply.imports);
+        new.drains = reply.drains;
+        new.drains
+            .sort_by(|a, b| (&a.datacenter, &a.service).cmp(&(&b.datacenter, &b.service)));
+        new.succeed(&old);
+        let was_loaded = self.rules_state.borrow().is_loaded();
+        if was_loaded && new == *old {
+            return;
+        }
+
+        let last_turn = self.last_turn.load(Ordering::Acquire).max(old.first_turn);
+        let newest = entries.iter().map(|entry| entry.modify_index).max();
+        new.first_turn = if last_turn > 0 || old.has_routing() {
+            // A choice of the old rules may move once more before it is dropped.
+            last_turn + 2
+        } else if new.has_routing() {
+            // The entries may have changed while the agent was stopped, and clients keep their
+            // turn.
+            newest.unwrap_or_default() % STARTING_TURNS
+        } else {
+            0
+        };
+        if was_loaded || !entries.is_empty() {
+            tracing::info!(entries = entries.len(), "failover definitions reloaded");
+        }
+        if new.may_lead_elsewhere() {
+            self.request_datacenters();
+        }
+        self.rules.store(Arc::new(new));
+
+        self.replace_outdated(&mut self.choices.write(), Instant::now());
+        self.rules_version.invalidate();
+        self.rules_state.send_replace(state);
+    }
+
     /// Follows the rules until the agent stops. `file` keeps them across restarts.
     pub(super) async fn follow_rules(self: Arc<Self>, file: Option<PathBuf>) {
         let (latest, to_apply) = watch::channel(None);

@@ -1,50 +1,44 @@
 //! Lets blocking queries wait for a change of the decision.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_proto::rejection::Reason;
-use tokio::time::{sleep, timeout_at};
+use tokio::time::timeout_at;
 
 use super::{FIRST_LOOKUP_TIMEOUT, Resolver, Selection, has_instance};
 use crate::resolver::{Plan, RuleError};
-use crate::views::{LiveValue, Lookup, ServiceView};
+use crate::views::{Inputs, Lookup, ViewError};
 
-/// Interval at which a lookup without a choice is decided again while a client waits.
-const DECISION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before a datacenter that did not answer is asked again while a client waits for failover.
-const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(50);
+const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// Why a fallback that may have instances has not taken over.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Obstacle {
+    /// A view is on its way from a datacenter that answers.
+    Arriving,
+    /// Its view cannot be opened.
+    Unread(Reason),
+}
 
 impl Resolver {
     /// Completes when the decision changes, because another target takes over or the rules change.
     pub async fn wait_for_change(&self, selection: &Selection) {
-        if let (Some(changes), Some(count)) = (&selection.changes, selection.change_count) {
-            // Fails if the choice was dropped; the caller then decides again.
-            let _ = changes.clone().wait_for(|now| *now != count).await;
-        } else if selection.plan.can_fail_over() {
-            self.poll_for_change(selection).await;
-        } else {
-            self.wait_for_other_plan(&selection.plan).await;
+        if !selection.plan.can_fail_over() {
+            return self.wait_for_other_plan(&selection.plan).await;
         }
-    }
-
-    /// No choice is kept for a service that exists nowhere, or while the table is full, so this
-    /// decides again and again.
-    async fn poll_for_change(&self, selection: &Selection) {
-        loop {
-            sleep(DECISION_POLL_INTERVAL).await;
-            let next = self
-                .decide(
-                    &selection.plan.request,
-                    Instant::now() + FIRST_LOOKUP_TIMEOUT,
-                )
-                .await;
-            let is_same = |next: Selection| {
+        selection.inputs.changed().await;
+        // A selection without a choice is woken by every change of its views.
+        while selection.plan.is_of(&self.rules()) {
+            let deadline = Instant::now() + FIRST_LOOKUP_TIMEOUT;
+            let next = Box::pin(self.decide(&selection.plan.request, deadline)).await;
+            let is_same = |next: &Selection| {
                 next.change_count == selection.change_count && next.target.id == selection.target.id
             };
-            if !next.is_ok_and(is_same) {
+            let Some(Selection { inputs, .. }) = next.ok().filter(is_same) else {
                 return;
-            }
+            };
+            inputs.changed().await;
         }
     }
 
@@ -95,40 +89,38 @@ impl Resolver {
         view.is_some_and(|live| live.index > index && has_instance(target, &live))
     }
 
-    /// The datacenter of a fallback that may have instances, but cannot take over yet: a view is
-    /// still arriving, or was refused for a limit.
-    pub fn unread_fallback(&self, selection: &Selection) -> Option<Arc<str>> {
+    /// What keeps the fallbacks from taking over; `None`: all have answered. A refusal is an answer.
+    pub fn obstacle(&self, selection: &Selection) -> Option<Obstacle> {
         let inner = &*self.0;
         let (fallbacks, _) = selection.plan.fallbacks(&inner.datacenters.load().list);
         let is_held = inner.cached_view(&selection.target).is_none();
-        let mut targets = fallbacks.iter().map(|one| &one.target);
-        let unread = targets.find(|target| match inner.lookup(target) {
-            Lookup::Warm(live) => is_held && has_instance(target, &live),
-            Lookup::Cold => inner.views.hears(&target.id.datacenter),
-            Lookup::Failed(error) => error.reason() == Reason::Overloaded,
-        })?;
-        Some(unread.id.datacenter.clone())
+        let targets = fallbacks.iter().map(|one| &one.target);
+        let all = targets.filter_map(|target| match inner.lookup(target) {
+            Lookup::Warm(live) => {
+                (is_held && has_instance(target, &live)).then_some(Obstacle::Arriving)
+            }
+            Lookup::Cold if inner.views.hears(&target.id.datacenter) => Some(Obstacle::Arriving),
+            Lookup::Cold => Some(Obstacle::Unread(Reason::Unreachable)),
+            Lookup::Failed(ViewError::Denied) => None,
+            Lookup::Failed(error) => Some(Obstacle::Unread(error.reason())),
+        });
+        all.min_by_key(|obstacle| *obstacle != Obstacle::Arriving)
     }
 
     async fn follow_up(&self, selection: &Selection, index: u64, deadline: Instant) {
         let inner = &*self.0;
         let Selection { target, plan, .. } = selection;
-        let is_up_to_date =
-            |live: &LiveValue<ServiceView>| live.index >= index || !has_instance(target, live);
         while plan.can_fail_over() {
-            inner
-                .views
-                .wait_for_service(&target.id.datacenter, &target.id.service, is_up_to_date)
-                .await;
-            let may_move = match inner
-                .cached_view(target)
-                .filter(|live| has_instance(target, live))
-            {
+            let mut inputs = Inputs::default();
+            let may_move = match inner.track(target, &mut inputs) {
                 // With a view as new as the response, the instance is back, or the client's token
                 // hides it.
-                Some(live) => live.index < index,
-                // The first target can take over from any other.
-                None => selection.is_fallback || inner.query_fallbacks(plan, deadline).await,
+                Lookup::Warm(live) if has_instance(target, &live) => live.index < index,
+                _ => {
+                    inputs.expire_at(Instant::now() + SETTLE_RETRY_DELAY);
+                    // The first target can take over from any other.
+                    selection.is_fallback || inner.query_fallbacks(plan, deadline).await
+                }
             };
 
             let is_unchanged =
@@ -141,7 +133,7 @@ impl Resolver {
             {
                 return;
             }
-            sleep(SETTLE_RETRY_DELAY).await;
+            inputs.changed().await;
         }
     }
 }

@@ -46,7 +46,6 @@ async fn the_nearest_takes_over_and_gives_back() {
     while s.views.peek_service("dc3", "web").is_none()
         || s.views.peek_service("dc2", "web").is_none()
     {
-        s.resolver.reevaluate(Instant::now());
         assert!(Instant::now() < end);
         sleep(Duration::from_millis(5)).await;
     }
@@ -223,7 +222,6 @@ async fn looking_at_failover_leaves_other_datacenters_alone() {
             (shown.found.len(), shown.unchecked.len(), open()),
             (32, 68, 32)
         );
-        s.resolver.reevaluate(Instant::now());
     }
     // A service that was looked up is always reported.
     s.until(plain("s99"), "dc2").await;

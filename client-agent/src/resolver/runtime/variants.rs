@@ -18,6 +18,10 @@ pub struct Variant {
     pub target: Option<TargetId>,
     /// The fingerprint of the agent's corrections; see [`crate::views::Views::correct`].
     pub corrections: u64,
+    /// Whether the target could not be read, so that the local instances stand in for it.
+    pub is_unread: bool,
+    /// The number of times that the index of the instances has fallen, as after a restore.
+    pub falls: u64,
 }
 
 /// The last variant of each request that has had one, with the number of its changes. A request is

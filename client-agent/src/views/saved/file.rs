@@ -5,8 +5,9 @@
 )]
 
 use std::fs::File;
-use std::io::{self, Read as _};
+use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -23,14 +24,20 @@ use crate::views::table::Reader;
 
 /// Interval between two saves, which write only if something changed.
 pub(in crate::views) const SAVE_INTERVAL: Duration = Duration::from_secs(15);
-/// Unchanged content is saved again after this time, so that its recorded age stays low.
-const REWRITE_INTERVAL: Duration = Duration::from_secs(600);
+/// Interval at which the times of unchanged content are saved, so that its recorded age stays low.
+pub(in crate::views) const CONFIRM_INTERVAL: Duration = Duration::from_secs(600);
+/// The file is replaced once it exceeds one and a half times its content by this much.
+const MAX_SLACK_BYTES: usize = 1 << 20;
+/// The file in which release 0.5.0 saved responses.
+const OLD_RESPONSES: &str = "remote-responses";
 
-/// The saved views, and their file if there is one.
+/// The saved views of one token, and the file that all tokens share if there is one.
 #[derive(Debug, Default)]
 pub(in crate::views) struct SavedFile {
-    state: Mutex<State>,
-    /// Changes with the agent's token.
+    state: Arc<Mutex<State>>,
+    /// The prefix of a client's keys; empty for the agent's own token.
+    owner: String,
+    /// Changes with the token.
     token_version: AtomicU64,
 }
 
@@ -39,7 +46,8 @@ struct State {
     saved: ViewCopies,
     path: Option<PathBuf>,
     token_digest: Vec<u8>,
-    written: Option<Instant>,
+    /// The length of the file.
+    file_bytes: usize,
     retries: SaveRetries,
 }
 
@@ -48,6 +56,10 @@ fn unix_ms() -> u64 {
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default();
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn unix_ms_before(age: Duration) -> u64 {
+    unix_ms().saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
 }
 
 fn digest(token: Option<&str>) -> Vec<u8> {
@@ -73,23 +85,46 @@ impl SavedFile {
         self.state.lock()
     }
 
+    /// The part of the same store for a client's token.
+    pub(in crate::views) fn for_client(&self, token: Option<&str>) -> Self {
+        let hex = digest(token)
+            .into_iter()
+            .take(16)
+            .map(|byte| format!("{byte:02x}"));
+        Self {
+            state: self.state.clone(),
+            owner: hex.chain(["@".to_owned()]).collect(),
+            token_version: AtomicU64::default(),
+        }
+    }
+
+    fn key(&self, key: &str) -> String {
+        format!("{}{key}", self.owner)
+    }
+
     /// Loads the file, and writes to it from now on.
     pub(in crate::views) fn open(&self, path: PathBuf, token: Option<&str>) {
+        let load = |path: &Path, token_digest: &[u8]| {
+            let decoded = read(path)
+                .and_then(|bytes| Ok((ViewCopies::decode(&bytes, token_digest)?, bytes.len())));
+            decoded.unwrap_or_else(|error| {
+                tracing::warn!(file = %path.display(), %error, "cannot read the saved views; unreachable datacenters have no answers until they return");
+                let needs_rewrite = true;
+                (ViewCopies { needs_rewrite, ..ViewCopies::default() }, 0)
+            })
+        };
         let token_digest = digest(token);
-        let failed = |error: &dyn std::fmt::Display| {
-            tracing::warn!(file = %path.display(), %error, "cannot read the saved views; unreachable datacenters have no answers until they return");
-            ViewCopies::default()
-        };
-        let saved = match read(&path) {
-            Ok(bytes) => {
-                ViewCopies::decode(&bytes, &token_digest).unwrap_or_else(|error| failed(&error))
-            }
-            Err(error) => failed(&error),
-        };
+        let (mut saved, file_bytes) = load(&path, &token_digest);
+        let (responses, _) = load(&path.with_file_name(OLD_RESPONSES), &digest(None));
+        for response in responses.views.into_values() {
+            saved.insert(response);
+            saved.needs_rewrite = true;
+        }
         *self.lock() = State {
             saved,
             path: Some(path),
             token_digest,
+            file_bytes,
             ..State::default()
         };
     }
@@ -98,10 +133,7 @@ impl SavedFile {
     pub(in crate::views) fn set_token(&self, token: Option<&str>) {
         let (mut state, token_digest) = (self.lock(), digest(token));
         if state.token_digest != token_digest {
-            state.saved = ViewCopies {
-                changed: true,
-                ..ViewCopies::default()
-            };
+            state.saved.discard_agents();
             state.token_digest = token_digest;
             self.token_version.fetch_add(1, Ordering::AcqRel);
         }
@@ -120,7 +152,7 @@ impl SavedFile {
         key: &str,
         max_age: Duration,
     ) -> Option<(ViewEvent, Instant, u64)> {
-        let state = self.lock();
+        let (state, key) = (self.lock(), &self.key(key));
         let (event, age) = state.saved.recall(kind, key, unix_ms(), max_age)?;
         Some((
             event,
@@ -131,7 +163,10 @@ impl SavedFile {
 
     /// Whether a view has a saved copy.
     pub(in crate::views) fn has(&self, kind: TopicKind, key: &str) -> bool {
-        self.lock().saved.get(kind, key, unix_ms()).is_some()
+        self.lock()
+            .saved
+            .get(kind, &self.key(key), unix_ms())
+            .is_some()
     }
 
     /// Saves a response in place of a view.
@@ -157,19 +192,18 @@ impl SavedFile {
 
     /// Discards the copies that are too old to be served.
     pub(in crate::views) fn expire(&self, max_age: Duration) {
-        let max_age = u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX);
-        self.lock().saved.evict(unix_ms().saturating_sub(max_age));
+        self.lock().saved.evict(unix_ms_before(max_age));
     }
 
     /// Discards the views that the token may no longer read, so that they are gone also after a
     /// start without servers.
     pub(in crate::views) fn discard_unreadable(&self, token: &TokenState) {
-        self.lock().saved.discard_unreadable(token);
+        self.lock().saved.discard_unreadable(&self.owner, token);
     }
 
     /// Forgets a view whose subject no longer exists.
     pub(in crate::views) fn forget(&self, kind: TopicKind, key: &str) {
-        self.lock().saved.forget(kind, key);
+        self.lock().saved.forget(kind, &self.key(key));
     }
 
     /// Saves the content of a view, unless the token changed since it was opened. `age`: time since
@@ -193,14 +227,13 @@ impl SavedFile {
             change: Some(content),
         }
         .encode_to_vec();
-        let heard_unix_ms =
-            unix_ms().saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
+        let heard_unix_ms = unix_ms_before(age);
         let mut state = self.lock();
         // Compared under the lock, under which the version changes.
         if token_version == self.token_version() {
             state.saved.insert(SavedView {
                 kind: kind.into(),
-                key: key.to_owned(),
+                key: self.key(key),
                 heard_unix_ms,
                 event,
                 permissions,
@@ -208,23 +241,47 @@ impl SavedFile {
         }
     }
 
-    /// Writes the file if it is due, and again after a failure. Blocking. `last`: at shutdown.
-    pub(in crate::views) fn write(&self, now: Instant, last: bool) {
-        let (path, bytes) = {
-            let mut state = self.lock();
-            let is_old = |at| now.saturating_duration_since(at) >= REWRITE_INTERVAL;
-            let old = state.written.is_none_or(is_old) && !state.saved.views.is_empty();
-            let due = (state.saved.changed || old) && state.retries.is_due(now);
-            let Some(path) = state.path.clone().filter(|_| due || last) else {
-                return;
-            };
-            state.saved.changed = false;
-            state.written = Some(now);
-            (path, state.saved.encode(&state.token_digest))
-        };
-        let written = files::replace(&path, &bytes, files::PRIVATE);
+    /// Records that the saved content of a view was still current this long ago.
+    pub(in crate::views) fn confirm(&self, kind: TopicKind, key: &str, age: Duration) {
+        let key = (kind.into(), self.key(key));
+        self.lock().saved.confirm(key, unix_ms_before(age));
+    }
+
+    /// Brings the file up to date, unless it has just failed. Blocking. `is_complete`: also with
+    /// the changes that can wait.
+    pub(in crate::views) fn write(&self, now: Instant, is_complete: bool) {
         let mut state = self.lock();
-        state.saved.changed |= written.is_err();
+        let is_due = is_complete || state.retries.is_due(now);
+        let Some(path) = state.path.clone().filter(|_| is_due) else {
+            return;
+        };
+        let State {
+            saved,
+            token_digest,
+            file_bytes,
+            ..
+        } = &mut *state;
+        let content = saved.bytes + 64 * saved.views.len();
+        let replaces = saved.needs_rewrite || *file_bytes > content + content / 2 + MAX_SLACK_BYTES;
+        let bytes = match replaces {
+            true => saved.encode(token_digest),
+            false => saved.encode_changes(is_complete),
+        };
+        if bytes.is_empty() {
+            return;
+        }
+        *file_bytes = bytes.len() + if replaces { 0 } else { *file_bytes };
+        drop(state);
+
+        let written = if replaces {
+            let replaced = files::replace(&path, &bytes, files::PRIVATE);
+            replaced.map(|()| drop(std::fs::remove_file(path.with_file_name(OLD_RESPONSES))))
+        } else {
+            let file = File::options().append(true).open(&path);
+            file.and_then(|mut file| file.write_all(&bytes).and_then(|()| file.sync_data()))
+        };
+        let mut state = self.lock();
+        state.saved.needs_rewrite |= written.is_err();
         if let Err(error) = &written
             && !state.retries.is_failing()
         {
@@ -267,6 +324,45 @@ mod tests {
         saved.set_token(Some("new"));
         assert!(!is_saved_after(old));
         assert!(is_saved_after(saved.token_version()));
+    }
+
+    /// Release 0.5.0 wrote its responses in the format of views, for no token.
+    #[test]
+    fn the_responses_of_0_5_0_move_into_the_file_and_are_not_written_again() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, old) = (
+            directory.path().join("views"),
+            directory.path().join(OLD_RESPONSES),
+        );
+        let response = SavedView {
+            key: "digest".into(),
+            heard_unix_ms: unix_ms(),
+            event: vec![1; 100_000],
+            permissions: 7,
+            ..SavedView::default()
+        };
+        let file = causeway_proto::view::SavedViews {
+            token_digest: digest(None),
+            views: vec![response.clone()],
+            confirmed: Vec::new(),
+        };
+        std::fs::write(&old, file.encode_to_vec()).unwrap();
+
+        let open = || {
+            let saved = SavedFile::default();
+            saved.open(path.clone(), Some("dns"));
+            saved.write(Instant::now(), true);
+            saved
+        };
+        let saved = open();
+        let (before, first) = (File::open(&path).unwrap(), std::fs::read(&path).unwrap());
+        saved.insert_response("small", 7, vec![2]);
+        saved.write(Instant::now(), true);
+        // A file that was replaced would not have grown under this handle.
+        let added = before.metadata().unwrap().len() - first.len() as u64;
+        assert!((1..100).contains(&added) && !old.exists(), "{added}");
+        let (bytes, _, permissions) = open().response("digest").unwrap();
+        assert_eq!((bytes, permissions), (response.event, 7));
     }
 
     #[test]

@@ -3,29 +3,27 @@
 //! Content is dated by [`boot_clock::now`], so that it ages while the machine is suspended.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use causeway_proto::meta::{self, Consistency, Meta, ResponseMeta};
 use causeway_proto::rejection::{self, Reason};
 use causeway_proto::trace::Trace;
-use causeway_proto::view::views_client::ViewsClient;
 use causeway_proto::view::{SubscribeRequest, TopicKind};
 use causeway_util::boot_clock;
 use tokio::time::{sleep, timeout};
 use tracing::Instrument;
 
+use super::super::ViewError;
 use super::super::table::Slot;
 use super::super::view::{Effect, Machine, STALE_THRESHOLD, STREAM_TIMEOUT, Violation, backoff};
-use super::super::{MAX_MESSAGE_BYTES, ViewError};
 use super::outage::{MAX_RETRY_INTERVAL, Outage};
-use super::saving::save_copy;
+use super::saving::{Saving, forget_copy, save_copy};
 use super::token::recheck;
 use super::{Inner, Topic, fact_key, key};
 use crate::acl::TokenState;
 
 /// How long the absence of a name is cached.
-const ABSENCE_TTL: Duration = Duration::from_secs(1);
+pub(super) const ABSENCE_TTL: Duration = Duration::from_secs(1);
 /// How long the failure of a datacenter or view is cached, so that a flood of lookups does not
 /// become a flood of calls.
 const FAILURE_TTL: Duration = Duration::from_millis(250);
@@ -129,12 +127,7 @@ pub(super) async fn run_view<C: Topic>(
         let end = tokio::select! {
             biased;
             () = slot.cancel.cancelled() => {
-                // At shutdown the view may be gone before the last save.
-                if inner.stop.is_cancelled()
-                    && let Some(live) = slot.live()
-                {
-                    save_copy::<C>(&inner, &key, &live, slot.reader());
-                }
+                save_copy::<C>(&inner, &key, &slot, Saving::WithAge);
                 C::table(&inner).remove(&key, &slot);
                 slot.fail(ViewError::Stopped);
                 return;
@@ -153,21 +146,21 @@ pub(super) async fn run_view<C: Topic>(
                     machine.state().index,
                     ABSENCE_TTL,
                 );
-                inner.saved.forget(C::KIND, &key);
+                forget_copy::<C>(&inner, &key, &slot);
                 C::table(&inner).remove(&key, &slot);
                 // Invalidates responses that were cached from this view.
-                slot.view_version.version.fetch_add(1, Ordering::AcqRel);
+                slot.view_version.invalidate();
                 return;
             }
             StreamEnd::Removed => {
-                inner.saved.forget(C::KIND, &key);
+                forget_copy::<C>(&inner, &key, &slot);
                 (ViewError::NoPath(dc.clone()), true)
             }
             StreamEnd::Broken(error) => (error, false),
         };
 
         if error == ViewError::Denied {
-            inner.saved.forget(C::KIND, &key);
+            forget_copy::<C>(&inner, &key, &slot);
         }
         if is_remote && error.reason() == Reason::Overloaded {
             crate::limits::reached("remote_views", &error.to_string());
@@ -281,12 +274,12 @@ async fn follow_stream<C: Topic>(
         ..Meta::default()
     };
 
-    let mut client =
-        ViewsClient::new(inner.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
-    let subscribe = client.subscribe(meta.request(SubscribeRequest {
+    let request = meta.request(SubscribeRequest {
         kind: C::KIND.into(),
         key: spelled.to_owned(),
-    }));
+    });
+    // Boxed to keep the task small while it only follows its stream.
+    let subscribe = Box::pin(super::codec::subscribe(inner.channel.clone(), request));
     let requested_at = boot_clock::now();
     let mut stream = match timeout(SUBSCRIBE_TIMEOUT, subscribe).await {
         // The process was paused: the response, and the snapshot behind it, may be as old as the

@@ -3,16 +3,26 @@
 use std::sync::Arc;
 
 use causeway_proto::catalog::ServiceHealth;
+use futures::StreamExt as _;
 
-use super::{Views, key};
+use super::Views;
 use crate::views::observations::{self, Observer};
 use crate::views::view::NamesContent;
-use crate::views::{LiveValue, ServiceView, ViewPin};
+use crate::views::{Inputs, LiveValue, ServiceView};
 
 impl Views {
     /// Corrects stale views of this datacenter from now on. Only the first call has an effect.
     pub fn observe_with(&self, observer: Arc<dyn Observer>) {
-        self.0.observer.get_or_init(|| observer);
+        let changes = observer
+            .changes()
+            .take_until(self.0.stop.clone().cancelled_owned());
+        if self.0.observer.set(observer).is_ok() {
+            let version = self.0.observations_version.clone();
+            self.0.tasks.spawn(changes.for_each(move |()| {
+                version.invalidate();
+                std::future::ready(())
+            }));
+        }
     }
 
     /// Corrects the instances that a server of this datacenter has returned without a leader.
@@ -24,38 +34,23 @@ impl Views {
         })
     }
 
-    /// The fingerprint of the corrections that readers get with the view of a local service.
-    pub fn corrections_of(&self, service: &str, is_wanted: impl Fn(&ServiceHealth) -> bool) -> u64 {
-        let dc = self.datacenter();
-        let live = self
-            .0
-            .services
-            .get(&key(dc, service))
-            .and_then(|slot| slot.live());
-        live.map_or(0, |mut live| {
-            Arc::make_mut(&mut live.value)
-                .instances
-                .retain(|entry| is_wanted(entry));
-            self.correct_view(dc, &mut live)
-        })
-    }
-
-    /// Completes when the agent's server lags behind its leader, or cannot be asked. That may be
-    /// the case already. Returns whether it is certain.
-    pub async fn until_frozen(&self) -> bool {
-        if self.0.observer.get().is_none() {
-            return std::future::pending().await;
-        }
-        let Ok(names) = self.open::<NamesContent>(self.datacenter(), "", "") else {
+    /// Whether the agent's server lags behind its leader or cannot be asked, so that the agent's
+    /// observations apply. Adds what would change that, or those observations, to `inputs`.
+    pub fn is_catalog_frozen(&self, inputs: &mut Inputs) -> bool {
+        let open = |_| self.open::<NamesContent>(self.datacenter(), "", "").ok();
+        let Some(names) = self.0.observer.get().and_then(open) else {
             return false;
         };
-        let _pin = ViewPin::new(Arc::clone(&names.view_version));
-        names.wait_until(|_| false).await;
-        names.live().is_some_and(|live| !live.up || live.behind)
+        inputs.add(&names.view_version);
+        let is_frozen = names.live().is_some_and(|live| !live.up || live.behind);
+        if is_frozen {
+            inputs.add(&self.0.observations_version);
+        }
+        is_frozen
     }
 
-    /// Whether the agent's observations apply to a view. It can then change without a new version.
-    pub(crate) fn is_frozen(&self, dc: &str, live: &LiveValue<ServiceView>) -> bool {
+    /// Whether the agent's observations apply to a view.
+    pub(super) fn is_frozen(&self, dc: &str, live: &LiveValue<ServiceView>) -> bool {
         (!live.up || live.behind) && dc == self.0.datacenter
     }
 
@@ -64,17 +59,10 @@ impl Views {
         dc: &str,
         mut live: LiveValue<ServiceView>,
     ) -> LiveValue<ServiceView> {
-        self.correct_view(dc, &mut live);
-        live
-    }
-
-    fn correct_view(&self, dc: &str, live: &mut LiveValue<ServiceView>) -> u64 {
-        match self.0.observer.get().filter(|_| self.is_frozen(dc, live)) {
-            Some(observer) => {
-                let instances = &mut Arc::make_mut(&mut live.value).instances;
-                observations::correct(&**observer, instances, live.up)
-            }
-            None => 0,
+        if let Some(observer) = self.0.observer.get().filter(|_| self.is_frozen(dc, &live)) {
+            let instances = &mut Arc::make_mut(&mut live.value).instances;
+            live.corrections = observations::correct(&**observer, instances, live.up);
         }
+        live
     }
 }

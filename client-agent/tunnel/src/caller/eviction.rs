@@ -1,6 +1,7 @@
 //! Limits the names that the calling agent listens for. Clients can make selections up, so one that
 //! is not in use expires, and makes room for a new one before that. So does any other name once it
 //! no longer exists.
+#![allow(clippy::disallowed_methods, reason = "reads the clock")]
 
 use causeway_agent::limits;
 use tokio::time::Instant;
@@ -12,13 +13,14 @@ use crate::carrier::limits::{FileBudget, FileUse, OutOfFiles};
 use crate::host::Host;
 
 impl State {
-    /// The selections without open connections, those that are missed least first.
+    /// The selections that are not in use, those that are missed least first.
     fn idle_selections(&self, filter: impl Fn(&Name) -> bool) -> Vec<(&Host, &Name)> {
+        let now = Instant::now();
         let mut idle: Vec<_> = self
             .hosts
             .iter()
             .filter(|(host, remote)| {
-                host.scope.is_some() && filter(remote) && remote.metrics.read().open == 0
+                host.scope.is_some() && filter(remote) && !remote.is_in_use(now)
             })
             .collect();
         idle.sort_by_cached_key(|(_, remote)| {
@@ -66,10 +68,14 @@ impl State {
             stop.cancel();
         }
         self.claims.release(remote.address, host);
+        remote.version.invalidate();
     }
 
     /// Whether there is room for a new name. One that is not in use may be dropped for it.
     pub(super) fn make_room(&mut self, host: &Host) -> bool {
+        if self.hosts.len() < MAX_HOSTS.min(MAX_SELECTIONS) {
+            return true;
+        }
         let is_alike = |other: &&Host| other.scope.is_some() == host.scope.is_some();
         let alike = self.hosts.keys().filter(is_alike).count();
         let oldest = match host.scope {
@@ -149,6 +155,9 @@ impl State {
             .iter_mut()
             .filter(|(host, _)| host.scope.is_some())
         {
+            if remote.version.is_pinned() {
+                remote.watched_at = Some(now);
+            }
             match remote.life.age(&remote.metrics.read(), now) {
                 Aged::Unchanged => {}
                 Aged::Changed => has_changed = true,

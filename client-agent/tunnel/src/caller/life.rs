@@ -11,7 +11,8 @@
 //! | `Dormant` | [`Life::age`]: no use for [`UNUSED_TIMEOUT`] or [`IDLE_TIMEOUT`] more | forgotten |
 //!
 //! Only selections (names with a tag, filter or subset) age, since clients can make them up.
-//! [`super::eviction`] may also forget one in any phase to make room, unless it has a connection.
+//! [`super::eviction`] may also forget one in any phase to make room, unless a connection
+//! or a blocking query uses it.
 //! Nodes and the plain names of services are forgotten only once they no longer exist.
 //!
 //! # Invariants

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_agent::resolver::{Matcher, UNRESOLVED};
-use causeway_agent::views::{LiveValue, ServiceView, ViewVersion};
+use causeway_agent::views::{Inputs, LiveValue, ServiceView, ViewVersion};
 use causeway_proto::query::ExecuteReply;
 use tokio::time::{Instant, timeout};
 
@@ -39,6 +39,19 @@ impl Tunnel {
     /// Changes whenever a result of [`Tunnel::cached_addressing`] may have changed.
     pub fn view_version(&self) -> &Arc<ViewVersion> {
         &self.0.view_version
+    }
+
+    /// Adds what the addressing of a name depends on to the inputs of a blocking query. The name is
+    /// not dropped while they exist. Returns whether the agent has that name.
+    pub fn track(&self, host: &Host, inputs: &mut Inputs) -> bool {
+        inputs.add(&self.0.exports_version);
+        let mut state = self.0.state.lock();
+        let Some(remote) = state.hosts.get_mut(host) else {
+            return false;
+        };
+        remote.watch(&self.0.parts.files, Instant::now());
+        inputs.add(&remote.version);
+        true
     }
 
     /// Decides how to address a service or node: reads its datacenter's exports and starts to

@@ -3,17 +3,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
+use std::time::Duration;
 
+use causeway_agent::views::ViewVersion;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::LocalPorts;
 use super::life::Life;
 use super::published::Addressing;
 use super::selected::Selected;
 use crate::address;
-use crate::carrier::limits::FileGuard;
+use crate::carrier::limits::{FileBudget, FileGuard, FileUse};
 use crate::carrier::metrics::{Counts, Metrics, Side};
 use crate::host::{Host, Kind};
+
+/// Interval of checks whether the rule leaves the address of a name out.
+pub(super) const EXCEPTION_PROBE_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a name counts as watched after a blocking query, since its client sends the next one.
+const WATCH_GAP: Duration = Duration::from_secs(60);
 
 /// Name (in lower case) and ports of a service on a node.
 pub(super) type ServicePorts = (Arc<str>, Vec<u16>);
@@ -58,6 +66,10 @@ pub(super) struct Name {
     pub(super) address: Ipv4Addr,
     pub(super) life: Life,
     pub(super) metrics: Arc<Metrics>,
+    /// Changes with its decision, and when it is forgotten. Blocking queries hold it.
+    pub(super) version: Arc<ViewVersion>,
+    /// When a blocking query was last seen to hold it.
+    pub(super) watched_at: Option<Instant>,
     /// Since when its datacenter has had no instance for it, healthy or not.
     pub(super) gone_since: Option<Instant>,
     /// When the services of a node were last read.
@@ -91,6 +103,8 @@ impl Name {
             life: Life::new(now),
             metrics: Arc::new(Metrics::new(Side::Caller, host)),
             selected: (host.kind == Kind::Service).then(|| Arc::new(Selected::new(host))),
+            version: Arc::new(ViewVersion::new(now.into_std())),
+            watched_at: None,
             gone_since: None,
             read_at: now,
             registered: None,
@@ -103,6 +117,41 @@ impl Name {
             exception: None,
             obstacle: None,
         }
+    }
+
+    /// Records a blocking query. The first one moves its files out of the small share of selections.
+    pub(super) fn watch(&mut self, budget: &FileBudget, now: Instant) {
+        if self.watched_at.replace(now).is_none() {
+            for file in &mut self.files {
+                if let Ok(other) = budget.reserve(FileUse::WatchedListener) {
+                    *file = other;
+                }
+            }
+        }
+    }
+
+    /// Whether a connection or a blocking query uses it.
+    pub(super) fn is_in_use(&self, now: Instant) -> bool {
+        self.version.is_pinned()
+            || self.watched_at.is_some_and(|at| now < at + WATCH_GAP)
+            || self.metrics.read().open > 0
+    }
+
+    /// Whether a reconciliation would change nothing, as long as the rules, the exports and this
+    /// machine's services stay the same. Sockets that others hold give no sign when they are free.
+    pub(super) fn is_settled(&self, local: &LocalPorts, now: Instant) -> bool {
+        self.selected
+            .as_ref()
+            .is_some_and(|selected| selected.is_current(now.into_std()))
+            && self.life.decided().is_some()
+            && self.obstacle.is_none()
+            && self.taken.is_empty()
+            && self.tcp.failed.is_empty()
+            && self.udp.failed.is_empty()
+            && !self.tcp.ports.keys().any(|port| local.contains_key(port))
+            && self
+                .exception
+                .is_none_or(|(_, at)| now <= at + EXCEPTION_PROBE_INTERVAL)
     }
 
     /// Records whether its datacenter has an instance for it.

@@ -220,7 +220,11 @@ impl Reconciliation<'_> {
         self.adjust_tcp(remote, is_known, &mut state.in_use);
 
         let addressing = remote.addressing(self.host, self.is_redirected);
-        remote.life.decide(Decided { addressing, ports }) || has_evicted
+        let has_changed = remote.life.decide(Decided { addressing, ports });
+        if has_changed {
+            remote.version.invalidate();
+        }
+        has_changed || has_evicted
     }
 
     /// Sets an obstacle if this machine cannot serve the ports. A selection reserves its files

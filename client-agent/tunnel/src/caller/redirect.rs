@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, interval, sleep, timeout};
 
-use super::name::Name;
+use super::name::{EXCEPTION_PROBE_INTERVAL, Name};
 use super::sockets::bind;
 use super::{ACCEPT_RETRY_DELAY, Inner, Tunnel};
 use crate::address::{PROBE_ADDRESS, REDIRECT_PORT};
@@ -22,8 +22,6 @@ use crate::carrier::flow_task;
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout of a local connection.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
-/// Interval of checks whether the rule leaves the address of a name out.
-const EXCEPTION_PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// Timeout of such a check, which blocks. The kernel refuses a local connection at once.
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(10);
 /// Time for which a service counts as captured by the firewall rule after its last connection.

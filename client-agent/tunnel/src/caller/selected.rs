@@ -1,7 +1,8 @@
 //! Applies the rules to the names that the calling agent listens for.
 //!
 //! Filters are slow to compile and to evaluate, so that happens here, without the lock on the
-//! tunnel's state. Under that lock, only [`Selected::evaluated`] may be called.
+//! tunnel's state. Under that lock, only [`Selected::evaluated`] and
+//! [`Selected::is_current`] may be called.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -11,7 +12,7 @@ use causeway_agent::resolver::runtime::Resolver;
 use causeway_agent::resolver::{
     Matcher, Place, Request, RuleError, Rules, Target, UNRESOLVED, order_by_weight,
 };
-use causeway_agent::views::{Lookup, ServiceView, Views};
+use causeway_agent::views::{Inputs, Lookup, ServiceView, Views};
 use causeway_proto::selector::{LimitError, Selector, named_port};
 use causeway_util::filter::FilterError;
 use parking_lot::Mutex;
@@ -87,6 +88,8 @@ impl Planned {
 pub(super) struct Evaluated {
     pub(super) planned: Arc<Planned>,
     view: Arc<ServiceView>,
+    /// They keep the view open.
+    inputs: Inputs,
     /// The ports of the selected instances.
     pub(super) ports: BTreeSet<u16>,
 }
@@ -197,20 +200,27 @@ impl Selected {
         let _one = self.evaluating.lock();
         let planned = self.planned(resolver);
         // Old content counts as well, since the path may soon be restored.
-        let Lookup::Warm(live) = views.cached_service(&self.host.datacenter, &planned.service)
-        else {
+        let mut inputs = Inputs::default();
+        let found = views.tracked_service(&self.host.datacenter, &planned.service, &mut inputs);
+        let Lookup::Warm(live) = found else {
             return self.evaluated.store(None);
         };
-        let is_current = |old: Arc<Evaluated>| {
+        let same = self.evaluated().filter(|old| {
             Arc::ptr_eq(&old.planned, &planned) && Arc::ptr_eq(&old.view, &live.value)
-        };
-        if !self.evaluated().is_some_and(is_current) {
-            self.evaluated.store(Some(Arc::new(Evaluated {
-                ports: planned.ports(&live.value),
-                planned,
-                view: live.value,
-            })));
-        }
+        });
+        self.evaluated.store(Some(Arc::new(Evaluated {
+            ports: same.map_or_else(|| planned.ports(&live.value), |old| old.ports.clone()),
+            planned,
+            view: live.value,
+            inputs,
+        })));
+    }
+
+    /// Whether the view is unchanged since the last evaluation.
+    pub(super) fn is_current(&self, now: std::time::Instant) -> bool {
+        let last = self.evaluated.load();
+        last.as_ref()
+            .is_some_and(|last| last.inputs.are_current(now))
     }
 
     /// The result of the last evaluation; `None`: the datacenter cannot be asked.

@@ -14,6 +14,7 @@ use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, interval, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::name::Name;
 use super::{
     EXPORTS_TIMEOUT, Inner, LocalPorts, RECONCILE_INTERVAL, REFRESH_INTERVAL, Tunnel, TunnelParts,
 };
@@ -28,6 +29,19 @@ const MAX_CONCURRENT_REFRESHES: usize = 16;
 const NODES_PER_REFRESH: usize = 32;
 const GONE_NODES_PER_REFRESH: usize = 2;
 
+/// What the ports of all names depend on. While it stays the same, only unsettled names are
+/// reconciled.
+#[derive(PartialEq)]
+struct Conditions {
+    awaits_rules: bool,
+    /// The versions of the rules and of the exports.
+    rules: u64,
+    exports: u64,
+    only_passing: bool,
+    is_redirected: bool,
+    local: LocalPorts,
+}
+
 impl Tunnel {
     /// Starts with the names from the last run. Call it inside the runtime for the flows.
     /// Everything ends with `stop`.
@@ -37,6 +51,7 @@ impl Tunnel {
             state: Mutex::default(),
             published: ArcSwap::default(),
             view_version: Arc::new(ViewVersion::new(std::time::Instant::now())),
+            exports_version: Arc::new(ViewVersion::new(std::time::Instant::now())),
             flows: Arc::default(),
             sessions: Sessions::default(),
             budgets: Budgets::default(),
@@ -67,8 +82,18 @@ impl Inner {
         *self.saved.lock().await = Some(SavedContent::new(saved));
         let mut exports_file = self.restore_exports().await;
         let mut tick = interval(RECONCILE_INTERVAL);
+        let mut last = None;
+        let mut saved = (None, Instant::now());
         while self.stop.run_until_cancelled(tick.tick()).await.is_some() {
-            let hosts: Vec<_> = self.state.lock().hosts.keys().cloned().collect();
+            let conditions = self.conditions();
+            let hosts: Vec<_> = {
+                let (is_same, now) = (last.as_ref() == Some(&conditions), Instant::now());
+                let is_due = |remote: &Name| !is_same || !remote.is_settled(&conditions.local, now);
+                let state = self.state.lock();
+                let due = state.hosts.iter().filter(|(_, remote)| is_due(remote));
+                due.map(|(host, _)| host.clone()).collect()
+            };
+            let local = &last.insert(conditions).local;
             for host in &hosts {
                 self.evaluate(host);
                 tokio::task::coop::consume_budget().await;
@@ -76,26 +101,21 @@ impl Inner {
 
             let now = Instant::now();
             let due: Vec<String> = {
-                let mut state = self.state.lock();
-                let local = if hosts.is_empty() {
-                    LocalPorts::new()
-                } else {
-                    (self.parts.local_ports)()
-                };
+                let state = &mut *self.state.lock();
                 let mut has_changed = state.expire_selections(now);
                 has_changed |= state.expire_gone(now, |host| self.is_listed(host));
                 for host in &hosts {
-                    has_changed |= self.reconcile(&mut state, host, &local);
+                    has_changed |= self.reconcile(state, host, local);
                 }
                 if has_changed {
-                    self.publish(&state);
+                    self.publish(state);
                 }
                 let published = self.published.load();
                 let used = |name: &String| {
                     let was_queried = published.get(name).is_some_and(|remote_names| {
                         remote_names.was_queried.swap(false, Ordering::Relaxed)
                     });
-                    was_queried || hosts.iter().any(|host| host.datacenter == *name)
+                    was_queried || state.hosts.keys().any(|host| host.datacenter == *name)
                 };
                 let mut due = Vec::new();
                 for (name, known) in state
@@ -117,10 +137,32 @@ impl Inner {
                     timeout(EXPORTS_TIMEOUT * 5, inner.refresh(&datacenter)).await
                 });
             }
-            self.save().await;
-            if let Some(file) = &mut exports_file {
-                file.save(self.exports_in_use()).await;
+            // Without a change, this only repeats a write that has failed.
+            let version = Some(self.view_version.version());
+            if version != saved.0 || now >= saved.1 + REFRESH_INTERVAL {
+                saved = (version, now);
+                self.save().await;
+                if let Some(file) = &mut exports_file {
+                    file.save(self.exports_in_use()).await;
+                }
             }
+        }
+    }
+
+    fn conditions(&self) -> Conditions {
+        let resolver = &self.parts.resolver;
+        let has_names = !self.state.lock().hosts.is_empty();
+        Conditions {
+            awaits_rules: resolver.awaits_rules(),
+            rules: resolver.rules_version(),
+            only_passing: resolver.dns_only_passing(),
+            exports: self.exports_version.version(),
+            is_redirected: *self.redirected.borrow(),
+            local: if has_names {
+                (self.parts.local_ports)()
+            } else {
+                LocalPorts::new()
+            },
         }
     }
 

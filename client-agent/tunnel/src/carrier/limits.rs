@@ -20,6 +20,8 @@ pub(crate) enum FileUse {
     Outgoing,
     /// A listener of a selection.
     Listener,
+    /// The same once a blocking query follows that selection, so that it was not made up.
+    WatchedListener,
 }
 
 /// Counts an open file until it is dropped.
@@ -52,11 +54,12 @@ impl FileBudget {
         let share = match purpose {
             FileUse::Incoming | FileUse::Outgoing => total - total / 16,
             FileUse::Listener => total / 4,
+            FileUse::WatchedListener => total / 8 * 5,
         };
         let reserved = self.used.try_reserve(purpose, 1, share, total);
         reserved.ok_or(match purpose {
             FileUse::Incoming | FileUse::Outgoing => OutOfFiles::Connections(total),
-            FileUse::Listener => OutOfFiles::Listeners,
+            FileUse::Listener | FileUse::WatchedListener => OutOfFiles::Listeners,
         })
     }
 }

@@ -2,16 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use causeway_agent::registry::{ChangeError, Local, RegisterError, Registry};
 use causeway_agent::sync::{AntiEntropy, Writer};
-use causeway_agent::views::Views;
 use causeway_api::definition::{CheckDefinition, Secret, ServiceDefinition, Source, Status};
 use causeway_gossip::Gossip;
-use causeway_http::call::backend::{
-    BackendError, CachedReads, CachedService, LocalMembers, LocalRegistry,
-};
+use causeway_http::call::backend::{BackendError, LocalMembers, LocalRegistry};
 use causeway_proto::coordinate::Coordinate;
 use causeway_proto::member::Members;
 use futures::future::BoxFuture;
@@ -228,41 +225,5 @@ impl LocalMembers for MembersAdapter {
 
     fn stats(&self) -> BTreeMap<String, String> {
         self.0.stats()
-    }
-}
-
-/// Adapter for views.
-pub struct ViewsAdapter(pub Views);
-
-impl CachedReads for ViewsAdapter {
-    fn service<'a>(
-        &'a self,
-        datacenter: Option<&'a str>,
-        service: &'a str,
-        _token: Option<&'a str>,
-        deadline: Duration,
-    ) -> BoxFuture<'a, Result<CachedService, tonic::Status>> {
-        Box::pin(async move {
-            let dc = datacenter.unwrap_or_else(|| self.0.datacenter());
-            let hit = self.0.peek_service(dc, service).is_some();
-            let fresh = self
-                .0
-                .service(datacenter, service, Instant::now() + deadline)
-                .await;
-            let fresh = fresh.map_err(|e| e.reason().status(e.to_string()))?;
-            let instances = fresh.value.instances.clone();
-            let index = fresh.index;
-            Ok(CachedService {
-                instances,
-                index,
-                age: fresh.age,
-                down: fresh.down,
-                hit,
-            })
-        })
-    }
-
-    fn stale_limit(&self) -> Duration {
-        self.0.stale_limit()
     }
 }

@@ -57,10 +57,10 @@ impl Catalog {
         } else {
             self.size.instances
         };
-        (0..count).flat_map(move |number| self.instance(service, number, port))
+        (0..count).flat_map(move |number| self.instance(service, number, port, "passing"))
     }
 
-    fn instance(&self, service: usize, number: usize, port: usize) -> [Value; 2] {
+    fn instance(&self, service: usize, number: usize, port: usize, status: &str) -> [Value; 2] {
         let node = self.node(service * self.size.instances + number);
         // Among thousands of names, some share a virtual address, and so need different ports.
         let port = port + service.saturating_sub(1);
@@ -76,7 +76,7 @@ impl Catalog {
         );
         let check = json!({
             "Node": node, "CheckID": format!("service:{id}"), "Name": "HTTP health",
-            "ServiceID": id, "Status": "passing", "Output": output,
+            "ServiceID": id, "Status": status, "Output": output,
         });
         [
             json!({"Service": {"Verb": "set", "Node": node, "Service": service}}),
@@ -99,7 +99,23 @@ impl Catalog {
         port.try_into().unwrap()
     }
 
-    /// Changes an instance each second, and lets a name come or go, until the result is dropped.
+    /// The services that [`Catalog::lose_services`] takes away.
+    pub fn losable(&self) -> [usize; 2] {
+        [1, 2].map(|back| self.size.services - back)
+    }
+
+    /// Lets all instances of one service fail, and removes all those of another.
+    pub fn lose_services(&self) {
+        let [failing, removed] = self.losable();
+        for number in 0..self.size.instances {
+            let [mut removal, _] = self.instance(removed, number, FIRST_PORT, "passing");
+            removal["Service"]["Verb"] = "delete".into();
+            let failure = self.instance(failing, number, FIRST_PORT, "critical");
+            self.apply(failure.into_iter().chain([removal]));
+        }
+    }
+
+    /// Changes or fails an instance each second, and lets a name come or go, until the result is dropped.
     pub fn keep_changing(&self) -> impl Drop + use<> {
         struct Background(Arc<AtomicBool>, Option<JoinHandle<()>>);
         impl Drop for Background {
@@ -118,13 +134,13 @@ impl Catalog {
                 let next = Instant::now() + Duration::from_secs(1);
                 let version = catalog.version.fetch_add(1, Relaxed);
                 // The port of `s1` must stay where `move_service` has put it.
-                let service =
-                    Some(version * 7 % catalog.size.services).filter(|number| *number != 1);
-                let change = catalog.instance(
-                    service.unwrap_or(0),
-                    version % catalog.size.instances,
-                    FIRST_PORT,
-                );
+                let service = Some(version * 7 % catalog.size.services)
+                    .filter(|number| *number != 1 && !catalog.losable().contains(number));
+                // The first instance of each service stays healthy.
+                let number = version % catalog.size.instances;
+                let fails = number > 0 && version.is_multiple_of(3);
+                let status = if fails { "critical" } else { "passing" };
+                let change = catalog.instance(service.unwrap_or(0), number, FIRST_PORT, status);
                 let name = format!("job-{}", version / 2);
                 let verb = ["set", "delete"][version % 2];
                 let job = json!({"Verb": verb, "Node": catalog.node(0), "Service": {"ID": name, "Service": name}});

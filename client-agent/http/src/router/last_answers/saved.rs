@@ -1,4 +1,4 @@
-//! Keeps the last responses about services and nodes across a restart of the agent.
+//! Keeps the last responses to `?stale` reads of nodes, checks and names across a restart of the agent.
 //!
 //! The file has no token, and no keys or sessions. A response is found by a digest of its request
 //! and its token, and is served only while the servers report that token as unchanged.
@@ -12,7 +12,7 @@ use causeway_agent::views::Views;
 use http::StatusCode;
 use prost::Message;
 
-use crate::call::{Call, view};
+use crate::call::Call;
 use crate::message::reply::{BufferedReply, Reply};
 use crate::router::coalesce::QueryKey;
 
@@ -41,11 +41,9 @@ fn views<'a>(call: &Call<'a>) -> Option<&'a Views> {
     )
 }
 
-/// Saves a response, unless it comes from a view, which is saved itself.
 pub(super) fn keep(call: &Call<'_>, read: &QueryKey, reply: &Reply, version: u64) {
     if let Some(views) = views(call)
         && reply.status == StatusCode::OK
-        && !reply.headers.contains_key(view::AGE)
     {
         let headers = reply
             .headers

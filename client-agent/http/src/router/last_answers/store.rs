@@ -10,10 +10,11 @@ use parking_lot::Mutex;
 use super::{Answers, saved};
 use crate::call::{Call, view};
 use crate::message::failure::Failure;
-use crate::message::reply::{FILTERED, Reply};
+use crate::message::reply::Reply;
 use crate::router::coalesce::QueryKey;
-use crate::v1::catalog;
-use crate::v1::health::resolved;
+
+/// The endpoints whose last known instances are in views. Only release 0.5.0 saved their responses.
+const WITH_VIEWS: [&str; 2] = ["/v1/health/service/", "/v1/catalog/service/"];
 
 #[derive(Default)]
 pub(crate) struct LastAnswers(Mutex<Answers>);
@@ -34,6 +35,10 @@ impl LastAnswers {
 
         // A token that this datacenter cannot resolve neither stores nor gets a response.
         match answer {
+            Ok(reply) if WITH_VIEWS.contains(&endpoint) => {
+                saved::forget(call, &read);
+                Ok(reply)
+            }
             Ok(reply) => {
                 let Some(whole) = reply.whole().filter(|_| reply.is_current()) else {
                     return Ok(reply);
@@ -48,7 +53,10 @@ impl LastAnswers {
                     Duration::ZERO
                 };
                 if let Ok(permissions) = current_permissions(call, &read, max_age).await {
-                    saved::keep(call, &read, &reply, saved::version(permissions.as_ref()));
+                    // A response that is saved is kept current, so that an answer never goes back.
+                    if !oldest.is_zero() || saved::get(call, &read).is_some() {
+                        saved::keep(call, &read, &reply, saved::version(permissions.as_ref()));
+                    }
                     answers().keep(Instant::now(), read, whole, permissions);
                 }
                 Ok(reply)
@@ -64,11 +72,8 @@ impl LastAnswers {
                 let Ok(permissions) = current_permissions(call, &read, Duration::ZERO).await else {
                     return Err(failure);
                 };
-                let limit = call
-                    .ctx
-                    .views
-                    .as_ref()
-                    .map_or(Duration::ZERO, |views| views.stale_limit());
+                let resolver = call.ctx.resolver.as_ref();
+                let limit = resolver.map_or(Duration::MAX, |it| it.views().stale_limit());
                 let last = answers().get(
                     Instant::now(),
                     &read,
@@ -80,21 +85,7 @@ impl LastAnswers {
                     (may_read && age <= oldest.min(limit)).then_some((whole, age))
                 });
                 let (whole, age) = last.or(saved).ok_or(failure)?;
-                let stored = view::aged(whole.into(), age);
-                let read_at = (stored.index().unwrap_or_default(), age);
-                let permissions = permissions.as_ref();
-                // Boxed to keep the future of every request small.
-                let newer = match endpoint {
-                    "/v1/health/service/" => {
-                        Box::pin(resolved::from_newer_view(call, permissions, read_at)).await
-                    }
-                    "/v1/catalog/service/" => {
-                        Box::pin(catalog::from_newer_view(call, permissions, read_at)).await
-                    }
-                    _ => None,
-                };
-                let is_filtered = stored.headers.contains_key(FILTERED);
-                Ok(newer.map_or(stored, |reply| reply.filtered(is_filtered)))
+                Ok(view::aged(whole.into(), age))
             }
             Err(failure) => {
                 // A later outage must not bring back what the other datacenter has refused.

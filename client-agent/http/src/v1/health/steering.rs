@@ -2,9 +2,11 @@
 
 use causeway_agent::resolver::Way;
 use causeway_agent::resolver::runtime::{Resolver, Selection};
+use causeway_agent::views::Inputs;
 use causeway_proto::selector::Selector;
 use causeway_tunnel::host::Host;
 use causeway_tunnel::{Addressing, Demand, Prospect, Tunnel};
+use parking_lot::Mutex;
 
 use crate::call::Call;
 
@@ -51,22 +53,69 @@ pub(crate) async fn way(
     call.asker().way(&prospect).await
 }
 
-/// Takes a voluntary move back if the client cannot follow it.
+/// Takes a voluntary move back if the client cannot follow it. For a client that waits, this also
+/// returns what could change the result. While those inputs exist, the tunnel keeps its listeners
+/// for the client.
 pub(super) async fn for_client(
     call: &Call<'_>,
     resolver: &Resolver,
-    selection: Selection,
-) -> Selection {
-    if !selection
+    decided: &Selection,
+    is_watch: bool,
+) -> (Selection, Inputs) {
+    let named = decided.plan.request.matcher.selector();
+    let inputs = Mutex::new(Inputs::default());
+    // Returns whether the tunnel lacks the name.
+    let track = |to: &Selection| {
+        let tunnel = call
+            .tunnel_to(&to.target.id.datacenter)
+            .filter(|_| is_watch);
+        let host = || Host::of_target(&to.target, named.clone());
+        tunnel.is_some_and(|tunnel| !tunnel.track(&host(), &mut inputs.lock()))
+    };
+    let tracked_way = async |to: Selection| {
+        let (id, views) = (&to.target.id, resolver.views());
+        views.tracked_service(&id.datacenter, &id.service, &mut inputs.lock());
+        let is_new = track(&to);
+        let way = way(call, resolver, call.tunnel(), named, to.clone()).await;
+        if is_new {
+            track(&to);
+        }
+        way
+    };
+    if !is_voluntary(decided) {
+        // The name may have made room for another one before the client began to wait.
+        if track(decided) {
+            Box::pin(tracked_way(decided.clone())).await;
+        }
+        return (decided.clone(), inputs.into_inner());
+    }
+    // Boxed to keep the future of other queries small.
+    let selection = Box::pin(decided.clone().for_caller(|to| tracked_way(to))).await;
+    (selection, inputs.into_inner())
+}
+
+fn is_voluntary(decided: &Selection) -> bool {
+    decided
         .steering
         .as_ref()
         .is_some_and(|steering| steering.is_voluntary)
-    {
-        return selection;
+}
+
+/// Completes when `selection` is no longer the one that the client gets for this decision. `ways`:
+/// the inputs of that selection.
+pub(super) async fn until_steered_elsewhere(
+    call: &Call<'_>,
+    resolver: &Resolver,
+    decided: &Selection,
+    selection: &Selection,
+    mut ways: Inputs,
+) {
+    loop {
+        ways.changed().await;
+        let (next, inputs) = Box::pin(for_client(call, resolver, decided, true)).await;
+        if next.target.id != selection.target.id {
+            return;
+        }
+        ways = inputs;
     }
-    let plan = selection.plan.clone();
-    let named = plan.request.matcher.selector();
-    selection
-        .for_caller(|to| way(call, resolver, call.tunnel(), named, to))
-        .await
 }

@@ -103,6 +103,20 @@ fn tagged(tag: &str) -> Host {
 }
 
 #[tokio::test]
+async fn watched_selections_get_more_files_and_are_never_evicted() {
+    // The shares are two files, and five more for watched selections.
+    let caller = Caller::start(no_rules(), 10, Arc::new(Vec::new)).await;
+    let hosts = ["a", "b", "c", "d"].map(tagged);
+    for host in &hosts[..3] {
+        caller.listen(host).await;
+        // A client is between two of its queries.
+        assert!(caller.tunnel.track(host, &mut Default::default()));
+    }
+    caller.listen(&hosts[3]).await;
+    assert_eq!(caller.names(), hosts);
+}
+
+#[tokio::test]
 async fn listeners_of_selections_stay_within_their_share_of_the_files() {
     // The share is two files.
     let caller = Caller::start(no_rules(), 10, Arc::new(Vec::new)).await;
