@@ -526,10 +526,10 @@ impl Views {
             service = service.ready() => match service {
                 Ok(live) if !live.value.instances.is_empty() || spelled.is_some() => return Ok(live),
                 Ok(live) => {
-                    // No service in this spelling. The list of names knows whether there is another
-                    // one.
+                    // The list of names knows whether there is another spelling, or whether the token
+                    // only sees none of the instances.
                     match names.ready().await {
-                        Ok(names) if names.value.find(name).is_some_and(|n| **n != *requested_spelling) => names,
+                        Ok(names) if names.value.find(name).is_some() => names,
                         _ => return Ok(live),
                     }
                 }
@@ -567,7 +567,12 @@ impl Views {
                 let service = self.open::<ServiceContent>(dc, name, spelling)?;
                 service.ready().await
             }
-            Some(_) => service.ready().await,
+            // An empty view has ended if its snapshot came before the names.
+            Some(spelling) => {
+                self.open::<ServiceContent>(dc, name, spelling)?
+                    .ready()
+                    .await
+            }
         }
     }
 
