@@ -17,9 +17,7 @@ type Fault = fn(&mut Company);
 
 /// The faults, in their order. A new kind of fault is one more row.
 const FAULTS: &[(&str, Fault)] = &[
-    ("two lost services", |company| {
-        company.catalog.lose_services()
-    }),
+    ("two lost services", lose_services),
     ("a cut", cut),
     ("a killed gateway", |company| kill(company, false)),
     ("a killed leader", |company| kill(company, true)),
@@ -40,6 +38,14 @@ fn await_stale_views(company: &Company) {
                 .ok_or_else(|| "it is up".to_owned())
         });
     }
+}
+
+fn lose_services(company: &mut Company) {
+    let catalog = &company.catalog;
+    catalog.lose_services();
+    company.await_plain_names(|service| catalog.losable().contains(service));
+    company.await_verdict("dc1", 2, "critical");
+    catalog.restore_services();
 }
 
 fn cut(company: &mut Company) {

@@ -7,7 +7,7 @@
 //! | catalog of each hub | 500 services of ten instances on 1,000 nodes, except that `s0` has 500 |
 //! | shared data | a failover rule for `*`, 100 other rules, and 2 MB of random keys that the branches replicate |
 //! | readers | a load balancer in dc1 that watches every service with its own token, and a small one in dc3; 100 names of dc1 by DNS in each branch, and two plain names in dc1 |
-//! | background | one instance changes or fails each second, and one name comes or goes |
+//! | background | one instance changes each second, and one name comes or goes |
 //!
 //! A test causes a fault with [`Company::endure`], which then runs the judge.
 

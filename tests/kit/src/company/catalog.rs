@@ -115,7 +115,14 @@ impl Catalog {
         }
     }
 
-    /// Changes or fails an instance each second, and lets a name come or go, until the result is dropped.
+    /// Reverts [`Catalog::lose_services`].
+    pub fn restore_services(&self) {
+        for service in self.losable() {
+            self.apply(self.service(service, FIRST_PORT));
+        }
+    }
+
+    /// Changes an instance each second, some of which fail for a moment, and lets a name come or go, until the result is dropped.
     pub fn keep_changing(&self) -> impl Drop + use<> {
         struct Background(Arc<AtomicBool>, Option<JoinHandle<()>>);
         impl Drop for Background {
@@ -136,11 +143,14 @@ impl Catalog {
                 // The port of `s1` must stay where `move_service` has put it.
                 let service = Some(version * 7 % catalog.size.services)
                     .filter(|number| *number != 1 && !catalog.losable().contains(number));
-                // The first instance of each service stays healthy.
                 let number = version % catalog.size.instances;
-                let fails = number > 0 && version.is_multiple_of(3);
-                let status = if fails { "critical" } else { "passing" };
-                let change = catalog.instance(service.unwrap_or(0), number, FIRST_PORT, status);
+                let with =
+                    |status| catalog.instance(service.unwrap_or(0), number, FIRST_PORT, status);
+                if version.is_multiple_of(3) {
+                    catalog.apply(with("critical").into_iter());
+                    pace_until(next - Duration::from_millis(500));
+                }
+                let change = with("passing");
                 let name = format!("job-{}", version / 2);
                 let verb = ["set", "delete"][version % 2];
                 let job = json!({"Verb": verb, "Node": catalog.node(0), "Service": {"ID": name, "Service": name}});

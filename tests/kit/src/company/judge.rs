@@ -23,6 +23,8 @@ const RATE_INTERVAL: Duration = Duration::from_secs(5);
 const NOTICED_AGE_MS: u64 = 30_000;
 /// The most that the changes in the background cost a line, in bytes a second.
 const BACKGROUND_RATE: u64 = 4000;
+/// The most that the handshakes of new links cost it after one fault, in bytes.
+const HANDSHAKE_BYTES: u64 = 400_000;
 
 fn same<T: PartialEq + Debug>(found: &T, expected: &T) -> Result<(), String> {
     let differs = || {
@@ -108,8 +110,11 @@ impl Company {
         }
     }
 
-    fn await_answers(&self) {
-        let watches = Vec::from_iter(self.readers.0.lock().watched.keys().copied());
+    /// Waits until the watches of these services, and the plain names in DNS, have the instances
+    /// that they should.
+    pub fn await_plain_names(&self, is_judged: impl Fn(&usize) -> bool) {
+        let mut watches = Vec::from_iter(self.readers.0.lock().watched.keys().copied());
+        watches.retain(|watch| is_judged(&watch.service));
         for watch @ Watch {
             datacenter,
             service,
@@ -130,7 +135,10 @@ impl Company {
                 same(&record.rsplit('.').nth(2), &Some(expected))
             });
         }
+    }
 
+    fn await_answers(&self) {
+        self.await_plain_names(|_| true);
         for service in 0..self.catalog.size.names {
             let expected = self.source("dc1", service);
             let port = expected.first().map(|one| one.port);
@@ -237,7 +245,7 @@ impl Company {
         for ((branch, before), after) in self.branches.iter().zip(before).zip(self.bytes()) {
             if let Some((rate, first_copy)) = branch.at_rest {
                 let usual = (3 * rate + BACKGROUND_RATE) * began.elapsed().as_secs();
-                let (used, limit) = (after - before, usual + first_copy / 2);
+                let (used, limit) = (after - before, usual + HANDSHAKE_BYTES + first_copy / 2);
                 println!("{} used {used} bytes of {limit}", branch.name);
                 assert!(used <= limit, "{} copied its data again", branch.name);
             }
