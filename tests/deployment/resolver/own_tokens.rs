@@ -222,6 +222,19 @@ fn a_revocation_ends_cached_reads_and_blocking_queries(stage: &Stage) {
     }
 }
 
+fn a_query_that_is_due_at_once_sees_the_write_before_it(stage: &Stage) {
+    for port in 1..200 {
+        let instance = json!({"Node": "busy", "Address": "192.0.2.1", "Service": {"Service": "busy", "Port": port}});
+        stage.write("dc2", "/v1/catalog/register", &instance);
+        let list = wait("a response", TEST_TIMEOUT, || {
+            stage
+                .get("health/service/busy?dc=dc2&index=1", &stage.dns.secret)
+                .json()
+        });
+        assert_eq!(list[0]["Service"]["Port"], port);
+    }
+}
+
 fn a_watch_without_passing_notices_a_restore_between_its_queries(stage: &Stage) {
     let (server, token) = (stage.deployment.server("dc1"), &stage.dns.secret);
     let file = server.home.join("before.snap").display().to_string();
@@ -280,10 +293,11 @@ fn an_answer_from_memory_follows_revocations_restores_and_removals() {
     let stage = Stage::start("from-memory");
     let steps = [
         a_revocation_ends_cached_reads_and_blocking_queries,
+        a_query_that_is_due_at_once_sees_the_write_before_it,
         a_watch_without_passing_notices_a_restore_between_its_queries,
         a_removed_service_does_not_come_back_after_a_restart_in_an_outage,
     ];
     // The steps share only the deployment, so each reports its own failure.
     let passed = steps.map(|step| catch_unwind(AssertUnwindSafe(|| step(&stage))).is_ok());
-    assert_eq!(passed, [true; 3]);
+    assert_eq!(passed, [true; 4]);
 }

@@ -9,12 +9,13 @@ use causeway_agent::resolver::runtime::{Instances, Reader, Sought};
 use causeway_agent::views::{Inputs, LiveValue, Lookup, ServiceView, ViewError};
 use causeway_proto::catalog::ServiceHealth;
 use causeway_proto::health::ServiceHealthRequest;
+use causeway_proto::health::health_client::HealthClient;
 use causeway_proto::meta::{Consistency, ResponseMeta};
 use causeway_proto::rejection::Reason;
 use http::{HeaderName, header};
 use tokio::time::timeout_at;
 
-use super::Call;
+use super::{Call, read};
 use crate::message::failure::Failure;
 use crate::message::params::Options;
 use crate::message::reply::{BACKEND, Reply};
@@ -27,6 +28,8 @@ const WATCHED_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a leader to improve on a stale read. It may have failed a moment ago.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Keeps the instances out of a response of which only the index is needed.
+const NO_SUCH_TAG: &str = "causeway-no-instances";
 const CACHE: HeaderName = HeaderName::from_static("x-cache");
 /// Milliseconds since the view lost contact with its datacenter; 0 while it is connected.
 const AGE: HeaderName = HeaderName::from_static("x-causeway-view-age");
@@ -196,6 +199,25 @@ impl Read<'_> {
         is_unchanged.unwrap_or(self.accepts_last_known())
     }
 
+    /// The leader's index of the service, which does not depend on the tags of the query.
+    async fn index_at_leader(&self) -> Option<u64> {
+        let request = ServiceHealthRequest {
+            service: self.request.service.clone(),
+            tags: vec![NO_SUCH_TAG.to_owned()],
+            ..ServiceHealthRequest::default()
+        };
+        let mut options = self.options.clone();
+        options.meta.min_index = 0;
+        let read = read!(
+            self.call,
+            &mut options,
+            HealthClient<_>,
+            service_health,
+            request
+        );
+        read.ok().map(|(_, answer)| answer.index)
+    }
+
     /// Answers from a view. A blocking query waits on it until it is due, or until `end`. `None`: a
     /// server must answer.
     pub(crate) async fn ask_view(&self, end: Instant) -> Option<Found> {
@@ -216,6 +238,10 @@ impl Read<'_> {
 
         let known = meta.min_index;
         let mut catch_up_by = None;
+        // A default read that is due on arrival must see the writes that came before it.
+        let mut needs_barrier =
+            known > 0 && meta.consistency == Consistency::Default && !self.accepts_last_known();
+        let mut lowest = known;
         loop {
             let mut inputs = Inputs::default();
             let seen = self.look(reports_hidden, &mut inputs).await.ok()??;
@@ -226,8 +252,12 @@ impl Read<'_> {
                 return None;
             }
 
+            if std::mem::take(&mut needs_barrier) && is_current && live.index > known {
+                lowest = Box::pin(self.index_at_leader()).await?.max(known);
+            }
+
             // The index of a chosen target comes from its view, so any other one is a change.
-            let lags = is_current && live.index < known && !self.is_chosen;
+            let lags = is_current && live.index < lowest && !self.is_chosen;
             if self.accepts(live) && !lags {
                 let has_changed = live.index > known
                     || self.is_chosen && is_current && live.index != known
