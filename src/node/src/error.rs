@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use causeway_config::options::ConfigError;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 
 use super::ports;
 use crate::datadir;
@@ -38,12 +38,23 @@ pub(super) enum StartError {
     },
 }
 
+/// Connections that may wait to be accepted; the system may allow fewer. A drain answers thousands of
+/// watches, whose clients all connect again. The usual 128 left some without an answer for minutes.
+const BACKLOG: u32 = 8192;
+
 /// Listens on an address. `what`: name of the listener and its key, for the error.
 pub(super) async fn bind(addr: SocketAddr, what: &str) -> Result<TcpListener, StartError> {
-    TcpListener::bind(addr)
-        .await
-        .map_err(|source| StartError::Io {
-            what: format!("cannot listen on {addr} for {what}"),
-            source,
-        })
+    let listen = || {
+        let socket = match addr {
+            SocketAddr::V4(_) => TcpSocket::new_v4(),
+            SocketAddr::V6(_) => TcpSocket::new_v6(),
+        }?;
+        socket.set_reuseaddr(true)?;
+        socket.bind(addr)?;
+        socket.listen(BACKLOG)
+    };
+    listen().map_err(|source| StartError::Io {
+        what: format!("cannot listen on {addr} for {what}"),
+        source,
+    })
 }
