@@ -1,6 +1,5 @@
 //! Metrics for the flows of one service, also shown by `reach list`.
 
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use metrics::{Counter, Gauge, counter, gauge};
@@ -28,15 +27,10 @@ pub(crate) struct Metrics {
     received: AtomicU64,
     /// Why the last failed flow was refused or lost.
     error: Mutex<Option<String>>,
-    /// Registered with the first flow, since most names of a failover never get one.
-    series: OnceLock<Series>,
-}
-
-struct Series {
-    open: Gauge,
-    total: Counter,
-    sent: Counter,
-    received: Counter,
+    shown_open: Gauge,
+    shown_total: Counter,
+    shown_sent: Counter,
+    shown_received: Counter,
 }
 
 /// Current values of the metrics.
@@ -76,31 +70,24 @@ impl Metrics {
             sent: AtomicU64::new(0),
             received: AtomicU64::new(0),
             error: Mutex::default(),
-            series: OnceLock::new(),
+            shown_open: gauge!("causeway_flows_open", &labels),
+            shown_total: counter!("causeway_flows_total", &labels),
+            shown_sent: counter!("causeway_flow_sent_bytes_total", &labels),
+            shown_received: counter!("causeway_flow_received_bytes_total", &labels),
             labels,
         }
-    }
-
-    fn series(&self) -> &Series {
-        let labels = &self.labels;
-        self.series.get_or_init(|| Series {
-            open: gauge!("causeway_flows_open", labels),
-            total: counter!("causeway_flows_total", labels),
-            sent: counter!("causeway_flow_sent_bytes_total", labels),
-            received: counter!("causeway_flow_received_bytes_total", labels),
-        })
     }
 
     pub(crate) fn begin(&self) {
         self.open.fetch_add(1, Ordering::Relaxed);
         self.total.fetch_add(1, Ordering::Relaxed);
-        self.series().open.increment(1.0);
-        self.series().total.increment(1);
+        self.shown_open.increment(1.0);
+        self.shown_total.increment(1);
     }
 
     pub(crate) fn end(&self, ended: &Outcome) {
         self.open.fetch_sub(1, Ordering::Relaxed);
-        self.series().open.decrement(1.0);
+        self.shown_open.decrement(1.0);
         let (reason, text) = match ended {
             Outcome::Regular | Outcome::Reset => return,
             Outcome::Refused(refusal, text) => (refusal.as_str(), text.clone()),
@@ -117,8 +104,6 @@ impl Metrics {
     /// Counts a flow that was refused or lost.
     pub(crate) fn refuse(&self, reason: &'static str, text: String) {
         self.refused.fetch_add(1, Ordering::Relaxed);
-        // Alerts divide by the number of flows.
-        self.series();
         let [side, datacenter, name] = self.labels.clone();
         counter!(
             "causeway_flows_refused_total",
@@ -131,13 +116,13 @@ impl Metrics {
     /// Counts bytes sent by the local program.
     pub(crate) fn sent(&self, bytes: usize) {
         self.sent.fetch_add(bytes as u64, Ordering::Relaxed);
-        self.series().sent.increment(bytes as u64);
+        self.shown_sent.increment(bytes as u64);
     }
 
     /// Counts bytes received by the local program.
     pub(crate) fn received(&self, bytes: usize) {
         self.received.fetch_add(bytes as u64, Ordering::Relaxed);
-        self.series().received.increment(bytes as u64);
+        self.shown_received.increment(bytes as u64);
     }
 
     pub(crate) fn read(&self) -> Counts {
