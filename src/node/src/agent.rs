@@ -24,10 +24,9 @@ use causeway_proto::catalog::Check;
 use causeway_proto::channel::Channel;
 use causeway_proto::member::Members;
 use causeway_rpc::bundle::{Scope, bundled};
-use causeway_tunnel::CallerRules;
 use causeway_tunnel::{
-    AdmissionParts, FileBudget, Tunnel, TunnelParts, TunnelServer, TunnelServerParts, admitting,
-    vouching,
+    AdmissionParts, CallerRules, FileBudget, Tunnel, TunnelParts, TunnelServer, TunnelServerParts,
+    admitting, vouching,
 };
 use tokio::sync::{broadcast, watch};
 
@@ -244,7 +243,7 @@ pub(super) async fn start(
         stop.clone(),
     );
 
-    let files = FileBudget::new(super::process_limits::tunnel_files());
+    let files = FileBudget::new(super::process_limits::FileShares::of(plan).tunnel);
     let parts = TunnelServerParts {
         files: files.clone(),
         node: plan.node_name.clone(),

@@ -244,7 +244,8 @@ async fn listen(shared: &Shared, router: Api) -> Result<(), StartError> {
 
     let limits = api::Limits {
         max_connections_per_client: shared.limits.http_connections.clone(),
-        max_connections: process_limits::max_connections(api::Limits::default().max_connections),
+        max_connections: process_limits::FileShares::of(plan)
+            .connections(api::Limits::default().max_connections),
         handshake_timeout: plan.settings.duration(&t::LIMITS_HTTPS_HANDSHAKE_TIMEOUT),
         max_header_bytes: max_header_bytes(plan)?,
         ..api::Limits::default()

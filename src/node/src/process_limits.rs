@@ -1,18 +1,33 @@
 //! Limits of the operating system for this process: open files, core dumps.
 
+use causeway_config::plan::Plan;
+
 /// Maximum number of open files to request: programs started by checks inherit the limit, and some
 /// close every number up to it.
 const MAX_OPEN_FILES: u64 = 65_536;
 
-/// Maximum connections for a listener of HTTP or RPC: a quarter of the allowed open files. With the
-/// tunnel's share, that leaves an eighth for DNS, gossip and the disk. `max`: upper bound.
-pub fn max_connections(max: usize) -> usize {
-    (open_files() / 4).clamp(64, max)
+/// The open files that each part of a node may use. They leave an eighth for DNS, gossip and the
+/// disk.
+pub(crate) struct FileShares {
+    /// The connections of a listener of HTTP or RPC.
+    listener: usize,
+    /// The connections to and from other datacenters, and the sockets of virtual addresses.
+    pub(crate) tunnel: usize,
 }
 
-/// The open files that connections to and from other datacenters may use.
-pub(crate) fn tunnel_files() -> usize {
-    open_files() / 8 * 3
+impl FileShares {
+    pub(crate) fn of(plan: &Plan) -> Self {
+        // A client agent serves no RPC, and each of its watches may need a file of both shares.
+        let serves_rpc = plan.server || plan.gateway.is_some();
+        let sixteenths = if serves_rpc { [4, 6] } else { [7, 7] };
+        let [listener, tunnel] = sixteenths.map(|share| open_files() / 16 * share);
+        Self { listener, tunnel }
+    }
+
+    /// The connections of a listener that has this upper bound.
+    pub(crate) fn connections(&self, max: usize) -> usize {
+        self.listener.clamp(64, max)
+    }
 }
 
 /// The allowed number of open files. First raises the soft limit as far as permitted (systemd

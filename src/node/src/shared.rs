@@ -71,7 +71,8 @@ impl Shared {
         let defaults = serve::Limits::default();
         let limits = serve::Limits {
             max_connections_per_ip: self.limits.rpc_connections.clone(),
-            max_connections: process_limits::max_connections(defaults.max_connections),
+            max_connections: process_limits::FileShares::of(&self.plan)
+                .connections(defaults.max_connections),
             handshake_timeout: self
                 .plan
                 .settings

@@ -109,8 +109,12 @@ impl State {
             .map(|remote| std::mem::take(&mut remote.files));
         let mut files = held.unwrap_or_default();
         files.truncate(count);
+        let purpose = match self.hosts.get(host).and_then(|remote| remote.watched_at) {
+            Some(_) => FileUse::WatchedListener,
+            None => FileUse::Listener,
+        };
         while files.len() < count {
-            match budget.reserve(FileUse::Listener) {
+            match budget.reserve(purpose) {
                 Ok(file) => files.push(file),
                 Err(error) if !self.free_files(count - files.len()) => return Err(error),
                 Err(_) => {}

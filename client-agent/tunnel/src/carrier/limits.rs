@@ -54,7 +54,7 @@ impl FileBudget {
         let share = match purpose {
             FileUse::Incoming | FileUse::Outgoing => total - total / 16,
             FileUse::Listener => total / 4,
-            FileUse::WatchedListener => total / 8 * 5,
+            FileUse::WatchedListener => total / 4 * 3,
         };
         let reserved = self.used.try_reserve(purpose, 1, share, total);
         reserved.ok_or(match purpose {
