@@ -126,7 +126,7 @@ impl Failover {
         let view = |target: &Target| {
             let seen = views[number(&target.id.datacenter)].seen();
             Some(Snapshot {
-                view: seen.value.clone()?,
+                view: seen.value.as_ref()?.get()?,
                 is_current: seen.up,
             })
         };

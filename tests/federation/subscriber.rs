@@ -342,6 +342,8 @@ impl Subscriber {
             "an agent of dc{reader} says that its view of {name} is {age:?} old: it has index {index}, and {newest} was acknowledged before that"
         );
         let ports: Vec<i32> = value
+            .get()
+            .unwrap()
             .instances
             .iter()
             .filter_map(|i| Some(i.service.as_ref()?.port))

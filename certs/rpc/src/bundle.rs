@@ -12,16 +12,19 @@
 //!
 //! So it does not matter which server a call reaches. [`bundled`] hides all of this: its callers
 //! get an ordinary stream for each view, with a heartbeat whenever the bundle confirms that view.
+//! With [`MayStand`], a quiet view gets only the first of those.
 //!
 //! An agent's views of another datacenter have a bundle of their own, which it requests with
 //! [`RELAY`]. Its server only passes those views on, so it confirms exactly the ones whose own
-//! heartbeats have just arrived.
+//! heartbeats stand or have just arrived.
 #![allow(
     clippy::disallowed_methods,
     reason = "reads the clock for a server's request to wait"
 )]
 
+mod batches;
 mod delay;
+mod member;
 mod reader;
 pub mod runs;
 
@@ -41,6 +44,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use self::reader::{Bundle, Seat};
+use crate::view::standing::MayStand;
 use crate::view::{Digests, HAVE};
 
 /// The method whose streams are bundled.
@@ -200,9 +204,13 @@ impl Client {
 
         // The seats are taken first, since events may overtake the response.
         let view = target.next_view.fetch_add(1, Ordering::Relaxed);
+        let may_stand = request.extensions_mut().remove::<MayStand>();
         let seats: Vec<Seat> = {
             let bundles = target.bundles.lock();
-            let seats = bundles.iter().rev().filter_map(|bundle| bundle.seat(view));
+            let seats = bundles
+                .iter()
+                .rev()
+                .filter_map(|bundle| bundle.seat(view, may_stand));
             seats.take(MAX_OFFERED).collect()
         };
         let ticket = Ticket {
@@ -228,25 +236,27 @@ impl Client {
             let wait = Duration::from_millis(ms).min(MAX_RETRY_AFTER);
             *self.held_until.lock() = Some(Instant::now() + wait);
         }
-        let body = match parts.headers.remove(BUNDLE) {
-            None => Ok(body),
-            // The others go on taking turns until there is a bundle for them.
-            Some(place) if place == ALONE && seats.is_empty() => {
-                return Ok(Response::from_parts(parts, body));
-            }
-            Some(place) if place == ALONE => Ok(body),
+        let seat = match parts.headers.remove(BUNDLE) {
             Some(place) if place == NEW => {
-                reader::start(&target, parts.extensions.clone(), body, view)
-                    .await
-                    .map(Body::new)
+                reader::start(&target, parts.extensions.clone(), body, view, may_stand).await
             }
-            Some(place) => {
+            Some(place) if place != ALONE => {
                 parts.headers.remove(Status::GRPC_STATUS);
                 let seat = seats.into_iter().find(|seat| place == seat.bundle());
-                seat.map(Body::new).ok_or_else(reader::malformed)
+                seat.ok_or_else(batches::malformed)
+            }
+            alone => {
+                // The others go on taking turns until there is a bundle for them.
+                if alone.is_none() || !seats.is_empty() {
+                    target.answered.send_replace(());
+                }
+                return Ok(Response::from_parts(parts, body));
             }
         };
         target.answered.send_replace(());
-        Ok(body.map_or_else(Status::into_http, |body| Response::from_parts(parts, body)))
+        Ok(seat.map_or_else(Status::into_http, |seat| {
+            parts.extensions.insert(seat.pulse());
+            Response::from_parts(parts, Body::new(seat))
+        }))
     }
 }

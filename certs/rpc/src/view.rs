@@ -12,6 +12,7 @@
 mod content;
 mod decoder;
 mod event;
+pub mod standing;
 #[cfg(test)]
 mod tests;
 

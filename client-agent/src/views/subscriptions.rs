@@ -808,7 +808,7 @@ async fn drop_idle_views(inner: Arc<Inner>) {
 }
 
 fn is_served_stale<T>(slot: &Slot<T>, now: Instant, limit: Duration) -> bool {
-    slot.live()
+    slot.status()
         .and_then(|live| live.age(now))
         .is_some_and(|age| age <= limit)
 }
@@ -870,7 +870,7 @@ async fn report_metrics(inner: Arc<Inner>) {
 /// Counts only views with content, so that made-up datacenters get no metrics.
 fn count_views<T>(table: &Table<T>, now: Instant, into: &mut BTreeMap<String, (u32, Duration)>) {
     table.for_each(|key, slot| {
-        let (Some(live), Some((dc, _))) = (slot.live(), key.split_once('/')) else {
+        let (Some(live), Some((dc, _))) = (slot.status(), key.split_once('/')) else {
             return;
         };
         let age = live.age(now).unwrap_or_default();

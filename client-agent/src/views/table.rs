@@ -46,7 +46,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::version::ViewVersion;
-use super::view::{self, State};
+use super::view::{self, State, Stored};
 use super::{ViewError, ViewValue};
 
 const SHARD_COUNT: usize = 16;
@@ -177,6 +177,15 @@ impl<T> Slot<T> {
     }
 
     pub(super) fn live(&self) -> Option<LiveValue<T>> {
+        self.read(Stored::get)
+    }
+
+    /// As [`Slot::live`] without the content, which may have to be decoded.
+    pub(super) fn status(&self) -> Option<LiveValue<()>> {
+        self.read(|_| Some(Arc::new(())))
+    }
+
+    fn read<V>(&self, content: impl FnOnce(&Stored<T>) -> Option<Arc<V>>) -> Option<LiveValue<V>> {
         let version = self.view_version.version();
         let state = self.state.load();
         let State {
@@ -187,7 +196,7 @@ impl<T> Slot<T> {
             down,
             ..
         } = **state;
-        let value = state.value.clone()?;
+        let value = content(state.value.as_ref()?)?;
         let view_version = self.view_version.clone();
         Some(LiveValue {
             value,
@@ -388,7 +397,7 @@ mod tests {
         for up in [true, false] {
             let heard = Some(*START);
             slot.publish(State {
-                value: Some(Arc::new(1)),
+                value: Some(1.into()),
                 index: 1,
                 up,
                 behind: false,
@@ -409,7 +418,7 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         let slot = Slot::new(start, || Duration::ZERO, CancellationToken::new(), 0);
         let view = |up| State {
-            value: Some(Arc::new(1)),
+            value: Some(1.into()),
             index: 1,
             up,
             behind: false,
@@ -453,7 +462,7 @@ mod tests {
                     }
                     (1, _) => table.drop_where(|slot| slot.live().is_some()),
                     (2, Some((_, slot))) => {
-                        let value = (number % 2 == 0).then(|| Arc::new(1));
+                        let value = (number % 2 == 0).then(|| 1.into());
                         slot.publish(State { value, ..State::clone(&slot.state.load()) });
                     }
                     _ => {

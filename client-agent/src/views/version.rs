@@ -11,6 +11,8 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use causeway_rpc::view::standing::Pulse;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout_at;
 
@@ -31,6 +33,8 @@ pub struct ViewVersion {
     /// When the view's stream last sent something, in milliseconds since `started`; [`NO_STREAM`]:
     /// it has none.
     last_event_ms: AtomicU64,
+    /// Set while a heartbeat stands. It then has a later time.
+    pulse: Mutex<Option<Pulse>>,
     started: Instant,
     /// How far the clock by which the stream dates the content is ahead of the readers', since it
     /// counts suspensions of the machine.
@@ -51,6 +55,7 @@ impl ViewVersion {
             touched: AtomicU32::new(0),
             pins: AtomicU32::new(0),
             last_event_ms,
+            pulse: Mutex::default(),
             started,
             suspended,
         }
@@ -68,19 +73,41 @@ impl ViewVersion {
 
     /// Records that the stream sent something.
     pub fn record_event(&self, now: Instant) {
+        self.record_standing(now, None);
+    }
+
+    /// The same, and with a pulse that confirms the view until the next call.
+    pub(super) fn record_standing(&self, now: Instant, pulse: Option<Pulse>) {
+        let mut current = self.pulse.lock();
+        *current = pulse;
         self.last_event_ms
             .store(self.millis(now), Ordering::Release);
+    }
+
+    /// Stops following the pulse, and returns its last time.
+    pub(super) fn end_standing(&self) -> Option<Instant> {
+        let mut pulse = self.pulse.lock();
+        let time = pulse.take()?.last();
+        self.last_event_ms
+            .fetch_max(self.millis(time), Ordering::AcqRel);
+        Some(time)
     }
 
     /// How long the stream has been silent, if that is too long for its content to count as
     /// current. After a pause of the process, readers may run before the stream's own timer.
     pub fn silence(&self, now: Instant) -> Option<Duration> {
-        let now = self.stream_time(now);
-        let silence = Duration::from_millis(
-            self.millis(now)
-                .saturating_sub(self.last_event_ms.load(Ordering::Acquire)),
-        );
-        (silence >= STALE_THRESHOLD).then_some(silence)
+        let now = self.millis(self.stream_time(now));
+        let recorded = || {
+            let silence = now.saturating_sub(self.last_event_ms.load(Ordering::Acquire));
+            Some(Duration::from_millis(silence)).filter(|silence| *silence >= STALE_THRESHOLD)
+        };
+        recorded()?;
+        // The time is copied, so that most lookups take no lock.
+        if let Some(pulse) = &*self.pulse.lock() {
+            self.last_event_ms
+                .fetch_max(self.millis(pulse.last()), Ordering::AcqRel);
+        }
+        recorded()
     }
 
     /// Changes whenever the content, or the state of its stream, changes.

@@ -47,225 +47,36 @@
 //! counts as broken. The machine checks the latter for every event as well, because a process that
 //! was paused reads old events before its timers run.
 //!
+//! While a heartbeat [stands](causeway_rpc::view::standing), the task runs no timer. A lapse then
+//! says how long ago the silence began.
+//!
 //! # Failures
 //!
 //! An event that cannot be used is a [`Violation`], and leaves the published content as it was. The
 //! task then calls [`Machine::broken`], and subscribes again after a [`backoff`].
 
-use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
+mod content;
+mod stored;
+
 use std::time::{Duration, Instant};
 
-use causeway_proto::catalog::{Node, ServiceHealth};
 use causeway_proto::rejection::Reason;
 use causeway_proto::view::view_event::Change;
-use causeway_proto::view::{NamesChange, NodeChange, ServiceHealthChange, TopicKind, ViewEvent};
+use causeway_proto::view::{HeartbeatKind, TopicKind, ViewEvent};
+pub use causeway_rpc::view::standing::{
+    BROKEN_AFTER as STREAM_TIMEOUT, STALE_AFTER as STALE_THRESHOLD,
+};
 
-/// A stream that is silent for this long counts as broken. Servers send a heartbeat at least once a
-/// second.
-pub const STREAM_TIMEOUT: Duration = Duration::from_secs(4);
-/// A stream that is silent for this long is not broken yet, but its content no longer counts as
-/// current.
-pub const STALE_THRESHOLD: Duration = Duration::from_secs(2);
+pub use self::content::{
+    Content, NamesContent, NamesView, NodeContent, NodeView, ServiceContent, ServiceView,
+};
+pub use self::stored::Stored;
+
 /// Heartbeats of a server without a leader all imply the same time of last contact, give or take
 /// their time in flight.
 const HEARTBEAT_TRANSIT_TOLERANCE: Duration = Duration::from_millis(500);
 /// A server that does not know the age of its data sends a larger value.
 const UNKNOWN_AGE_THRESHOLD: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
-
-/// The instances of one service with their nodes and checks.
-#[derive(Debug, Default, Clone)]
-pub struct ServiceView {
-    /// Sorted by node name in lower case, then service ID.
-    pub instances: Vec<Arc<ServiceHealth>>,
-}
-
-/// One node.
-#[derive(Debug, Default, Clone)]
-pub struct NodeView {
-    /// `None`: the node does not exist.
-    pub node: Option<Arc<Node>>,
-}
-
-/// The names of all services of a datacenter.
-#[derive(Debug, Default, Clone)]
-pub struct NamesView {
-    by_lower: HashMap<Box<str>, Arc<str>>,
-}
-
-impl NamesView {
-    /// The name as it was registered. Case is ignored, as in Consul.
-    pub fn find(&self, lower: &str) -> Option<&Arc<str>> {
-        self.by_lower.get(lower)
-    }
-
-    /// All names, in no particular order.
-    pub fn iter(&self) -> impl Iterator<Item = &Arc<str>> {
-        self.by_lower.values()
-    }
-
-    /// Number of names.
-    pub fn len(&self) -> usize {
-        self.by_lower.len()
-    }
-
-    /// Whether the list is empty.
-    pub fn is_empty(&self) -> bool {
-        self.by_lower.is_empty()
-    }
-}
-
-/// Content of a view: how changes apply to it, and the value that readers get.
-pub trait Content: Default + Clone + Send + 'static {
-    /// The value for readers.
-    type Value: Send + Sync + 'static;
-    /// The topic of the stream.
-    const KIND: TopicKind;
-    /// Applies one change. `false`: the change belongs to another topic.
-    fn apply(&mut self, change: Change) -> bool;
-    /// The current value for readers.
-    fn value(&self) -> Self::Value;
-    /// Whether the subject does not exist, so that its stream can be closed.
-    fn is_absent(&self) -> bool;
-    /// The change that turns empty content into this value.
-    fn to_snapshot(value: &Self::Value) -> Change;
-}
-
-/// Content of a service's view, by node name and service ID. The catalog ignores the case of the
-/// former.
-#[derive(Debug, Default, Clone)]
-pub struct ServiceContent(BTreeMap<(String, String), Arc<ServiceHealth>>);
-
-impl Content for ServiceContent {
-    type Value = ServiceView;
-    const KIND: TopicKind = TopicKind::ServiceHealth;
-
-    fn apply(&mut self, change: Change) -> bool {
-        let Change::ServiceHealth(change) = change else {
-            return false;
-        };
-        for gone in change.remove {
-            self.0.remove(&(gone.node.to_lowercase(), gone.service_id));
-        }
-        for mut instance in change.upsert {
-            // Decoding leaves room for four checks, which takes more memory than all the rest.
-            instance.checks.shrink_to_fit();
-            let node = instance
-                .node
-                .as_ref()
-                .map(|n| n.name.to_lowercase())
-                .unwrap_or_default();
-            let id = instance
-                .service
-                .as_ref()
-                .map(|s| s.id.clone())
-                .unwrap_or_default();
-            self.0.insert((node, id), Arc::new(instance));
-        }
-        true
-    }
-
-    fn value(&self) -> ServiceView {
-        ServiceView {
-            instances: self.0.values().cloned().collect(),
-        }
-    }
-
-    fn is_absent(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    fn to_snapshot(value: &ServiceView) -> Change {
-        let upsert = value
-            .instances
-            .iter()
-            .map(|instance| ServiceHealth::clone(instance))
-            .collect();
-        Change::ServiceHealth(ServiceHealthChange {
-            upsert,
-            remove: Vec::new(),
-        })
-    }
-}
-
-/// Content of a node's view.
-#[derive(Debug, Default, Clone)]
-pub struct NodeContent(Option<Arc<Node>>);
-
-impl Content for NodeContent {
-    type Value = NodeView;
-    const KIND: TopicKind = TopicKind::Node;
-
-    fn apply(&mut self, change: Change) -> bool {
-        let Change::Node(change) = change else {
-            return false;
-        };
-        self.0 = change.node.map(Arc::new);
-        true
-    }
-
-    fn value(&self) -> NodeView {
-        NodeView {
-            node: self.0.clone(),
-        }
-    }
-
-    fn is_absent(&self) -> bool {
-        self.0.is_none()
-    }
-
-    fn to_snapshot(value: &NodeView) -> Change {
-        Change::Node(NodeChange {
-            node: value.node.as_deref().cloned(),
-        })
-    }
-}
-
-/// Content of the view of all service names, by the name in lower case.
-#[derive(Debug, Default, Clone)]
-pub struct NamesContent(BTreeMap<Box<str>, Arc<str>>);
-
-impl Content for NamesContent {
-    type Value = NamesView;
-    const KIND: TopicKind = TopicKind::ServiceNames;
-
-    fn apply(&mut self, change: Change) -> bool {
-        let Change::Names(change) = change else {
-            return false;
-        };
-        for gone in change.remove {
-            let lower = gone.to_lowercase();
-            if self
-                .0
-                .get(lower.as_str())
-                .is_some_and(|registered| **registered == *gone)
-            {
-                self.0.remove(lower.as_str());
-            }
-        }
-        for name in change.upsert {
-            self.0.insert(name.to_lowercase().into(), name.into());
-        }
-        true
-    }
-
-    fn value(&self) -> NamesView {
-        NamesView {
-            by_lower: self.0.iter().map(|(k, v)| (k.clone(), v.clone())).collect(),
-        }
-    }
-
-    fn is_absent(&self) -> bool {
-        false
-    }
-
-    fn to_snapshot(value: &NamesView) -> Change {
-        Change::Names(NamesChange {
-            upsert: value.iter().map(|name| name.to_string()).collect(),
-            remove: Vec::new(),
-        })
-    }
-}
 
 /// Why an event cannot be used. The stream must be opened again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -296,7 +107,7 @@ impl Violation {
 #[derive(Debug)]
 pub struct State<T> {
     /// The content; `None` before the first snapshot.
-    pub value: Option<Arc<T>>,
+    pub value: Option<Stored<T>>,
     /// The topic's index at the server of the stream.
     pub index: u64,
     /// Whether the stream is up.
@@ -425,8 +236,45 @@ impl<C: Content> Machine<C> {
         self.lags_since = lags_since(then, contact, then);
     }
 
+    /// A standing heartbeat has confirmed the content until this time.
+    pub fn stood_until(&mut self, time: Instant) {
+        if self.up && !self.behind {
+            self.confirmed_at = self.confirmed_at.max(Some(time));
+        }
+        self.last_event = self.last_event.map(|last| last.max(time));
+    }
+
+    /// When the stream last showed that it is alive; `None`: it is not open.
+    pub fn last_event(&self) -> Option<Instant> {
+        self.last_event
+    }
+
+    /// A standing heartbeat has ended, and was last renewed `age` ago.
+    fn lapse(&mut self, now: Instant, age: Duration) -> Result<Effect, Violation> {
+        // The process may have been paused since that age was measured.
+        let then = now
+            .checked_sub(age)
+            .min(self.last_event)
+            .ok_or(Violation::Late)?;
+        self.last_event = Some(then);
+        if self.up && !self.behind {
+            self.confirmed_at = Some(then);
+        }
+        Ok(
+            match now.saturating_duration_since(then) >= STALE_THRESHOLD {
+                true => self.silent(),
+                false => Effect::Quiet,
+            },
+        )
+    }
+
     /// Handles one event of the stream.
     pub fn handle(&mut self, now: Instant, event: ViewEvent) -> Result<Effect, Violation> {
+        if let Some(Change::Heartbeat(beat)) = &event.change
+            && beat.kind() == HeartbeatKind::Lapsed
+        {
+            return self.lapse(now, Duration::from_millis(beat.last_contact_ms));
+        }
         // The event may have arrived at any time since the previous one, so it does not prove that
         // the content is current.
         if self
@@ -574,10 +422,7 @@ impl<C: Content> Machine<C> {
     /// The state to publish.
     pub fn state(&self) -> State<C::Value> {
         State {
-            value: self
-                .content
-                .as_ref()
-                .map(|content| Arc::new(content.value())),
+            value: self.content.as_ref().map(C::value),
             index: self.index,
             up: self.up,
             behind: self.behind,

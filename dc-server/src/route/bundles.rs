@@ -20,6 +20,7 @@ use causeway_proto::rejection::Reason;
 use causeway_rpc::bundle::{
     ALONE, BUNDLE, LINK, NEW, RELAY, RELEASE, RETRY_AFTER, Ticket, crowded,
 };
+use causeway_rpc::view::standing::MAY_STAND;
 use causeway_util::quota::{QuotaGuard, Quotas};
 use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
@@ -140,10 +141,15 @@ impl Bundles {
 
     /// Admits an agent's subscription that goes on to another datacenter.
     pub(super) fn admit_relayed(&self, headers: &mut HeaderMap) -> Result<Option<Place>, Status> {
-        match headers.remove(RELAY).as_ref().and_then(Ticket::parse) {
-            Some(ticket) => self.place(ticket, Some(&RELAYED), (None, MAX_VIEWS), None),
-            None => Ok(None),
-        }
+        let place = match headers.remove(RELAY).as_ref().and_then(Ticket::parse) {
+            Some(ticket) => self.place(ticket, Some(&RELAYED), (None, MAX_VIEWS), None)?,
+            None => None,
+        };
+        match place {
+            Some(_) => headers.insert(MAY_STAND, HeaderValue::from(1)),
+            None => headers.remove(MAY_STAND),
+        };
+        Ok(place)
     }
 
     /// Finds the bundle of a view, and counts the view towards the limit of its datacenter.

@@ -346,6 +346,9 @@ pub fn heartbeat(index: u64, last_contact: std::time::Duration) -> ViewEvent {
         index,
         reset: false,
         complete: false,
-        change: Some(Change::Heartbeat(Heartbeat { last_contact_ms })),
+        change: Some(Change::Heartbeat(Heartbeat {
+            last_contact_ms,
+            ..Default::default()
+        })),
     }
 }

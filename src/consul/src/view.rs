@@ -180,7 +180,7 @@ impl Follower {
                 _ = self.heartbeat.tick() => {
                     let last_contact = self.staleness(Instant::now());
                     let last_contact_ms = u64::try_from(last_contact.as_millis()).unwrap_or(u64::MAX);
-                    let change = Some(Change::Heartbeat(Heartbeat { last_contact_ms }));
+                    let change = Some(Change::Heartbeat(Heartbeat { last_contact_ms, ..Default::default() }));
                     return Ok(ViewEvent { index: self.index, reset: false, complete: false, change });
                 }
             }

@@ -1,30 +1,34 @@
 //! Reads one bundle, and passes its events to the views. Its task ends with the last of them.
 
 use std::collections::{BTreeSet, HashMap};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::Bytes;
 use causeway_proto::channel::Request;
 use causeway_proto::meta::{DATACENTER, REASON};
-use causeway_proto::rejection::{Reason, UNREACHABLE};
+use causeway_proto::rejection::Reason;
 use causeway_proto::view::{Batch, Heartbeat};
+use causeway_util::boot_clock;
 use http::{Extensions, HeaderMap, Method, Uri};
-use http_body_util::BodyExt;
 use hyper::body::Frame;
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::sync::{Notify, Semaphore, watch};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 
+use super::batches::{
+    Batches, EVENT_OVERHEAD_BYTES, MAX_BYTES, STALL_TIMEOUT, ended, malformed, timed_out,
+};
 use super::delay::Delay;
+use super::member::{Beat, Member, Share};
 use super::{RELEASE, SUBSCRIBE, Target, Ticket, runs};
-use crate::view::{Event, PREFIX_BYTES};
+use crate::view::standing::{BROKEN_AFTER, MayStand, Pulse, STALE_AFTER};
 
 /// A bundle whose batches wait longer is closed. Its views then catch up, which merges the changes
 /// that the link was too slow for.
@@ -34,14 +38,11 @@ const DELAY_PER_VIEW: Duration = Duration::from_millis(10);
 /// If batches arrive for this long without a heartbeat, the last one is repeated with its age. Quiet
 /// views would otherwise time out behind a burst of changes.
 const REPEAT_AFTER: Duration = Duration::from_millis(1500);
-/// Largest batch, and the most that views may leave unread.
-const MAX_BYTES: usize = 17 << 20;
-/// Bytes that an unread event counts beyond its length.
-const EVENT_OVERHEAD_BYTES: usize = 64;
+
 /// Longest ID of a bundle.
 const MAX_ID_BYTES: usize = 64;
-/// Timeout for the stream, for views to read, and for a release. Views time out earlier.
-const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The shortest time between two searches for heartbeats that have lapsed.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Time for which ended views are collected, and the most that one call releases.
 const RELEASE_DELAY: Duration = Duration::from_millis(250);
 const MAX_RELEASED: usize = 256;
@@ -49,28 +50,27 @@ const MAX_RELEASED: usize = 256;
 const MAX_RELEASE_FAILURES: u32 = 8;
 const MAX_UNWANTED: usize = 65_536;
 
-pub(super) fn malformed() -> Status {
-    Reason::Internal.status("cannot read a stream of views; its server may run another version")
-}
-
-fn ended() -> Status {
-    Reason::Draining.status("the stream of views has ended; subscribe again")
-}
-
-/// Events with their share of [`MAX_BYTES`], or the end of a view.
-type Item = Result<(Bytes, Arc<OwnedSemaphorePermit>), Box<Status>>;
-
-struct Member {
-    events: mpsc::UnboundedSender<Item>,
-    /// Whether an event has arrived. Earlier heartbeats say nothing about this view.
-    has_begun: bool,
-}
-
 #[derive(Default)]
 struct Members {
     views: HashMap<u64, Member>,
     /// Views that the server sends and nobody reads.
     unwanted: BTreeSet<u64>,
+    /// No standing heartbeat lapses before this time; `None`: there is none.
+    next_lapse: Option<Instant>,
+}
+
+impl Members {
+    /// Ends the standing heartbeats that the bundle has not renewed.
+    fn lapse_overdue(&mut self, now: Instant) {
+        if self.next_lapse.is_some_and(|at| at <= now) {
+            let next = self
+                .views
+                .values_mut()
+                .filter_map(|member| member.lapse_if_overdue(now))
+                .min();
+            self.next_lapse = next.map(|at| at.max(now + MIN_CHECK_INTERVAL));
+        }
+    }
 }
 
 /// The client's end of a bundle.
@@ -80,6 +80,8 @@ pub(super) struct Bundle {
     path: Extensions,
     members: Mutex<Members>,
     has_unwanted: Notify,
+    /// See [`Pulse`].
+    pulse: watch::Sender<std::time::Instant>,
     /// Cancelled under the lock of the members.
     closed: CancellationToken,
 }
@@ -90,11 +92,9 @@ pub(super) async fn start(
     path: Extensions,
     body: Body,
     view: u64,
+    may_stand: Option<MayStand>,
 ) -> Result<Seat, Status> {
-    let mut batches = Batches {
-        body,
-        buffer: BytesMut::new(),
-    };
+    let mut batches = Batches::new(body);
     let id = batches.next().await?.id;
     if id.len() > MAX_ID_BYTES {
         return Err(malformed());
@@ -104,9 +104,10 @@ pub(super) async fn start(
         path,
         members: Mutex::default(),
         has_unwanted: Notify::new(),
+        pulse: watch::Sender::new(boot_clock::now()),
         closed: CancellationToken::new(),
     });
-    let seat = bundle.seat(view).ok_or_else(ended)?;
+    let seat = bundle.seat(view, may_stand).ok_or_else(ended)?;
     target.bundles.lock().push(Arc::clone(&bundle));
     let target = Arc::clone(target);
     tokio::spawn(async move {
@@ -121,8 +122,12 @@ pub(super) async fn start(
             .retain(|open| !Arc::ptr_eq(open, &bundle));
         let mut members = bundle.members.lock();
         bundle.closed.cancel();
-        for (_, member) in members.views.drain() {
-            let _ = member.events.send(Err(Box::new(status.clone())));
+        // Timers do not count a suspension of the machine.
+        let silence = boot_clock::now().saturating_duration_since(*bundle.pulse.borrow());
+        let (now, status) = (Instant::now(), Arc::new(status));
+        for member in members.views.values_mut() {
+            member.lapse(now, silence);
+            member.end(Arc::clone(&status));
         }
     });
     Ok(seat)
@@ -130,22 +135,38 @@ pub(super) async fn start(
 
 impl Bundle {
     /// Prepares for the events of a view; `None`: the bundle is closed.
-    pub(super) fn seat(self: &Arc<Self>, view: u64) -> Option<Seat> {
+    pub(super) fn seat(self: &Arc<Self>, view: u64, may_stand: Option<MayStand>) -> Option<Seat> {
         let mut members = self.members.lock();
         if self.closed.is_cancelled() {
             return None;
         }
-        let (sender, events) = mpsc::unbounded_channel();
-        let member = Member {
-            events: sender,
-            has_begun: false,
-        };
-        members.views.insert(view, member);
+        members.views.insert(view, Member::new(may_stand));
         Some(Seat {
             bundle: Arc::clone(self),
             view,
-            events,
         })
+    }
+
+    /// Awaits a step of the reader, and meanwhile keeps the time for the views that stand.
+    async fn keeping_time<T>(&self, step: impl Future<Output = T>) -> Result<T, Status> {
+        let mut step = pin!(step);
+        loop {
+            let before = boot_clock::now();
+            let next_lapse = self.members.lock().next_lapse;
+            let result = timeout_at(
+                next_lapse.unwrap_or(Instant::now() + STALE_AFTER),
+                &mut step,
+            )
+            .await;
+            // The process was paused, so the batches that have waited for it may have any age.
+            if boot_clock::now().saturating_duration_since(before) >= BROKEN_AFTER {
+                return Err(timed_out());
+            }
+            match result {
+                Ok(value) => return Ok(value),
+                Err(_) => self.members.lock().lapse_overdue(Instant::now()),
+            }
+        }
     }
 
     /// Returns why the stream has ended.
@@ -156,9 +177,9 @@ impl Bundle {
         let mut last = (Heartbeat::default(), 0, Vec::new());
         let mut passed_at = Instant::now();
         loop {
-            let mut batch = match batches.next().await {
-                Ok(batch) => batch,
-                Err(status) => return status,
+            let mut batch = match self.keeping_time(batches.next()).await {
+                Ok(Ok(batch)) => batch,
+                Ok(Err(status)) | Err(status) => return status,
             };
             let delay = delay.measure(Instant::now(), batch.sent_ms);
             let views = self.members.lock().views.len();
@@ -172,57 +193,64 @@ impl Bundle {
                 let (beat, sent_ms, behind) = &last;
                 let age_ms = batch.sent_ms.saturating_sub(*sent_ms);
                 let last_contact_ms = beat.last_contact_ms.saturating_add(age_ms);
-                batch.heartbeat = Some(Heartbeat { last_contact_ms });
+                batch.heartbeat = Some(Heartbeat {
+                    last_contact_ms,
+                    ..*beat
+                });
                 batch.behind.clone_from(behind);
                 passed_at = Instant::now();
             }
             let beats = batch.heartbeat.map_or(0, |_| views);
             let bytes = batch.encoded_len() + (batch.parts.len() + beats) * EVENT_OVERHEAD_BYTES;
             let bytes = u32::try_from(bytes.min(MAX_BYTES)).unwrap_or(u32::MAX);
-            match timeout(STALL_TIMEOUT, Arc::clone(&budget).acquire_many_owned(bytes)).await {
-                Ok(Ok(share)) => self.deliver(batch, delay, &Arc::new(share)),
-                _ => return ended(),
+            let room = timeout(STALL_TIMEOUT, Arc::clone(&budget).acquire_many_owned(bytes));
+            match self.keeping_time(room).await {
+                Ok(Ok(Ok(share))) => self.deliver(batch, delay, &Arc::new(share)),
+                Ok(_) => return ended(),
+                Err(status) => return status,
             }
         }
     }
 
-    fn deliver(&self, mut batch: Batch, delay: Duration, share: &Arc<OwnedSemaphorePermit>) {
-        let mut members = self.members.lock();
-        // Sending cannot fail: a seat removes its member before it drops the receiver.
+    fn deliver(&self, mut batch: Batch, delay: Duration, share: &Share) {
+        let (now, mut members) = (Instant::now(), self.members.lock());
         for part in batch.parts {
             if let Some(text) = part.end {
-                if let Some(member) = members.views.remove(&part.view) {
+                if let Some(member) = members.views.get_mut(&part.view) {
                     let mut status = Reason::Draining.status(text);
                     if !part.reason.is_empty()
                         && let Ok(reason) = part.reason.parse()
                     {
                         status.metadata_mut().as_mut().insert(REASON, reason);
                     }
-                    let _ = member.events.send(Err(Box::new(status)));
+                    member.lapse(now, Duration::ZERO);
+                    member.end(Arc::new(status));
                 }
             } else if let Some(member) = members.views.get_mut(&part.view) {
-                member.has_begun = true;
-                let _ = member
-                    .events
-                    .send(Ok((part.events.into(), Arc::clone(share))));
+                member.pass(part.events.into(), share);
             } else {
                 self.mark_unwanted(&mut members, part.view);
             }
         }
         if let Some(beat) = batch.heartbeat {
             let lag = Duration::from_millis(beat.last_contact_ms).saturating_add(delay);
-            let beat = Event::heartbeat(lag).to_bytes();
+            let beat = Beat::new(now, lag);
+            if beat.may_stand() {
+                self.pulse.send_replace(boot_clock::now());
+                members.next_lapse.get_or_insert(now + STALE_AFTER);
+            }
             let is_confirmed = runs::decode(&batch.confirmed);
             batch.behind.sort_unstable();
-            for (view, member) in &members.views {
-                if member.has_begun
-                    && batch.behind.binary_search(view).is_err()
+            for (view, member) in &mut members.views {
+                if batch.behind.binary_search(view).is_err()
                     && (batch.confirmed.is_empty() || is_confirmed(*view))
                 {
-                    let _ = member.events.send(Ok((beat.clone(), Arc::clone(share))));
+                    member.confirm(&beat, share);
                 }
             }
         }
+        // A stream that is always ready never lets the timer run.
+        members.lapse_overdue(now);
     }
 
     fn mark_unwanted(&self, members: &mut Members, view: u64) {
@@ -274,67 +302,21 @@ impl Bundle {
     }
 }
 
-/// The fields of a message, without their content. An empty part takes two bytes, but thirty times
-/// as much once it is decoded, so parts are counted first.
-#[derive(Message)]
-struct Outline {
-    #[prost(message, repeated, tag = "2")]
-    parts: Vec<()>,
-}
-
-struct Batches {
-    body: Body,
-    buffer: BytesMut,
-}
-
-impl Batches {
-    async fn next(&mut self) -> Result<Batch, Status> {
-        loop {
-            if let Some(mut prefix) = self.buffer.get(..PREFIX_BYTES) {
-                let (flag, length) = (prefix.get_u8(), prefix.get_u32() as usize);
-                if flag != 0 || length > MAX_BYTES {
-                    return Err(malformed());
-                }
-                if let Some(message) = self.buffer.get(PREFIX_BYTES..PREFIX_BYTES + length) {
-                    let batch = Outline::decode(message)
-                        .ok()
-                        .filter(|outline| outline.parts.len() <= MAX_BYTES / EVENT_OVERHEAD_BYTES)
-                        .and_then(|_| Batch::decode(message).ok());
-                    self.buffer.advance(PREFIX_BYTES + length);
-                    if self.buffer.is_empty() {
-                        self.buffer = BytesMut::new();
-                    }
-                    return batch.ok_or_else(malformed);
-                }
-            }
-            let frame = timeout(STALL_TIMEOUT, self.body.frame())
-                .await
-                .map_err(|_| {
-                    Reason::Unreachable.status(format!("{UNREACHABLE}: the view stream timed out"))
-                })?;
-            match frame.ok_or_else(ended)??.into_data() {
-                Ok(data) => self.buffer.extend_from_slice(&data),
-                Err(frame) => {
-                    let status = frame.trailers_ref().and_then(Status::from_header_map);
-                    let status = status.filter(|status| status.code() != tonic::Code::Ok);
-                    return Err(status.unwrap_or_else(ended));
-                }
-            }
-        }
-    }
-}
-
 /// One view of a bundle, as the body of its response. Dropping it ends the view.
 pub(super) struct Seat {
     bundle: Arc<Bundle>,
     view: u64,
-    events: mpsc::UnboundedReceiver<Item>,
 }
 
 impl Seat {
     /// See [`Bundle::path`].
     pub(super) fn path(&self) -> Extensions {
         self.bundle.path.clone()
+    }
+
+    /// The pulse of its bundle.
+    pub(super) fn pulse(&self) -> Pulse {
+        Pulse::of(&self.bundle.pulse)
     }
 
     /// The ID of its bundle.
@@ -348,11 +330,21 @@ impl hyper::body::Body for Seat {
     type Error = Status;
 
     fn poll_frame(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        Poll::Ready(ready!(self.events.poll_recv(cx)).map(|item| match item {
-            Ok((events, _share)) => Ok(Frame::data(events)),
+        let turn = ready!(tokio::task::coop::poll_proceed(cx));
+        let next = self
+            .bundle
+            .members
+            .lock()
+            .views
+            .get_mut(&self.view)
+            .map(|member| member.poll_next(cx));
+        let next = ready!(next.unwrap_or(Poll::Ready(None)));
+        turn.made_progress();
+        Poll::Ready(next.map(|item| match item {
+            Ok(events) => Ok(Frame::data(events)),
             Err(status) => {
                 let mut trailers = HeaderMap::new();
                 status.add_header(&mut trailers)?;
@@ -368,7 +360,7 @@ impl Drop for Seat {
         let member = members.views.remove(&self.view);
         if members.views.is_empty() {
             self.bundle.closed.cancel();
-        } else if member.is_some_and(|member| member.has_begun) {
+        } else if member.is_some_and(|member| member.is_running()) {
             // A view that has not begun becomes unwanted with its first event, if there is one.
             self.bundle.mark_unwanted(&mut members, self.view);
         }

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use causeway_proto::view::HeartbeatKind;
+
 use super::content::Content;
 use super::event::{Event, EventError, Splitter};
 
@@ -17,6 +19,10 @@ pub enum Update {
     Delta(Event),
     /// The content equals that of a source whose data is this old.
     Heartbeat(Duration),
+    /// The same, until the next update.
+    Standing(Duration),
+    /// A standing heartbeat has ended. The content was last confirmed this long ago.
+    Lapsed(Duration),
 }
 
 /// Decodes one stream.
@@ -64,13 +70,15 @@ impl Decoder {
         }
 
         let Some(mut content) = self.partial.take() else {
-            return match event.lag() {
+            return match event.beat() {
                 _ if !self.has_snapshot => Err(EventError::NoSnapshot),
-                Some(lag) => Ok(Some(Update::Heartbeat(lag))),
+                Some((HeartbeatKind::Once, lag)) => Ok(Some(Update::Heartbeat(lag))),
+                Some((HeartbeatKind::Standing, lag)) => Ok(Some(Update::Standing(lag))),
+                Some((HeartbeatKind::Lapsed, age)) => Ok(Some(Update::Lapsed(age))),
                 None => Ok(Some(Update::Delta(event))),
             };
         };
-        self.lag = event.lag().unwrap_or(self.lag);
+        self.lag = event.beat().map_or(self.lag, |(_, lag)| lag);
         let is_complete = event.complete;
         content.apply(event)?;
         if !is_complete {

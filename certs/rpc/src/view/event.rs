@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use causeway_proto::rejection::Reason;
-use causeway_proto::view::Heartbeat;
+use causeway_proto::view::{Heartbeat, HeartbeatKind};
 use flate2::Compression;
 use flate2::bufread::{DeflateDecoder, DeflateEncoder};
 use prost::{Message, Oneof};
@@ -105,9 +105,17 @@ impl Event {
     /// A heartbeat of a source whose data is this old. Readers keep their highest index, so it has
     /// none.
     pub fn heartbeat(lag: Duration) -> Self {
+        Self::heartbeat_of(HeartbeatKind::Once, lag)
+    }
+
+    /// A heartbeat of any kind.
+    pub fn heartbeat_of(kind: HeartbeatKind, lag: Duration) -> Self {
         let last_contact_ms = u64::try_from(lag.as_millis()).unwrap_or(u64::MAX);
         Self {
-            change: Some(Change::Heartbeat(Heartbeat { last_contact_ms })),
+            change: Some(Change::Heartbeat(Heartbeat {
+                last_contact_ms,
+                kind: kind.into(),
+            })),
             ..Self::default()
         }
     }
@@ -120,10 +128,12 @@ impl Event {
         }
     }
 
-    /// The age of the source's data, if this is a heartbeat.
-    pub fn lag(&self) -> Option<Duration> {
+    /// The kind of heartbeat that this is, if it is one, and the age that it reports.
+    pub fn beat(&self) -> Option<(HeartbeatKind, Duration)> {
         match &self.change {
-            Some(Change::Heartbeat(beat)) => Some(Duration::from_millis(beat.last_contact_ms)),
+            Some(Change::Heartbeat(beat)) => {
+                Some((beat.kind(), Duration::from_millis(beat.last_contact_ms)))
+            }
             _ => None,
         }
     }

@@ -8,9 +8,12 @@ use std::time::{Duration, Instant};
 use causeway_proto::meta::{self, Consistency, Meta, ResponseMeta};
 use causeway_proto::rejection::{self, Reason};
 use causeway_proto::trace::Trace;
-use causeway_proto::view::{SubscribeRequest, TopicKind};
+use causeway_proto::view::view_event::Change;
+use causeway_proto::view::{HeartbeatKind, SubscribeRequest, TopicKind, ViewEvent};
+use causeway_rpc::view::standing::{MayStand, Pulse};
 use causeway_util::boot_clock;
 use tokio::time::{sleep, timeout};
+use tonic::{Status, Streaming};
 use tracing::Instrument;
 
 use super::super::ViewError;
@@ -41,6 +44,15 @@ enum StreamEnd {
     Broken(ViewError),
     /// The datacenter was removed from the federation.
     Removed,
+}
+
+impl StreamEnd {
+    fn of(dc: &str, status: &Status) -> Self {
+        match rejection::is_removed(status) {
+            true => Self::Removed,
+            false => Self::Broken(ViewError::of(dc, status)),
+        }
+    }
 }
 
 /// What a view is about.
@@ -88,7 +100,7 @@ pub(super) async fn run_view<C: Topic>(
     let mut attempt = 0_u32;
     let mut unanswered = 0_u32;
     let started = Instant::now();
-    let mut last_event_at = started;
+    let mut last_event_at = boot_clock::now();
     let mut outage: Option<Arc<Outage>> = None;
 
     loop {
@@ -113,17 +125,31 @@ pub(super) async fn run_view<C: Topic>(
         let age_then =
             |machine: &Machine<C>| machine.max_replacement_age(began).unwrap_or_default();
         let age_before = age_then(&machine);
-        let follow = follow_stream(
-            &inner,
-            &dc,
-            &spelled,
-            trace,
-            &slot,
-            &mut machine,
-            &mut attempt,
-            &mut last_event_at,
-            &mut outage,
-        );
+        let follow = async {
+            // Boxed, like the other waits, to keep the task small while its view is quiet.
+            let open = Box::pin(subscribe(
+                &inner,
+                (&dc, &spelled),
+                trace,
+                &slot,
+                &mut machine,
+                &mut outage,
+            ));
+            let mut stream = match open.await {
+                Ok(stream) => stream,
+                Err(end) => return end,
+            };
+            let opened_at = boot_clock::now();
+            let end =
+                follow_stream(&inner, (&dc, &spelled), &slot, &mut machine, &mut stream).await;
+            let lasted_until = machine.last_event().unwrap_or(opened_at);
+            last_event_at = last_event_at.max(lasted_until);
+            // A stream that ends soon after its snapshot does not make the next one come sooner.
+            if lasted_until.saturating_duration_since(opened_at) >= 2 * STREAM_TIMEOUT {
+                attempt = 0;
+            }
+            end
+        };
         let end = tokio::select! {
             biased;
             () = slot.cancel.cancelled() => {
@@ -134,7 +160,14 @@ pub(super) async fn run_view<C: Topic>(
             }
             // It subscribes again, since gateways keep their copies for one version of the
             // permissions.
-            _ = token_state.changed(), if is_remote => continue,
+            _ = token_state.changed(), if is_remote => {
+                // The bundle's heartbeats no longer apply to it.
+                if let Some(time) = slot.view_version.end_standing() {
+                    machine.stood_until(time);
+                    last_event_at = time;
+                }
+                continue;
+            }
             end = follow.instrument(span) => end,
         };
 
@@ -184,7 +217,9 @@ pub(super) async fn run_view<C: Topic>(
             // Without a valid token, content is served only as long as its stream is up.
             _ if !token.may_read_copies() && machine.has_content() => true,
             ViewError::NoPath(_) => {
-                removed || !machine.has_content() || last_event_at.elapsed() > NO_PATH_TIMEOUT
+                removed
+                    || !machine.has_content()
+                    || boot_clock::now() > last_event_at + NO_PATH_TIMEOUT
             }
             ViewError::Unreachable(_) => !machine.has_content(),
             _ => !machine.has_content() && started.elapsed() > FIRST_SNAPSHOT_TIMEOUT,
@@ -225,34 +260,32 @@ pub(super) async fn run_view<C: Topic>(
         tokio::select! {
             () = slot.cancel.cancelled() => {}
             _ = token_state.changed(), if is_remote => {}
-            () = retry => {}
+            () = Box::pin(retry) => {}
         }
     }
 }
 
-/// Follows one stream to its end. `outage`: the one that this view waited for, which current
-/// content ends.
-#[allow(
-    clippy::too_many_arguments,
-    reason = "the state of one stream, which lives in its task"
-)]
-async fn follow_stream<C: Topic>(
+/// The events of a view, and the pulse of their bundle if they have one.
+struct Stream {
+    events: Streaming<ViewEvent>,
+    pulse: Option<Pulse>,
+}
+
+/// Opens a stream. `outage`: the one that this view waited for, which current content ends.
+async fn subscribe<C: Topic>(
     inner: &Inner,
-    dc: &str,
-    spelled: &str,
+    (dc, spelled): (&str, &str),
     trace: Trace,
     slot: &Slot<C::Value>,
     machine: &mut Machine<C>,
-    attempt: &mut u32,
-    last_event_at: &mut Instant,
     outage: &mut Option<Arc<Outage>>,
-) -> StreamEnd {
+) -> Result<Box<Stream>, StreamEnd> {
     let is_remote = dc != inner.datacenter;
     // The list of names shows whether a datacenter answers, so it does not wait behind services.
-    let place = match C::KIND {
+    let _place = match C::KIND {
         TopicKind::ServiceNames => None,
         // A saved copy is served only after its first attempt.
-        _ if machine.has_content() && slot.live().is_none() => None,
+        _ if machine.has_content() && slot.status().is_none() => None,
         _ => inner.windows.enter(dc).await,
     };
     let takes_copies = is_remote && inner.token_state.borrow().may_read_copies();
@@ -274,20 +307,20 @@ async fn follow_stream<C: Topic>(
         ..Meta::default()
     };
 
-    let request = meta.request(SubscribeRequest {
+    let mut request = meta.request(SubscribeRequest {
         kind: C::KIND.into(),
         key: spelled.to_owned(),
     });
-    // Boxed to keep the task small while it only follows its stream.
-    let subscribe = Box::pin(super::codec::subscribe(inner.channel.clone(), request));
+    request.extensions_mut().insert(MayStand);
+    let subscribe = super::codec::subscribe(inner.channel.clone(), request);
     let requested_at = boot_clock::now();
-    let mut stream = match timeout(SUBSCRIBE_TIMEOUT, subscribe).await {
+    match timeout(SUBSCRIBE_TIMEOUT, subscribe).await {
         // The process was paused: the response, and the snapshot behind it, may be as old as the
         // request.
         Ok(Ok(_))
             if boot_clock::now().saturating_duration_since(requested_at) >= STREAM_TIMEOUT =>
         {
-            return StreamEnd::Broken(ViewError::Deadline);
+            Err(StreamEnd::Broken(ViewError::Deadline))
         }
         Ok(Ok(response)) => {
             tracing::debug!("subscribed");
@@ -300,60 +333,79 @@ async fn follow_stream<C: Topic>(
                 age,
                 ResponseMeta::from_response(&response).last_contact,
             );
-            response.into_inner()
+            let (_, events, mut extensions) = response.into_parts();
+            Ok(Box::new(Stream {
+                events,
+                pulse: extensions.remove(),
+            }))
         }
         Ok(Err(status)) => {
             tracing::debug!(code = ?status.code(), why = status.message(), "cannot subscribe to a view");
-            return if rejection::is_removed(&status) {
-                StreamEnd::Removed
-            } else {
-                StreamEnd::Broken(ViewError::of(dc, &status))
-            };
+            Err(StreamEnd::of(dc, &status))
         }
-        Err(_) => return StreamEnd::Broken(ViewError::Deadline),
-    };
-    drop(place);
+        Err(_) => Err(StreamEnd::Broken(ViewError::Deadline)),
+    }
+}
 
+/// Reads the next event of a stream that has been silent for this long; `None`: it stays silent.
+async fn timed_event<C: Topic>(
+    slot: &Slot<C::Value>,
+    machine: &mut Machine<C>,
+    events: &mut Streaming<ViewEvent>,
+    silence: Duration,
+) -> Option<Result<Option<ViewEvent>, Status>> {
+    if let Ok(event) = timeout(STALE_THRESHOLD.saturating_sub(silence), events.message()).await {
+        return Some(event);
+    }
+    if machine.silent() == Effect::Publish {
+        slot.publish(machine.state());
+    }
+    let left = STREAM_TIMEOUT.saturating_sub(STALE_THRESHOLD.max(silence));
+    timeout(left, events.message()).await.ok()
+}
+
+/// Follows one stream to its end.
+async fn follow_stream<C: Topic>(
+    inner: &Inner,
+    (dc, spelled): (&str, &str),
+    slot: &Slot<C::Value>,
+    machine: &mut Machine<C>,
+    stream: &mut Stream,
+) -> StreamEnd {
+    let (mut stands, mut silence) = (false, Duration::ZERO);
     loop {
-        let mut event = timeout(STALE_THRESHOLD, stream.message()).await;
-        if event.is_err() {
-            if machine.silent() == Effect::Publish {
-                slot.publish(machine.state());
-            }
-            event = timeout(
-                STREAM_TIMEOUT.saturating_sub(STALE_THRESHOLD),
-                stream.message(),
-            )
-            .await;
+        let event = match stands {
+            true => Some(stream.events.message().await),
+            false => Box::pin(timed_event(slot, machine, &mut stream.events, silence)).await,
+        };
+        if let Some(time) = slot.view_version.end_standing() {
+            machine.stood_until(time);
         }
-
         let event = match event {
-            Ok(Ok(Some(event))) => event,
-            Ok(Ok(None)) => {
+            Some(Ok(Some(event))) => event,
+            Some(Ok(None)) => {
                 return StreamEnd::Broken(other(Reason::Draining, "the server ended the stream"));
             }
-            Ok(Err(status)) if rejection::is_removed(&status) => return StreamEnd::Removed,
-            Ok(Err(status)) => return StreamEnd::Broken(ViewError::of(dc, &status)),
-            Err(_) => return StreamEnd::Broken(unusable(Violation::Late)),
+            Some(Err(status)) => return StreamEnd::of(dc, &status),
+            None => return StreamEnd::Broken(unusable(Violation::Late)),
         };
 
         let now = boot_clock::now();
-        *last_event_at = Instant::now();
+        let is_standing = matches!(&event.change, Some(Change::Heartbeat(beat)) if beat.kind() == HeartbeatKind::Standing);
         // A gateway sends empty events while the snapshot waits for its link.
         let shows_saved_copy =
-            event.change.is_none() && machine.has_content() && slot.live().is_none();
+            event.change.is_none() && machine.has_content() && slot.status().is_none();
         let effect = match machine.handle(now, event) {
             Ok(effect) => effect,
             Err(violation) => return StreamEnd::Broken(unusable(violation)),
         };
 
-        // A stream that ends soon after its snapshot does not make the next one come sooner.
-        if now.saturating_duration_since(requested_at) >= 2 * STREAM_TIMEOUT {
-            *attempt = 0;
-        }
+        let pulse = stream.pulse.clone().filter(|_| is_standing);
+        let alive_at = machine.last_event().unwrap_or(now);
+        (stands, silence) = (pulse.is_some(), now.saturating_duration_since(alive_at));
 
         // Before the content is published, so that readers take it for current.
-        slot.view_version.record_event(now);
+        slot.view_version.record_standing(alive_at, pulse);
         if effect == Effect::Publish || shows_saved_copy {
             slot.publish(machine.state());
         }

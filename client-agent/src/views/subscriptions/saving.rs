@@ -122,7 +122,7 @@ pub(super) fn save_copy<C: Topic>(inner: &Inner, key: &str, slot: &Slot<C::Value
     let mut saved = slot.saved.lock();
     let reader = slot.reader();
     let Some(live) = slot
-        .live()
+        .status()
         .filter(|_| is_remote(inner, key) && *saved != FORGOTTEN)
     else {
         return;
@@ -130,6 +130,7 @@ pub(super) fn save_copy<C: Topic>(inner: &Inner, key: &str, slot: &Slot<C::Value
     let age = live.age(Instant::now()).unwrap_or_default();
     let version = Some((live.version, reader.permissions));
     if std::mem::replace(&mut *saved, version) != version || !inner.saved.has(C::KIND, key) {
+        let Some(live) = slot.live() else { return };
         let content = C::to_snapshot(&live.value);
         (inner.saved).insert(C::KIND, key, live.index, age, content, reader);
     } else if saving == Saving::WithAge {

@@ -152,7 +152,12 @@ pub(super) fn recheck<C: Topic>(
     slot: &Slot<C::Value>,
     machine: &Machine<C>,
 ) -> bool {
-    let content = || machine.state().value.map(|seen| C::to_snapshot(&seen));
+    let content = || {
+        machine
+            .state()
+            .value
+            .and_then(|seen| Some(C::to_snapshot(&*seen.get()?)))
+    };
     let is_allowed =
         !machine.has_content() || token.may_read_copy(dc, slot.reader().permissions, content);
     if is_allowed && let Some(version) = token.version() {

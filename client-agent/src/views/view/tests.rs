@@ -1,6 +1,8 @@
 //! Tests of the state machine of one view.
 #![allow(clippy::disallowed_methods, reason = "a test's clock")]
-use causeway_proto::catalog::Service;
+use std::collections::BTreeMap;
+
+use causeway_proto::catalog::{Node, Service, ServiceHealth};
 use causeway_proto::view::{Heartbeat, InstanceKey, NamesChange, NodeChange, ServiceHealthChange};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -37,7 +39,7 @@ fn upsert(node: &str, port: i32) -> Change {
 }
 fn ports(m: &Machine<ServiceContent>) -> Vec<i32> {
     let state = m.state();
-    let Some(view) = state.value else {
+    let Some(view) = state.value.and_then(|stored| stored.get()) else {
         return vec![];
     };
     view.instances
@@ -142,6 +144,7 @@ fn the_age_counts_from_the_last_confirmation() {
             false,
             Change::Heartbeat(Heartbeat {
                 last_contact_ms: ms,
+                ..Default::default()
             }),
         )
     };
@@ -252,7 +255,10 @@ fn changes_from_a_server_that_catches_up_confirm_nothing() {
             5,
             false,
             false,
-            Change::Heartbeat(Heartbeat { last_contact_ms }),
+            Change::Heartbeat(Heartbeat {
+                last_contact_ms,
+                ..Default::default()
+            }),
         )
     };
     let mut m = Machine::<ServiceContent>::new();
@@ -329,12 +335,12 @@ fn names_ignore_case() {
     };
     m.handle(t, event(1, true, true, names(&["Web", "db"], &[])))
         .unwrap();
-    let value = m.state().value.unwrap();
+    let value = m.state().value.unwrap().get().unwrap();
     assert_eq!(value.find("web").map(|n| &**n), Some("Web"));
     assert_eq!(value.find("nope"), None);
     m.handle(t, event(1, false, false, names(&[], &["Web"])))
         .unwrap();
-    assert_eq!(m.state().value.unwrap().find("web"), None);
+    assert_eq!(m.state().value.unwrap().get().unwrap().find("web"), None);
 }
 
 #[test]
@@ -424,7 +430,7 @@ fn any_input() -> impl Strategy<Value = Input> {
     let change = prop_oneof![
         4 => (0..3_u8, 0..100_i32).prop_map(|(node, port)| upsert(&format!("n{node}"), port)),
         1 => Just(Change::ServiceHealth(ServiceHealthChange::default())),
-        4 => millis().prop_map(|last_contact_ms| Change::Heartbeat(Heartbeat { last_contact_ms })),
+        4 => millis().prop_map(|last_contact_ms| Change::Heartbeat(Heartbeat { last_contact_ms, ..Default::default() })),
         1 => Just(Change::Names(NamesChange::default())),
     ];
     let duration = || millis().prop_map(Duration::from_millis);

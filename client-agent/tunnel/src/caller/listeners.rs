@@ -260,7 +260,8 @@ impl Inner {
             let evaluated = self
                 .selected(host)
                 .and_then(|selected| selected.evaluated());
-            let port = evaluated.and_then(|evaluated| evaluated.draw_port(&mut rand::rng()));
+            let port = evaluated
+                .and_then(|evaluated| evaluated.draw_port(&self.parts.views, &mut rand::rng()));
             let accepting = port.and_then(|port| self.accept_loop(&self.state.lock(), host, port));
             match accepting {
                 Some(accepting) => return accepting.spawn_flow(socket),

@@ -145,6 +145,13 @@ impl Inner {
             return false;
         };
 
+        if let Some(evaluated) = remote
+            .selected
+            .as_ref()
+            .and_then(|selected| selected.evaluated())
+        {
+            remote.set_exists(evaluated.exists, Instant::now());
+        }
         let is_redirected = self.is_redirected(remote);
         let found = match host.kind {
             Kind::Service => ConnectablePorts::of_service(remote, exports),

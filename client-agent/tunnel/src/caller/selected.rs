@@ -5,7 +5,7 @@
 //! [`Selected::is_current`] may be called.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use arc_swap::ArcSwapOption;
 use causeway_agent::resolver::runtime::Resolver;
@@ -87,7 +87,10 @@ impl Planned {
 /// A planned target, applied to a view.
 pub(super) struct Evaluated {
     pub(super) planned: Arc<Planned>,
-    view: Arc<ServiceView>,
+    /// It only identifies the content, which must not be kept decoded.
+    view: Weak<ServiceView>,
+    /// Whether the service has an instance, selected or not.
+    pub(super) exists: bool,
     /// They keep the view open.
     inputs: Inputs,
     /// The ports of the selected instances.
@@ -97,9 +100,10 @@ pub(super) struct Evaluated {
 impl Evaluated {
     /// The port of an instance that is drawn by weight: the one that the name asks for, or else its
     /// default port.
-    pub(super) fn draw_port(&self, rng: &mut impl RngExt) -> Option<u16> {
+    pub(super) fn draw_port(&self, views: &Views, rng: &mut impl RngExt) -> Option<u16> {
         let target = self.planned.target.as_ref().ok()?;
-        let ports = target.select(&self.view).filter_map(|one| {
+        let view = views.peek_service(&target.id.datacenter, &target.id.service)?;
+        let ports = target.select(&view).filter_map(|one| {
             let service = one.instance.service.as_ref()?;
             let port =
                 named_port(service, &target.matcher.selector().port_name).unwrap_or(service.port);
@@ -206,12 +210,13 @@ impl Selected {
             return self.evaluated.store(None);
         };
         let same = self.evaluated().filter(|old| {
-            Arc::ptr_eq(&old.planned, &planned) && Arc::ptr_eq(&old.view, &live.value)
+            Arc::ptr_eq(&old.planned, &planned) && old.view.as_ptr() == Arc::as_ptr(&live.value)
         });
         self.evaluated.store(Some(Arc::new(Evaluated {
             ports: same.map_or_else(|| planned.ports(&live.value), |old| old.ports.clone()),
             planned,
-            view: live.value,
+            view: Arc::downgrade(&live.value),
+            exists: !live.value.instances.is_empty(),
             inputs,
         })));
     }

@@ -171,7 +171,7 @@ impl Inner {
         host.kind == Kind::Node && self.parts.views.shows_node(&host.datacenter, &host.name)
     }
 
-    /// All services of a datacenter, and those of its nodes whose turn it is.
+    /// The services of a datacenter that lack their view, and those of its nodes whose turn it is.
     pub(super) fn names_to_refresh(&self, datacenter: &str) -> Vec<Host> {
         let state = self.state.lock();
         let (mut due, mut nodes, mut gone) = (Vec::new(), Vec::new(), Vec::new());
@@ -181,6 +181,11 @@ impl Inner {
             .filter(|(host, _)| host.datacenter == datacenter)
         {
             match (&remote.registered, remote.gone_since) {
+                (None, _)
+                    if remote
+                        .selected
+                        .as_ref()
+                        .is_some_and(|selected| selected.evaluated().is_some()) => {}
                 (None, _) => due.push(host),
                 // The longer a node is gone, the longer it waits for its next turn.
                 (Some(_), Some(since)) if !self.is_listed(host) => {
@@ -210,13 +215,9 @@ impl Inner {
                         // Reopens a lost view. The next reconciliation uses its content.
                         let service = selected.planned(&self.parts.resolver).service.clone();
                         let views = &self.parts.views;
-                        if let Ok(live) = views
+                        let _ = views
                             .live_service(&host.datacenter, &service, deadline)
-                            .await
-                            && let Some(remote) = self.state.lock().hosts.get_mut(&host)
-                        {
-                            remote.set_exists(!live.value.instances.is_empty(), Instant::now());
-                        }
+                            .await;
                     }
                     None if host.kind == Kind::Node => {
                         if let Some(registered) = self.registered_services(&host, deadline).await {

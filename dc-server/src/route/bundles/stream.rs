@@ -184,12 +184,18 @@ impl Batches {
             } => {
                 if timer.poll_tick(cx).is_ready() {
                     let last_contact_ms = millis((staleness.0)());
-                    batch.heartbeat = Some(Heartbeat { last_contact_ms });
+                    batch.heartbeat = Some(Heartbeat {
+                        last_contact_ms,
+                        ..Heartbeat::default()
+                    });
                     batch.behind = woken.views.lock().iter().copied().collect();
                 }
                 batch.sent_ms = origin.map_or(0, |origin| 1 + millis(origin.elapsed()));
             }
-            Beats::Relayed(confirmations) => confirmations.poll_into(cx, &mut batch),
+            Beats::Relayed(confirmations) => {
+                let behind = || woken.views.lock().clone();
+                confirmations.poll_into(cx, &mut batch, |view| views.contains_key(view), behind);
+            }
         }
         if batch.parts.is_empty() && batch.heartbeat.is_none() {
             return Poll::Pending;

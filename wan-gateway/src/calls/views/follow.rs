@@ -86,12 +86,13 @@ impl<'a> Follower<'a> {
             let broken = tokio::select! {
                 broken = self.pass_on(&mut stream, &mut memory) => broken?,
                 better = self.open_better(link, move_at) => {
-                    may_move_at = Instant::now() + MOVE_INTERVAL;
+                    may_move_at = Instant::now() + MOVE_INTERVAL; self.shared.lapse((self.clock)());
                     opened = self.overtake(better).await?;
                     continue;
                 }
             };
             drop(stream);
+            self.shared.lapse((self.clock)());
 
             // Another link or server may continue the view, unnoticed by subscribers.
             if (self.clock)().saturating_duration_since(began) >= MIN_STABLE_STREAM_AGE {
@@ -119,7 +120,11 @@ impl<'a> Follower<'a> {
         memory: &mut ByteCount<'_>,
     ) -> Result<Status, Status> {
         loop {
+            if let Some(pulse) = stream.standing() {
+                self.shared.stand(pulse, stream.lag);
+            }
             match self.read(stream).await {
+                Ok(Update::Standing(_)) => {}
                 Ok(update) => memory.set(self.shared.update((self.clock)(), update)?)?,
                 Err(broken) => return Ok(broken),
             }
@@ -168,7 +173,7 @@ impl<'a> Follower<'a> {
             match self.read(&mut stream).await? {
                 Update::Delta(event) => content.apply(event)?,
                 Update::Snapshot(newer, _) => content = newer,
-                Update::Heartbeat(_) | Update::Partial => break,
+                _ => break,
             }
             memory.set(content.bytes())?;
         }
@@ -257,6 +262,17 @@ impl<'a> Follower<'a> {
 
     /// Reads the next update that is not partial, however long that takes while bytes arrive.
     async fn read(&self, stream: &mut Remote<'_>) -> Result<Update, Status> {
+        if let Some(pulse) = stream.standing() {
+            // The bundle keeps the time, unless the process is paused.
+            let update = stream.next().await?;
+            if (self.clock)().saturating_duration_since(pulse.last()) >= HEARTBEAT_TIMEOUT {
+                return Err(timed_out());
+            }
+            if update != Update::Partial {
+                return Ok(update);
+            }
+            self.shared.lapse((self.clock)());
+        }
         let began = Instant::now();
         let (mut reported, mut first_bytes) = (began, None);
         while began.elapsed() < MAX_TRANSFER_TIME {

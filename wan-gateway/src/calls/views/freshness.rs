@@ -2,11 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-/// Silence after which a remote stream counts as broken; the remote server sends a heartbeat every
-/// second.
-pub(super) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(4);
-/// Silence after which the content no longer counts as current.
-pub(super) const STALE_AFTER: Duration = Duration::from_secs(2);
+pub(super) use causeway_rpc::view::standing::{BROKEN_AFTER as HEARTBEAT_TIMEOUT, STALE_AFTER};
 
 /// The last confirmation of a topic's content.
 #[derive(Debug, Clone, Copy)]

@@ -13,7 +13,9 @@ use bytes::Bytes;
 use causeway_proto::channel::{Channel, Request, Response};
 use causeway_proto::meta::{LAST_CONTACT, LAST_KNOWN, Meta};
 use causeway_proto::rejection::Reason;
+use causeway_rpc::view::standing::{MAY_STAND, Pulse};
 use causeway_util::tasks::Tasks;
+use futures::future::OptionFuture;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
@@ -133,7 +135,8 @@ impl ViewMultiplexer {
 
     async fn subscribe(&self, request: Request) -> Result<Response, Status> {
         let inner = &self.0;
-        let (head, body) = request.into_parts();
+        let (mut head, body) = request.into_parts();
+        let may_stand = head.headers.remove(MAY_STAND).is_some();
         let meta = Meta::read(&head.headers);
         admission::hops(&meta)?;
         let request_body = match tokio::time::timeout(
@@ -203,7 +206,11 @@ impl ViewMultiplexer {
         let changed = subscription.shared.changed.subscribe();
         let (position, freshness) = {
             let topic = subscription.shared.topic.lock();
-            (topic.subscribe(), *subscription.shared.freshness.lock())
+            let freshness = subscription.shared.freshness();
+            // After a pause of the process, a standing heartbeat may be about to lapse.
+            let is_overdue = subscription.shared.pulse().is_some()
+                && freshness.is_some_and(|last| last.age(inner.now()).is_some());
+            (topic.subscribe(may_stand && !is_overdue), freshness)
         };
         let mut headers = HeaderMap::new();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
@@ -317,7 +324,7 @@ impl Inner {
     /// Keeps the content of a view that has ended.
     fn keep(&self, key: &ViewKey, shared: &Arc<Shared>) {
         let topic = shared.topic.lock();
-        if let Some((content, freshness)) = topic.content().zip(*shared.freshness.lock()) {
+        if let Some((content, freshness)) = topic.content().zip(shared.freshness()) {
             let bytes = if content.bytes() == 0 {
                 0
             } else {
@@ -415,8 +422,15 @@ impl Subscriber {
                 Next::End(status) => return Err(self.end.take().unwrap_or(status)),
                 Next::Wait => {}
             }
-            if self.changed.changed().await.is_err() {
-                return Err(stopping());
+            let pulse = self
+                .subscription
+                .shared
+                .pulse()
+                .filter(|_| self.position.needs_every_beat());
+            tokio::select! {
+                biased;
+                changed = self.changed.changed() => changed.map_err(|_| stopping())?,
+                Some(()) = OptionFuture::from(pulse.map(Pulse::next)) => self.position.repeat_beat(),
             }
         }
     }
@@ -454,6 +468,7 @@ async fn follow(
         () = inner.until_unused(&key, &shared) => stopping(),
         Err(status) = Box::pin(follower.run(base)) => status,
     };
+    shared.lapse(inner.now());
     tracing::debug!(
         datacenter = key.datacenter,
         why = status.message(),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use causeway_proto::channel::{Channel, Request};
 use causeway_proto::meta::{self, ResponseMeta};
 use causeway_proto::rejection::{Reason, UNREACHABLE};
+use causeway_rpc::view::standing::{MayStand, Pulse};
 use causeway_rpc::view::{Content, Decoder, MAY_BUNDLE_LATER, Update};
 use http_body_util::BodyExt;
 use tonic::Status;
@@ -25,6 +26,10 @@ pub(super) struct Remote<'a> {
     pub(super) lag: Duration,
     /// See [`MAY_BUNDLE_LATER`].
     pub(super) may_bundle: bool,
+    /// Set if a bundle carries it.
+    pulse: Option<Pulse>,
+    /// Whether its last update was a standing heartbeat.
+    stands: bool,
 }
 
 impl<'a> Remote<'a> {
@@ -37,6 +42,7 @@ impl<'a> Remote<'a> {
     ) -> Result<Self, Status> {
         let digests = base.as_deref().map(Content::digests);
         request.extensions_mut().insert(digests.unwrap_or_default());
+        request.extensions_mut().insert(MayStand);
         let response = away
             .call(request)
             .await
@@ -52,9 +58,16 @@ impl<'a> Remote<'a> {
             decoder: Decoder::new(base),
             memory,
             link: parts.extensions.remove(),
+            pulse: parts.extensions.remove(),
+            stands: false,
             lag: age.saturating_add(ResponseMeta::read(&parts.headers).last_contact),
             may_bundle: parts.headers.contains_key(MAY_BUNDLE_LATER),
         })
+    }
+
+    /// The pulse of its bundle, while that confirms it.
+    pub(super) fn standing(&self) -> Option<Pulse> {
+        self.pulse.clone().filter(|_| self.stands)
     }
 
     /// Reads the next update, or the error that ended the stream. Bytes that complete no event are
@@ -72,7 +85,8 @@ impl<'a> Remote<'a> {
             self.decoder.push(&data);
             update = self.decoder.take()?;
         }
-        if let Some(Update::Heartbeat(lag)) = update {
+        self.stands = matches!(update, Some(Update::Standing(_)));
+        if let Some(Update::Heartbeat(lag) | Update::Standing(lag)) = update {
             self.lag = lag;
         }
         self.memory.set(self.decoder.bytes())?;

@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use causeway_proto::view::HeartbeatKind;
 use causeway_rpc::view::{Content, Digests, Event, EventError, Update};
 use tonic::Status;
 
@@ -27,6 +28,20 @@ pub struct Position {
     queued: VecDeque<Bytes>,
     snapshot: Option<Arc<Vec<Bytes>>>,
     beats: u64,
+    /// Whether the subscriber understands standing heartbeats.
+    may_stand: bool,
+}
+
+impl Position {
+    /// Whether the subscriber needs a heartbeat of its own for each one of the bundle.
+    pub(super) fn needs_every_beat(&self) -> bool {
+        !self.may_stand
+    }
+
+    /// Makes the topic's last heartbeat due again.
+    pub(super) fn repeat_beat(&mut self) {
+        self.beats = self.beats.saturating_sub(1);
+    }
 }
 
 /// Next item for a subscriber.
@@ -53,6 +68,8 @@ pub struct Topic {
     /// The age that the last heartbeat has reported, and the number of heartbeats.
     lag: Duration,
     beats: u64,
+    /// Set if the last update was a standing heartbeat, or its lapse.
+    standing: Option<(HeartbeatKind, Duration)>,
     end: Option<Status>,
 }
 
@@ -60,9 +77,16 @@ impl Topic {
     /// Applies the next update. Before the first snapshot, a heartbeat only keeps the subscribers
     /// waiting.
     pub fn take(&mut self, update: Update) -> Result<(), EventError> {
+        self.standing = match update {
+            Update::Partial => self.standing,
+            Update::Standing(lag) => Some((HeartbeatKind::Standing, lag)),
+            Update::Lapsed(age) => Some((HeartbeatKind::Lapsed, age)),
+            _ => None,
+        };
         match update {
             Update::Partial => {}
-            Update::Heartbeat(lag) => {
+            Update::Lapsed(_) => self.beats += 1,
+            Update::Heartbeat(lag) | Update::Standing(lag) => {
                 self.lag = lag;
                 self.beats += 1;
             }
@@ -112,11 +136,13 @@ impl Topic {
         self.content.as_deref().map_or(0, Content::bytes) + self.log_bytes
     }
 
-    /// Position of a new subscriber: before the snapshot, after the last heartbeat.
-    pub fn subscribe(&self) -> Position {
+    /// Position of a new subscriber: before the snapshot, after the last heartbeat unless that stands.
+    pub fn subscribe(&self, may_stand: bool) -> Position {
+        let stands = matches!(self.standing, Some((HeartbeatKind::Standing, _)));
         Position {
             knows_age: self.content.is_some(),
-            beats: self.beats,
+            beats: self.beats - u64::from(stands && may_stand),
+            may_stand,
             ..Position::default()
         }
     }
@@ -137,16 +163,19 @@ impl Topic {
             position.next += 1;
             return Next::Event(change.clone());
         }
-        if let Some(status) = &self.end {
-            return Next::End(status.clone());
-        }
-        if std::mem::replace(&mut position.beats, self.beats) == self.beats {
-            return Next::Wait;
-        }
-        Next::Event(match self.content {
-            Some(_) => Event::heartbeat(self.lag).to_bytes(),
-            None => Event::start().to_bytes(),
-        })
+        let is_due = std::mem::replace(&mut position.beats, self.beats) != self.beats;
+        let event = match (self.standing, &self.end) {
+            (Some((kind, age)), _) if is_due && position.may_stand => {
+                Event::heartbeat_of(kind, age)
+            }
+            (_, Some(status)) => return Next::End(status.clone()),
+            // Other subscribers notice the silence by themselves.
+            (Some((HeartbeatKind::Lapsed, _)), _) => return Next::Wait,
+            _ if !is_due => return Next::Wait,
+            _ if self.content.is_some() => Event::heartbeat(self.lag),
+            _ => Event::start(),
+        };
+        Next::Event(event.to_bytes())
     }
 
     fn queue_snapshot(&mut self, position: &mut Position) {
@@ -204,7 +233,7 @@ mod tests {
             match update.clone() {
                 Update::Snapshot(content, _) => self.content = content,
                 Update::Delta(event) => self.content.apply(event).unwrap(),
-                Update::Partial | Update::Heartbeat(_) => {}
+                _ => {}
             }
             Some(update)
         }
@@ -221,6 +250,29 @@ mod tests {
         assert_eq!(after(Update::Heartbeat(Duration::ZERO)), [Update::Partial]);
         assert_eq!(after(snapshot(30)).last(), Some(&snapshot(30)));
         assert_eq!(after(snapshot(0)), [Update::Heartbeat(Duration::ZERO)]);
+    }
+
+    #[test]
+    fn a_standing_heartbeat_reaches_a_late_subscriber_and_lapses_before_the_end() {
+        let (lag, age) = (Duration::ZERO, Duration::from_secs(3));
+        let snapshot = Update::Snapshot(Content::default(), lag);
+        for (may_stand, beats) in [
+            (true, vec![Update::Standing(lag), Update::Lapsed(age)]),
+            (false, vec![]),
+        ] {
+            let mut topic = Topic::default();
+            topic.take(snapshot.clone()).unwrap();
+            topic.take(Update::Standing(lag)).unwrap();
+            let mut reader = Reader {
+                position: topic.subscribe(may_stand),
+                ..Reader::default()
+            };
+            let mut read = Vec::from_iter(std::iter::from_fn(|| reader.read(&mut topic)));
+            topic.take(Update::Lapsed(age)).unwrap();
+            topic.finish(Status::unavailable("gone"));
+            read.extend(std::iter::from_fn(|| reader.read(&mut topic)));
+            assert_eq!(read, [vec![snapshot.clone()], beats].concat());
+        }
     }
 
     #[test]
@@ -241,7 +293,7 @@ mod tests {
                 assert!(topic.bytes() < truth.bytes() + 2 * MAX_LOG_BYTES);
 
                 if rng.random_bool(0.05) {
-                    let position = topic.subscribe();
+                    let position = topic.subscribe(false);
                     readers.push(Reader {
                         position,
                         ..Reader::default()

@@ -185,6 +185,8 @@ async fn a_slow_filter_does_not_hold_up_other_names() {
     let deadline = Instant::now() + TEST_TIMEOUT;
     std::thread::scope(|scope| {
         let _stalled = selected.stall();
+        // Only a change makes the periodic reconciliation evaluate a name again.
+        inner.exports_version.invalidate();
         let runtime = tokio::runtime::Handle::current();
         let slow = &slow;
         scope.spawn(move || {

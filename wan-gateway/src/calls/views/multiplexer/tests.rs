@@ -74,7 +74,10 @@ impl Events {
         self.send(
             false,
             false,
-            Change::Heartbeat(Heartbeat { last_contact_ms }),
+            Change::Heartbeat(Heartbeat {
+                last_contact_ms,
+                ..Default::default()
+            }),
         )
         .await;
     }

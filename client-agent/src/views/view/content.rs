@@ -1,0 +1,247 @@
+//! The content of each kind of view, and how changes apply to it.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use causeway_proto::catalog::{Node, ServiceHealth};
+use causeway_proto::view::view_event::Change;
+use causeway_proto::view::{NamesChange, NodeChange, ServiceHealthChange, TopicKind};
+use prost::Message;
+use prost::encoding::message;
+
+use super::stored::{Pack, Stored};
+
+/// The number of the field [`ServiceHealthChange::upsert`].
+const UPSERT_TAG: u32 = 1;
+
+/// The instances of one service with their nodes and checks.
+#[derive(Debug, Default, Clone)]
+pub struct ServiceView {
+    /// Sorted by node name in lower case, then service ID.
+    pub instances: Vec<Arc<ServiceHealth>>,
+}
+
+fn shared(mut instance: ServiceHealth) -> Arc<ServiceHealth> {
+    // Decoding leaves room for four checks, which takes more memory than all the rest.
+    instance.checks.shrink_to_fit();
+    Arc::new(instance)
+}
+
+impl Pack for ServiceView {
+    fn weight(&self) -> usize {
+        self.instances.len()
+    }
+
+    fn pack(&self) -> Box<[u8]> {
+        let length = |one: &Arc<ServiceHealth>| message::encoded_len(UPSERT_TAG, &**one);
+        let mut bytes = Vec::with_capacity(self.instances.iter().map(length).sum());
+        for instance in &self.instances {
+            message::encode(UPSERT_TAG, &**instance, &mut bytes);
+        }
+        bytes.into()
+    }
+
+    fn unpack(bytes: &[u8]) -> Option<Self> {
+        let all = ServiceHealthChange::decode(bytes).ok()?;
+        Some(Self {
+            instances: all.upsert.into_iter().map(shared).collect(),
+        })
+    }
+}
+
+/// One node.
+#[derive(Debug, Default, Clone)]
+pub struct NodeView {
+    /// `None`: the node does not exist.
+    pub node: Option<Arc<Node>>,
+}
+
+/// The names of all services of a datacenter.
+#[derive(Debug, Default, Clone)]
+pub struct NamesView {
+    by_lower: HashMap<Box<str>, Arc<str>>,
+}
+
+impl NamesView {
+    /// The name as it was registered. Case is ignored, as in Consul.
+    pub fn find(&self, lower: &str) -> Option<&Arc<str>> {
+        self.by_lower.get(lower)
+    }
+
+    /// All names, in no particular order.
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.by_lower.values()
+    }
+
+    /// Number of names.
+    pub fn len(&self) -> usize {
+        self.by_lower.len()
+    }
+
+    /// Whether the list is empty.
+    pub fn is_empty(&self) -> bool {
+        self.by_lower.is_empty()
+    }
+}
+
+/// Content of a view: how changes apply to it, and the value that readers get.
+pub trait Content: Default + Clone + Send + 'static {
+    /// The value for readers.
+    type Value: Send + Sync + 'static;
+    /// The topic of the stream.
+    const KIND: TopicKind;
+    /// Applies one change. `false`: the change belongs to another topic.
+    fn apply(&mut self, change: Change) -> bool;
+    /// The current value for readers.
+    fn value(&self) -> Stored<Self::Value>;
+    /// Whether the subject does not exist, so that its stream can be closed.
+    fn is_absent(&self) -> bool;
+    /// The change that turns empty content into this value.
+    fn to_snapshot(value: &Self::Value) -> Change;
+}
+
+/// Content of a service's view; `None`: it has no instances.
+#[derive(Debug, Default, Clone)]
+pub struct ServiceContent(Option<Stored<ServiceView>>);
+
+/// The node name and the service ID. The catalog ignores the case of the former.
+fn key_of(instance: &ServiceHealth) -> (String, String) {
+    let node = instance.node.as_ref().map(|node| node.name.to_lowercase());
+    let id = instance.service.as_ref().map(|service| service.id.clone());
+    (node.unwrap_or_default(), id.unwrap_or_default())
+}
+
+impl Content for ServiceContent {
+    type Value = ServiceView;
+    const KIND: TopicKind = TopicKind::ServiceHealth;
+
+    fn apply(&mut self, change: Change) -> bool {
+        let Change::ServiceHealth(change) = change else {
+            return false;
+        };
+        let mut changes = BTreeMap::new();
+        for gone in change.remove {
+            changes.insert((gone.node.to_lowercase(), gone.service_id), None);
+        }
+        for instance in change.upsert {
+            changes.insert(key_of(&instance), Some(shared(instance)));
+        }
+
+        let Some(before) = self.value().get() else {
+            return false;
+        };
+        let (mut rest, mut instances) = (before.instances.as_slice(), Vec::new());
+        for (key, instance) in changes {
+            let found = rest.binary_search_by(|other| key_of(other).cmp(&key));
+            let (Ok(position) | Err(position)) = found;
+            instances.extend(rest.iter().take(position).cloned().chain(instance));
+            rest = rest
+                .get(position + usize::from(found.is_ok())..)
+                .unwrap_or_default();
+        }
+        instances.extend_from_slice(rest);
+        self.0 = (!instances.is_empty()).then(|| Stored::packable(ServiceView { instances }));
+        true
+    }
+
+    fn value(&self) -> Stored<ServiceView> {
+        self.0
+            .clone()
+            .unwrap_or_else(|| ServiceView::default().into())
+    }
+
+    fn is_absent(&self) -> bool {
+        self.0.is_none()
+    }
+
+    fn to_snapshot(value: &ServiceView) -> Change {
+        let upsert = value
+            .instances
+            .iter()
+            .map(|instance| ServiceHealth::clone(instance))
+            .collect();
+        Change::ServiceHealth(ServiceHealthChange {
+            upsert,
+            remove: Vec::new(),
+        })
+    }
+}
+
+/// Content of a node's view.
+#[derive(Debug, Default, Clone)]
+pub struct NodeContent(Option<Arc<Node>>);
+
+impl Content for NodeContent {
+    type Value = NodeView;
+    const KIND: TopicKind = TopicKind::Node;
+
+    fn apply(&mut self, change: Change) -> bool {
+        let Change::Node(change) = change else {
+            return false;
+        };
+        self.0 = change.node.map(Arc::new);
+        true
+    }
+
+    fn value(&self) -> Stored<NodeView> {
+        Stored::from(NodeView {
+            node: self.0.clone(),
+        })
+    }
+
+    fn is_absent(&self) -> bool {
+        self.0.is_none()
+    }
+
+    fn to_snapshot(value: &NodeView) -> Change {
+        Change::Node(NodeChange {
+            node: value.node.as_deref().cloned(),
+        })
+    }
+}
+
+/// Content of the view of all service names, by the name in lower case.
+#[derive(Debug, Default, Clone)]
+pub struct NamesContent(BTreeMap<Box<str>, Arc<str>>);
+
+impl Content for NamesContent {
+    type Value = NamesView;
+    const KIND: TopicKind = TopicKind::ServiceNames;
+
+    fn apply(&mut self, change: Change) -> bool {
+        let Change::Names(change) = change else {
+            return false;
+        };
+        for gone in change.remove {
+            let lower = gone.to_lowercase();
+            if self
+                .0
+                .get(lower.as_str())
+                .is_some_and(|registered| **registered == *gone)
+            {
+                self.0.remove(lower.as_str());
+            }
+        }
+        for name in change.upsert {
+            self.0.insert(name.to_lowercase().into(), name.into());
+        }
+        true
+    }
+
+    fn value(&self) -> Stored<NamesView> {
+        Stored::from(NamesView {
+            by_lower: self.0.iter().map(|(k, v)| (k.clone(), v.clone())).collect(),
+        })
+    }
+
+    fn is_absent(&self) -> bool {
+        false
+    }
+
+    fn to_snapshot(value: &NamesView) -> Change {
+        Change::Names(NamesChange {
+            upsert: value.iter().map(|name| name.to_string()).collect(),
+            remove: Vec::new(),
+        })
+    }
+}
