@@ -107,9 +107,11 @@ impl ResponseCache {
         &self,
         key: String,
         headers: &HeaderMap,
+        stale_limit: Option<Duration>,
         fetch: Fetch<ServicesReply>,
     ) -> Result<(Arc<(ServicesReply, ResponseMeta)>, Option<Duration>), Failure> {
-        self.0.services.get(key, max_age(headers), fetch).await
+        let max_age = max_age(headers).into_iter().chain(stale_limit).min();
+        self.0.services.get(key, max_age, fetch).await
     }
 
     /// Known datacenters, at most [`RESPONSE_TTL`] old.

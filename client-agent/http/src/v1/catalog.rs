@@ -312,10 +312,12 @@ pub(crate) async fn services(call: &Call<'_>) -> Result<Reply, Failure> {
             let request = meta.request(request.clone());
             Box::pin(async move { once(&meta, client.list_services(request)).await })
         });
+        let resolver = call.ctx.resolver.as_ref().filter(|_| options.remote());
+        let stale_limit = resolver.map(|resolver| resolver.views().stale_limit());
         let (found, age) = call
             .ctx
             .response_cache
-            .services(key, call.headers, fetch)
+            .services(key, call.headers, stale_limit, fetch)
             .await?;
         return Ok(cache::headed(
             headed(show(&found.0)?, &found.1, &options),

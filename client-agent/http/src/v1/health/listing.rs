@@ -14,7 +14,6 @@ use causeway_api::render::{Rendering, ServiceHealthJson};
 use causeway_proto::catalog::{Check, ServiceHealth};
 use causeway_proto::health::ServiceHealthRequest;
 use causeway_proto::meta::Consistency;
-use causeway_proto::rejection::Reason;
 use causeway_tunnel::Demand;
 use causeway_tunnel::host::Host;
 
@@ -234,18 +233,16 @@ impl<'a> Query<'a> {
         failure: Failure,
     ) -> Result<Listing, Failure> {
         let Selection { plan, target, .. } = selection;
-        let has_local = plan.is_own(&plan.first.id.datacenter);
+        // A redirect has no local list, and an empty one would say that the service is gone.
         let is_excused = is_chosen(plan, target)
+            && plan.is_own(&plan.first.id.datacenter)
             && self.options.meta.consistency != Consistency::Consistent
-            // The local servers check the token again.
-            && failure.reason.is_some_and(|reason| has_local || reason != Reason::Denied.as_str());
+            && failure.reason.is_some();
         if !is_excused {
             return Err(failure);
         }
-        let local = match has_local {
-            true => self.local_read(plan, 0, 0).instances(self.end).await?,
-            false => Found::default(),
-        };
+        // The local servers check the token again.
+        let local = self.local_read(plan, 0, 0).instances(self.end).await?;
         Ok(Listing {
             serving: Found {
                 reason: failure.reason,
