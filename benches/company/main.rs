@@ -1,17 +1,18 @@
 //! Measures many services and thin lines with the reference company. It needs root.
 //!
-//! Arguments select the rows: `views`, `replicas`, `idle`, `websocket` and `watch`. `SERVICES` (500)
-//! and `PROGRAMS` (1) set the size of the last, and `PATIENCE` (300) the seconds after which a figure counts as never reached.
+//! Arguments select the rows: `views`, `replicas`, `idle`, `websocket`, and for blocking queries
+//! `watch`, `local` and `consul`, which needs `CONSUL_BIN`. `SERVICES` (500) and `PROGRAMS` (1) set the
+//! number of those queries, and `PATIENCE` (300) the seconds after which a figure counts as never reached.
 #![allow(clippy::disallowed_methods, reason = "a benchmark touches the world")]
 
+mod watches;
 mod websocket;
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use causeway_testkit::company::{Catalog, Company, READS_CATALOG, Size, VALUE_BYTES};
+use causeway_testkit::company::{Company, READS_CATALOG, Size, VALUE_BYTES};
 use causeway_testkit::deployment::Machine;
-use causeway_testkit::usage;
 
 fn setting(name: &str, default: usize) -> usize {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())
@@ -179,90 +180,15 @@ fn idle() {
     }
 }
 
-/// Load balancers that each watch every service through a drain among three datacenters.
-fn watch() {
-    let mut files = rustix::process::getrlimit(rustix::process::Resource::Nofile);
-    files.current = files.maximum;
-    rustix::process::setrlimit(rustix::process::Resource::Nofile, files).unwrap();
-
-    let (services, programs) = (setting("SERVICES", 500), setting("PROGRAMS", 1));
-    let watches = services * programs;
-    let size = Size {
-        rules: 100,
-        ..Size::at_scale(services as f64 / 500.0)
-    };
-    let company = start(size, &["dc3"]);
-    let deployment = &company.deployment;
-    Catalog::fill(
-        deployment,
-        "dc3",
-        Size {
-            instances: 1,
-            large: 1,
-            nodes: 10,
-            ..size
-        },
-    );
-    let machines = [
-        deployment.agent("dc1"),
-        deployment.leader("dc1"),
-        deployment.server("dc2"),
-    ];
-    let idle = |name: &str| {
-        let cpu = || machines.map(|machine| usage::cpu(&[machine.pid()]));
-        let before = cpu();
-        sleep(Duration::from_secs(10));
-        let shares = cpu()
-            .into_iter()
-            .zip(before)
-            .map(|(after, before)| (after - before) * 10.0);
-        println!(
-            "{name}, % of a core at the agent, the leader and dc2: {:.1?}",
-            Vec::from_iter(shares)
-        );
-    };
-    let link_bytes = || deployment.namespaces().bytes("dc2").iter().sum::<u64>();
-    let report = |name: &str, datacenter: &str, change: &dyn Fn()| {
-        let served = || company.readers.served_by(datacenter);
-        let before = link_bytes();
-        change();
-        let seconds = seconds_until(|| served() == watches);
-        let bytes = (link_bytes() - before) / watches as u64;
-        let [agent, server, _] =
-            machines.map(|machine| usage::status_kb(machine.pid(), "RssAnon") / 1e3);
-        println!(
-            "{name}: {} of {watches} after {seconds:.1} s; agent {agent:.0} MB, leader {server:.0} MB; \
-             {bytes} bytes on the link for each",
-            served()
-        );
-        let wrong = company.readers.wrong();
-        if let Some(one) = wrong.first().cloned().or(company.readers.error()) {
-            println!("{} wrong answers so far, such as: {one}", wrong.len());
-        }
-    };
-    let drain = |flags: &[&str]| {
-        let line = [&["federation", "drain"], flags, &["dc1"]].concat();
-        deployment.server("dc1").run(&line);
-    };
-    idle("without watches");
-    report("the start", "dc1", &|| {
-        company.watch("dc1", programs, services, false)
-    });
-    // The views of the other datacenters open meanwhile.
-    sleep(Duration::from_secs(20));
-    idle("with watches");
-    report("a drain", "dc2", &|| drain(&[]));
-    idle("while drained");
-    report("its end", "dc1", &|| drain(&["-undo"]));
-}
-
 fn main() {
-    let rows: [(&str, fn()); 5] = [
+    let rows: [(&str, fn()); 7] = [
         ("websocket", websocket::compare),
         ("views", views),
         ("replicas", replicas),
         ("idle", idle),
-        ("watch", watch),
+        ("watch", watches::through_a_drain),
+        ("local", watches::without_a_rule),
+        ("consul", watches::on_consul),
     ];
     let chosen: Vec<String> = std::env::args()
         .skip(1)
@@ -275,7 +201,8 @@ fn main() {
         );
     }
     for (name, row) in rows {
-        if chosen.is_empty() || chosen.iter().any(|word| word == name) {
+        let can_run = name != "consul" || std::env::var_os("CONSUL_BIN").is_some();
+        if chosen.is_empty() && can_run || chosen.iter().any(|word| word == name) {
             row();
         }
     }

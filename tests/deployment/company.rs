@@ -6,12 +6,11 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use causeway_testkit::company::{Company, READS_CATALOG, Size};
-use causeway_testkit::deployment::Machine;
+use causeway_testkit::deployment::{Daemon, Machine, installed_in};
 use causeway_testkit::harness::{TEST_TIMEOUT, earlier_release, http, wait};
 use serde_json::json;
 
 use crate::manual::virtual_address;
-use crate::programs::{Daemon, installed_in};
 
 type Fault = fn(&mut Company);
 
@@ -50,9 +49,16 @@ fn lose_services(company: &mut Company) {
 
 fn cut(company: &mut Company) {
     let branches = || company.branches.iter().map(|branch| branch.name);
+    let token = company.deployment.create_token(READS_CATALOG).secret;
     branches().for_each(|branch| company.deployment.cut(branch));
     company.catalog.move_service();
     await_stale_views(company);
+    // An application that starts during the cut gets the last known instances of a plain name.
+    let answer = company
+        .deployment
+        .agent("dc3")
+        .get("/v1/health/service/s1?passing", &token);
+    assert_ne!(answer.json().unwrap(), json!([]));
     company.await_verdict("dc1", 2, "dc3 is unreachable");
     branches().for_each(|branch| company.deployment.heal(branch));
 }

@@ -2,14 +2,12 @@
 
 use std::fs;
 
-use causeway_testkit::deployment::Deployment;
+use causeway_testkit::deployment::{Daemon, Deployment};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::manual::code_block;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
-
-use crate::programs::Daemon;
 
 #[test]
 #[ignore = "on request: as root, with the path of consul-esm in CONSUL_ESM_BIN"]

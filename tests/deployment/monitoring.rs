@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::net::TcpStream;
 
-use causeway_testkit::deployment::{Deployment, Machine, Options, copy_directory};
+use causeway_testkit::deployment::{
+    Daemon, Deployment, Machine, Options, copy_directory, installed_in,
+};
 use causeway_testkit::harness::{TEST_TIMEOUT, free_port, http, wait};
 use causeway_testkit::manual::code_block;
 use causeway_util::percent;
 use regex::Regex;
 use serde_json::{Value, json};
-
-use crate::programs::{Daemon, installed_in};
 
 const RULES: &str = include_str!("../../docs/monitoring/alerts.yml");
 const DASHBOARD: &str = include_str!("../../docs/monitoring/dashboard.json");

@@ -4,10 +4,8 @@ use std::fs;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 
-use causeway_testkit::deployment::{Machine, succeeded};
+use causeway_testkit::deployment::{Daemon, Machine, succeeded};
 use serde_json::Value;
-
-use crate::programs::Daemon;
 
 /// The directory of PostgreSQL's programs on Debian.
 pub(crate) fn programs() -> PathBuf {

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use causeway_testkit::deployment::{Machine, copy_directory, printed, succeeded};
+use causeway_testkit::deployment::{Daemon, Machine, copy_directory, printed, succeeded};
 use causeway_testkit::harness::{StopOnDrop, TEST_TIMEOUT, poll_delay, wait};
 use causeway_testkit::manual::code_block;
 use serde_json::json;
@@ -14,7 +14,6 @@ use tempfile::TempDir;
 
 use super::{DATACENTERS, PORT, Quorum};
 use crate::postgres;
-use crate::programs::Daemon;
 
 fn start_member(quorum: &Quorum, machine: &Machine, directory: &Path) -> Daemon {
     let name = &machine.datacenter;

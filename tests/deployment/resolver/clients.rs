@@ -2,14 +2,13 @@
 
 use std::fs;
 
-use causeway_testkit::deployment::{Machine, succeeded};
+use causeway_testkit::deployment::{Daemon, Machine, installed_in, succeeded};
 use causeway_testkit::harness::http;
 use serde_json::{Value, json};
 
 use super::callers::until;
 use super::listeners::container;
 use super::write_resolver;
-use crate::programs::{Daemon, installed_in};
 
 fn get(machine: &Machine, port: u16, path: &str) -> Result<Value, String> {
     machine

@@ -1,12 +1,14 @@
 //! Every token gets cached and last known answers, and none sees more through the agent's views than
 //! the servers would show it.
 
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
 
 use causeway_testkit::company::READS_CATALOG;
 use causeway_testkit::deployment::{Deployment, Options, Token};
 use causeway_testkit::harness::http::Answer;
-use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, causeway, earlier_release, wait};
 use serde_json::{Value, json};
 
 use super::callers::{rows, until};
@@ -188,6 +190,87 @@ fn each_kind_of_token_gets_its_instances_in_each_way_of_asking() {
     stage.set("dc1", "other", "critical");
     until("other-a-dc1: filtered unreachable", || {
         Ok(stage.describe("health/service/other", &narrow.secret))
+    });
+
+    // A redirect has no local list, and nothing is known of its target.
+    write_resolver(
+        &stage.deployment,
+        json!({"Name": "moved", "Redirect": {"Datacenter": "dc2"}}),
+    );
+    let stranger = stage.deployment.create_token(READS_SOME_NODES);
+    until(500, || {
+        Ok(stage.get("health/service/moved", &stranger.secret).code)
+    });
+}
+
+#[test]
+#[ignore = "needs release 0.5.0"]
+fn the_answers_and_saved_responses_of_0_5_0_are_kept() {
+    let stage = Stage::start("answers-of-0-5-0");
+    let restart = |executable: &Path| {
+        let agent = stage.deployment.agent("dc1");
+        agent.terminate();
+        agent.install(executable);
+        agent.start();
+    };
+    let [application, narrow, saved] = [READS_DB, READS_SOME_NODES, READS_SOME_NODES]
+        .map(|rules| stage.deployment.create_token(rules).secret);
+    let mut requests = Vec::new();
+    for place in ["", "&dc=dc2"] {
+        for way in [
+            "",
+            "&stale",
+            "&cached",
+            "&consistent",
+            "&index=1",
+            "&stale&index=1",
+        ] {
+            for token in [&stage.dns.secret, &application, &narrow, ""] {
+                requests.push((format!("health/service/db?passing{place}{way}"), token));
+            }
+        }
+    }
+    let describe = |(path, token): &(String, &str)| {
+        let answer = stage.get(path, token);
+        let headers =
+            BTreeSet::from_iter(answer.headers.iter().map(|(name, _)| name.to_lowercase()));
+        Ok((rows(&answer)?, headers))
+    };
+
+    restart(&earlier_release());
+    let recorded = Vec::from_iter(
+        requests
+            .iter()
+            .map(|request| wait(&request.0, TEST_TIMEOUT, || describe(request))),
+    );
+    let lists = [
+        "health/service/db?dc=dc2&stale",
+        "catalog/nodes?dc=dc2&stale",
+    ];
+    let nodes = |path| Ok(stage.get(path, &saved).ok()?.text().contains("a-dc2"));
+    for path in lists {
+        until(true, || nodes(path));
+    }
+
+    restart(causeway().as_ref());
+    for (request, (rows, headers)) in requests.iter().zip(recorded) {
+        println!("0.5.0 answers {} with {rows:?} and {headers:?}", request.0);
+        until((rows, BTreeSet::new()), || {
+            describe(request).map(|(rows, found)| (rows, &headers - &found))
+        });
+    }
+
+    // Only 0.5.0 has read these lists, and the gateway forgets its own copies.
+    stage.deployment.server("dc2").kill();
+    stage.deployment.server("dc1").terminate();
+    stage.deployment.server("dc1").start();
+    for path in lists {
+        until(true, || nodes(path));
+    }
+
+    restart(&earlier_release());
+    until("a-dc2 b-dc2".to_owned(), || {
+        Ok(rows(&stage.get(lists[0], &stage.dns.secret))?.replace("db-", ""))
     });
 }
 

@@ -4,13 +4,12 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use causeway_testkit::deployment::{Machine, succeeded};
+use causeway_testkit::deployment::{Daemon, Machine, succeeded};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::json;
 
 use super::PORT;
 use crate::postgres;
-use crate::programs::Daemon;
 
 fn start_member(machine: &Machine, directory: &Path, name: &str, ip: &str, token: &str) -> Daemon {
     let config = json!({

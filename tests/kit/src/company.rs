@@ -241,7 +241,7 @@ impl Company {
                     service,
                     program,
                 };
-                self.readers.watch(&at, watch, may_fail);
+                self.readers.watch(&at, watch, "", may_fail);
             }
         }
     }

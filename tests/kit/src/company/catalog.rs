@@ -1,7 +1,8 @@
 //! The services of a hub, and their changes.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -24,13 +25,18 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    pub fn fill(deployment: &Deployment, datacenter: &str, size: Size) -> Self {
-        let catalog = Self {
+    /// A catalog that is filled already.
+    pub fn of(deployment: &Deployment, datacenter: &str, size: Size) -> Self {
+        Self {
             operator: Program::new(deployment.agent(datacenter), &deployment.token(datacenter)),
             size,
             datacenter: datacenter.to_owned(),
             version: Arc::default(),
-        };
+        }
+    }
+
+    pub fn fill(deployment: &Deployment, datacenter: &str, size: Size) -> Self {
+        let catalog = Self::of(deployment, datacenter, size);
         catalog.apply((0..size.nodes).map(|number| {
             let network = if datacenter == "dc1" {
                 "192.0.2"

@@ -86,9 +86,31 @@ impl Readers {
         self.0.lock().wrong.clone()
     }
 
+    /// Lets a program in dc1 watch this many services, with further parameters such as `&dc=dc2`.
+    pub fn watch_all(&self, program: &Program, services: usize, params: &'static str) {
+        for service in 0..services {
+            self.watch(
+                program,
+                Watch {
+                    datacenter: "dc1",
+                    service,
+                    program: 0,
+                },
+                params,
+                false,
+            );
+        }
+    }
+
     /// Starts a watch. `may_fail`: whether the faults include the loss of its own servers, which is
     /// the only reason for which a plain name may fail.
-    pub(super) fn watch(&self, program: &Program, watch: Watch, may_fail: bool) {
+    pub(super) fn watch(
+        &self,
+        program: &Program,
+        watch: Watch,
+        params: &'static str,
+        may_fail: bool,
+    ) {
         let none = Err("no response yet".to_owned());
         self.0.lock().watched.insert(watch, none);
         let (notes, program) = (Arc::downgrade(&self.0), program.clone());
@@ -100,7 +122,7 @@ impl Readers {
             loop {
                 // The wait is longer than that of the judge, so a missed change is noticed.
                 let path = format!(
-                    "/v1/health/service/s{}?passing&stale&program={}&index={index}&wait=9m",
+                    "/v1/health/service/s{}?passing&stale&program={}&index={index}&wait=9m{params}",
                     watch.service, watch.program
                 );
                 let answer =
