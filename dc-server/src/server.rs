@@ -1,5 +1,6 @@
 //! A server: assembles, starts and stops its parts.
 
+mod contested;
 mod in_process;
 mod node;
 mod settings;

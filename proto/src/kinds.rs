@@ -2,13 +2,14 @@
 
 /// The fields of a `service-resolver` that choose instances. Every agent reads them, whatever its
 /// tokens.
-pub const ROUTING_FIELDS: [&str; 7] = [
+pub const ROUTING_FIELDS: [&str; 8] = [
     "DefaultSubset",
     "Subsets",
     "Redirect",
     "Failover",
     "Shares",
     "LastResort",
+    "Listed",
     "PrioritizeByLocality",
 ];
 

@@ -38,6 +38,7 @@ pub mod registration;
 pub mod selector;
 mod tally;
 pub mod tunnel;
+pub mod virtual_address;
 pub mod vivaldi;
 
 pub use call::{

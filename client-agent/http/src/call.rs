@@ -1,9 +1,11 @@
 //! One request as its handler sees it: parameters, client, token, and calls to the servers.
 
+pub(crate) mod addresses;
 pub mod backend;
+pub(crate) mod turns;
 pub(crate) mod view;
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -18,8 +20,8 @@ use causeway_proto::rejection::Reason;
 use causeway_proto::trace::Trace;
 use causeway_proto::{audit, member, registration};
 use causeway_rpc::transfer::Transfer;
-use causeway_tunnel::host::Host;
-use causeway_tunnel::{Asker, Demand, Family, Tunnel};
+use causeway_tunnel::Origin;
+use causeway_tunnel::{Asker, Family};
 use futures::future::BoxFuture;
 use http::{HeaderMap, Method, StatusCode};
 use serde::Serialize;
@@ -370,45 +372,27 @@ impl Call<'_> {
         }
     }
 
-    /// Connections to services of other datacenters; `None`: there are none, or the client runs on
-    /// another machine, where virtual addresses lead nowhere.
-    pub(crate) fn tunnel(&self) -> Option<&Tunnel> {
-        let is_here = self
-            .from
-            .is_none_or(|from| from.to_canonical().is_loopback());
-        self.ctx.tunnel.as_ref().filter(|_| is_here)
-    }
-
-    /// The circumstances that decide which targets the client can use.
+    /// The circumstances that decide which targets and addresses the client can use.
     pub(crate) fn asker(&self) -> Asker<'_> {
+        let (tunnel, from) = (self.ctx.tunnel.as_ref(), self.from);
+        let is_here = from.is_none_or(|from| from.to_canonical().is_loopback());
         Asker {
-            tunnel: self.ctx.tunnel.as_ref(),
+            tunnel,
             own: &self.ctx.info.datacenter,
+            origin: Origin::of(tunnel, is_here, from),
             family: Family::Any,
+            assumes_port: false,
+            names_passing: self.params.flag("passing").is_ok_and(|is_set| is_set),
             translates: self.ctx.translate_wan_addrs,
         }
     }
 
-    /// As [`Self::tunnel`], if this is another datacenter than the agent's.
-    pub(crate) fn tunnel_to(&self, datacenter: &str) -> Option<&Tunnel> {
-        self.tunnel()
-            .filter(|_| !datacenter.eq_ignore_ascii_case(&self.ctx.info.datacenter))
-    }
-
-    /// The virtual address of a selection with healthy instances, once it accepts connections.
-    pub(crate) async fn virtual_address(
-        &self,
-        tunnel: &Tunnel,
-        host: &Host,
-        demand: &Demand,
-    ) -> Option<Ipv4Addr> {
-        if demand.ports.is_empty() {
-            return None;
+    /// The same for a program on the agent's machine, which reports to operators are about.
+    pub(crate) fn local_asker(&self) -> Asker<'_> {
+        Asker {
+            origin: Origin::ThisMachine,
+            ..self.asker()
         }
-        tunnel
-            .decide(host, demand, self.tunnel_deadline())
-            .await
-            .virtual_address()
     }
 
     /// A deadline that never comes first, since the tunnel has timeouts of its own.

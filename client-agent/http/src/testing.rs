@@ -566,6 +566,7 @@ impl causeway_proto::status::status_server::Status for Servers {
             .into_iter()
             .collect();
         Ok(self.answer(status::ExportsReply {
+            contested: Vec::new(),
             honours_selectors: true,
             datacenter: "dc1".into(),
             open: false,

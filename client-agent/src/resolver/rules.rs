@@ -24,7 +24,7 @@ const DEFAULT_HYSTERESIS: Duration = Duration::from_secs(10);
 /// The servers' own service. The entry for all services does not apply to it.
 const SERVERS_SERVICE: &str = "consul";
 /// The name of the entry for all services that have none of their own.
-const ANY_SERVICE: &str = "*";
+pub(super) const ANY_SERVICE: &str = "*";
 /// Maximum number of fallbacks that are considered for a request.
 const MAX_FALLBACKS: usize = 8;
 /// Maximum number of redirects that are followed. A longer chain is taken for a loop.
@@ -249,6 +249,16 @@ impl Rules {
         Self::new(own, &[], Some(Imports::default()))
     }
 
+    /// The entry for all services alone, with any datacenter allowed to answer.
+    pub(super) fn without_imports(&self) -> Arc<Self> {
+        let mut rules = Self::new(&self.own, &[], None);
+        let for_all = self.by_name.get(ANY_SERVICE).cloned();
+        rules
+            .by_name
+            .extend(for_all.map(|rule| (ANY_SERVICE.into(), rule)));
+        Arc::new(rules)
+    }
+
     /// Makes these rules the successors of `old`, after which they are equal unless they differ in
     /// content. Unchanged entries keep their compiled subsets.
     pub fn succeed(&mut self, old: &Self) {
@@ -289,6 +299,19 @@ impl Rules {
     /// The services whose own entry has a failover or a redirect.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.leading_elsewhere().filter(|name| *name != ANY_SERVICE)
+    }
+
+    /// The names of the entries with `Listed`, which may include that for all services.
+    pub fn listed(&self) -> impl Iterator<Item = &str> {
+        self.by_name
+            .keys()
+            .map(|name| &**name)
+            .filter(|name| self.is_listed(name))
+    }
+
+    /// Whether the entry that applies to a service has `Listed`.
+    pub fn is_listed(&self, service: &str) -> bool {
+        matches!(self.find(service), Ok(Some(rule)) if rule.routing.listed)
     }
 
     /// Whether any entry has subsets, a redirect or `PrioritizeByLocality`.

@@ -296,7 +296,7 @@ impl Views {
     }
 
     /// Whether a datacenter is sending views.
-    pub(crate) fn hears(&self, dc: &str) -> bool {
+    pub fn hears(&self, dc: &str) -> bool {
         let names = self.0.names.get(&key(dc, ""));
         names
             .and_then(|slot| slot.live())
@@ -481,6 +481,13 @@ impl Views {
             Lookup::Warm(live) => Ok(live.with_age(now)),
             Lookup::Cold => Err(ViewError::Stopped),
         }
+    }
+
+    /// Adds the view of a datacenter's names to `inputs`. Returns `false` if it is not open.
+    pub fn track_names(&self, dc: &str, inputs: &mut Inputs) -> bool {
+        let slot = self.0.names.get(&key(dc, ""));
+        slot.inspect(|slot| inputs.add(&slot.view_version))
+            .is_some()
     }
 
     /// [`Views::service`], with the version of the view.
@@ -818,6 +825,13 @@ fn millis(duration: Duration) -> u64 {
 }
 
 impl Views {
+    /// The datacenters whose service names the agent follows.
+    pub fn datacenters(&self) -> Vec<String> {
+        let mut all = BTreeMap::new();
+        count_views(&self.0.names, Instant::now(), &mut all);
+        all.into_keys().collect()
+    }
+
     /// The age of the oldest view of each datacenter.
     pub fn ages(&self) -> Vec<(String, Duration)> {
         let mut all = BTreeMap::new();

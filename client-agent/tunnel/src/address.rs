@@ -3,18 +3,14 @@
 //! Every agent computes the same address for a name, so programs may pass addresses between
 //! machines. They lie in 127.64.0.0/10, which needs no setup and no privileges, and does not
 //! collide with 127.0.0.1 and its usual neighbours. Two names may share an address (the chance is 1
-//! in 8 with 1,000 names). Only if their ports collide as well, the second name gets no address,
-//! and [`crate::Tunnel::list`] reports that.
+//! in 8 with 1,000 names). Only if their ports collide as well, a service gets a [`salted`] one.
 
 use std::net::Ipv4Addr;
 
+use causeway_proto::virtual_address::{NAME_HASH_BITS, NETWORK, hash};
 use prost::Message;
 
 use crate::host::Host;
-
-/// Number of bits derived from the name.
-const NAME_HASH_BITS: u32 = 22;
-const NETWORK: u32 = u32::from_be_bytes([127, 64, 0, 0]);
 
 /// Local port to which a firewall rule redirects connections to virtual addresses.
 pub const REDIRECT_PORT: u16 = 8444;
@@ -34,19 +30,20 @@ pub fn is_virtual(ip: Ipv4Addr) -> bool {
 /// The address of a service or node. Services see the address of the caller's node, and may connect
 /// back to it.
 pub fn of(host: &Host) -> Ipv4Addr {
-    let name = format!("{}/{}/{}", host.kind.as_str(), host.datacenter, host.name);
-    let mut name = name.into_bytes();
+    salted(host, 0)
+}
+
+/// A further address of a name. The salt 0 gives its usual one.
+pub fn salted(host: &Host, salt: u8) -> Ipv4Addr {
+    let mut suffix = Vec::new();
     if let Some(scope) = &host.scope {
-        name.push(0);
-        name.extend(scope.encode_to_vec());
+        suffix.push(0);
+        suffix.extend(scope.encode_to_vec());
     }
-    let digest = ring::digest::digest(&ring::digest::SHA256, &name);
-    let bits = digest
-        .as_ref()
-        .iter()
-        .take(4)
-        .fold(0_u32, |bits, byte| bits << 8 | u32::from(*byte));
-    Ipv4Addr::from(NETWORK | (bits >> (32 - NAME_HASH_BITS)).max(1))
+    if salt > 0 {
+        suffix.extend([0xff, salt]);
+    }
+    hash(host.kind.as_str(), &host.datacenter, &host.name, &suffix)
 }
 
 #[cfg(test)]

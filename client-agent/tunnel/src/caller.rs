@@ -15,6 +15,7 @@
 
 mod accept_loop;
 mod claims;
+mod collisions;
 mod dial;
 mod dial_queue;
 mod eviction;
@@ -29,6 +30,7 @@ mod ports;
 mod published;
 mod reconcile;
 mod redirect;
+mod remote;
 mod remote_exports;
 mod saving;
 mod selected;
@@ -68,8 +70,9 @@ use self::name::Name;
 pub use self::name::NameStatus;
 pub use self::published::{Addressing, Demand};
 use self::published::{DatacenterNames, NameTable};
+pub use self::remote::Remote;
 use self::selected::{Selected, SelectionError};
-pub use self::ways::{Asker, Family, Prospect};
+pub use self::ways::{Asker, Family, Origin, Prospect};
 use crate::carrier::limits::{FileBudget, Sessions};
 use crate::carrier::memory_budget::Budgets;
 use crate::exports::Exports;
@@ -131,7 +134,8 @@ pub struct TunnelParts {
 struct Datacenter {
     /// Its exports to this datacenter; `None`: it has never reported any, not even an empty list.
     exports: Option<Arc<Exports>>,
-    /// Whether a request for the exports has ended, with or without an answer.
+    /// Whether a lookup's request for the exports has ended, with or without an answer. Until then,
+    /// `exports` are only kept for the case that it gets none.
     was_asked: bool,
     refresh_at: Instant,
     /// Consecutive answers without exports.
@@ -175,7 +179,7 @@ struct Inner {
     published: ArcSwap<NameTable>,
     /// Invalidated when any [`Addressing`] changes.
     view_version: Arc<ViewVersion>,
-    /// Invalidated when the exports of any datacenter change.
+    /// Invalidated when the exports of any datacenter change, or the state of a listener.
     exports_version: Arc<ViewVersion>,
     flows: Arc<Quotas<Arc<Host>>>,
     sessions: Sessions<Arc<Host>>,
@@ -184,7 +188,7 @@ struct Inner {
     redirected: watch::Sender<bool>,
     redirect_rule_detected: OnceCell<()>,
     /// Names in the file; `None`: not read yet.
-    saved: tokio::sync::Mutex<Option<SavedContent<Vec<Host>>>>,
+    saved: tokio::sync::Mutex<Option<SavedContent<Vec<names_file::Salted>>>>,
     tasks: Tasks,
     stop: CancellationToken,
 }
@@ -214,6 +218,16 @@ impl Tunnel {
         let state = self.0.state.lock();
         let unless_retired = |(host, remote): (&Host, &Name)| {
             let mut status = remote.status(host);
+            let has_rival = |port: &u16| {
+                let owner = state
+                    .claims
+                    .owner(crate::address::of(host), *port)
+                    .filter(|other| *other != host);
+                owner
+                    .and_then(|other| state.hosts.get(other))
+                    .is_some_and(|other| other.gone_since.is_none())
+            };
+            status.is_displaced = status.is_displaced && status.ports.iter().any(has_rival);
             let evaluated = remote
                 .selected
                 .as_ref()
@@ -352,11 +366,8 @@ impl Inner {
     /// The accept loop for a virtual address and port, if that accepts connections.
     fn accepting_at(self: &Arc<Self>, at: SocketAddrV4) -> Option<Arc<AcceptLoop>> {
         let state = self.state.lock();
-        let mut hosts = state
-            .hosts
-            .iter()
-            .filter(|(_, remote)| remote.address == *at.ip());
-        let (host, _) = hosts.find(|(_, remote)| remote.tcp.ports.contains_key(&at.port()))?;
+        let host = state.claims.owner(*at.ip(), at.port())?;
+        state.hosts.get(host)?.tcp.ports.get(&at.port())?;
         self.accept_loop(&state, host, at.port())
     }
 

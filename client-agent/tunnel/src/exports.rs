@@ -30,6 +30,7 @@ pub(crate) struct Limits {
 pub(crate) struct Exports {
     rules: Vec<ExportRule>,
     honours_selectors: bool,
+    contested: Vec<u32>,
 }
 
 impl Exports {
@@ -44,6 +45,7 @@ impl Exports {
         Self {
             rules: reply.rules.iter().filter(connects).cloned().collect(),
             honours_selectors: reply.honours_selectors,
+            contested: reply.contested.clone(),
         }
     }
 
@@ -52,6 +54,7 @@ impl Exports {
         ExportsReply {
             rules: self.rules.clone(),
             honours_selectors: self.honours_selectors,
+            contested: self.contested.clone(),
             ..ExportsReply::default()
         }
     }
@@ -135,6 +138,11 @@ impl Exports {
     /// Whether the datacenter can limit a connection to some of a service's instances.
     pub(crate) fn honours_selectors(&self) -> bool {
         self.honours_selectors
+    }
+
+    /// Whether two of the services have this virtual address and the same port.
+    pub(crate) fn is_contested(&self, address: std::net::Ipv4Addr) -> bool {
+        self.contested.contains(&address.into())
     }
 
     /// Whether no service is exported.

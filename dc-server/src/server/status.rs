@@ -16,6 +16,7 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tonic::{Request, Response, Status};
 
+use super::contested::Contested;
 use crate::access::exports::enforcer::Exports;
 use crate::access::exports::readers::merged;
 use crate::consensus::past::Past;
@@ -36,6 +37,7 @@ pub struct StatusService {
     copies: ReplicatedPrefixes,
     startup: Arc<StartupSnapshot>,
     past: Arc<Past>,
+    contested: Contested,
 }
 
 impl StatusService {
@@ -57,6 +59,7 @@ impl StatusService {
             copies,
             startup,
             past,
+            contested: Contested::default(),
         }
     }
 
@@ -220,6 +223,9 @@ impl Service for StatusService {
         let ExportsRequest { readers_of, alone } = request.into_inner();
         let policy = self.exports.watch().borrow().clone();
         let mut reply = policy.to_reply(&self.datacenter, from.as_deref());
+        reply.contested =
+            self.contested
+                .addresses(&self.store.state(), &self.datacenter, &reply.rules);
         if !readers_of.is_empty() {
             reply.readers = if alone {
                 self.exports.readers(&readers_of)

@@ -50,6 +50,9 @@ pub struct Routing {
     /// Whether DNS returns failing instances if there is no healthy one.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub last_resort: bool,
+    /// Whether the name stays in the list of services while only another target has instances.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub listed: bool,
     /// Whether agents prefer the instances in their own zone. The field is stored as it was
     /// written.
     #[serde(skip)]
@@ -290,6 +293,7 @@ impl Routing {
             failover: blocks(entry, "Failover", FailoverRule::parse)?,
             shares: parse_shares(entry)?,
             last_resort: entry.flag("LastResort")?,
+            listed: entry.flag("Listed")?,
             // Release 0.2.0 stored any value.
             prioritizes_by_locality: prioritizes_by_locality(entry).unwrap_or(false),
         })
@@ -311,6 +315,7 @@ impl Routing {
             self.shares = shares;
         }
         self.last_resort = meta.last_resort.unwrap_or(self.last_resort);
+        self.listed = meta.listed.unwrap_or(self.listed);
         Ok(())
     }
 

@@ -1,4 +1,5 @@
-//! The fields of a `service-resolver` that divide lookups: `MinHealthy`, `Shares` and `LastResort`.
+//! The fields of a `service-resolver` that steer lookups: `MinHealthy`, `Shares`, `LastResort` and
+//! `Listed`.
 //!
 //! Consul has none of them, and tools that use its types drop them. So `Meta` can set them as well.
 
@@ -15,8 +16,9 @@ const MAX_SHARES: usize = 8;
 const MIN_HEALTHY_KEY: &str = "causeway-min-healthy";
 const SHARES_KEY: &str = "causeway-shares";
 const LAST_RESORT_KEY: &str = "causeway-last-resort";
+const LISTED_KEY: &str = "causeway-listed";
 /// The keys of `Meta` that stand for fields.
-pub const META_KEYS: [&str; 3] = [MIN_HEALTHY_KEY, SHARES_KEY, LAST_RESORT_KEY];
+pub const META_KEYS: [&str; 4] = [MIN_HEALTHY_KEY, SHARES_KEY, LAST_RESORT_KEY, LISTED_KEY];
 
 /// The healthy instances that a target needs in order to take all its lookups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -120,6 +122,7 @@ pub(super) struct FromMeta {
     pub(super) min_healthy: Option<MinHealthy>,
     pub(super) shares: Option<BTreeMap<String, u32>>,
     pub(super) last_resort: Option<bool>,
+    pub(super) listed: Option<bool>,
 }
 
 impl FromMeta {
@@ -127,6 +130,8 @@ impl FromMeta {
         let mut found = Self::default();
         for (key, value) in entry.get("Meta").and_then(object).into_iter().flatten() {
             let text = value.as_str().unwrap_or_default();
+            let refused = |_| DecodeError(format!("Meta: {key} must be \"true\" or \"false\""));
+            let flag = || text.parse().map_err(refused);
             match key.as_str() {
                 MIN_HEALTHY_KEY => found.min_healthy = Some(MinHealthy::parse(value)?),
                 SHARES_KEY => {
@@ -138,11 +143,8 @@ impl FromMeta {
                             (name.trim(), share.trim().parse().ok())
                         }))?);
                 }
-                LAST_RESORT_KEY => {
-                    let refused =
-                        |_| DecodeError(format!("Meta: {key} must be \"true\" or \"false\""));
-                    found.last_resort = Some(text.parse().map_err(refused)?);
-                }
+                LAST_RESORT_KEY => found.last_resort = Some(flag()?),
+                LISTED_KEY => found.listed = Some(flag()?),
                 _ => {}
             }
         }

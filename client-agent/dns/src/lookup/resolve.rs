@@ -8,16 +8,18 @@ use causeway_agent::resolver::runtime::{Guard, Resolver, Selection};
 use causeway_agent::views::{LiveValue, Lookup, ServiceView, ViewError, ViewVersion, Views};
 use causeway_proto::name::ANY;
 use causeway_tunnel::Addressing;
+use causeway_tunnel::Remote;
 use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, RecordType};
 use rand::RngExt;
 
-use super::addressing::{Remote, ServiceName};
 use super::answer::{self, QueryContext, ServiceLookup, Setup};
 use super::chain::Chain;
 use super::question::{Question, parse};
 use super::recursor;
+use super::service_name::ServiceName;
 use super::steering::Client;
+use super::steering::{remote_node, remote_service};
 use crate::message::reply::{Reply, ede};
 use crate::zones::Match;
 
@@ -238,7 +240,7 @@ fn cached_service(
         Ok(live) => live,
         Err(error) => return Some(answer::failed(setup, context, &error).into()),
     };
-    let remote = Remote::service(setup, context, &selection, &live, now);
+    let remote = remote_service(setup, context, &selection, &live, now);
     let version = exports.or_else(|| remote.as_ref().map(Remote::version));
     let addressing = remote.map_or(Some(Addressing::Direct), |remote| remote.cached())?;
 
@@ -273,7 +275,7 @@ fn cached_node(
         Ok(live) => live,
         Err(error) => return Some(answer::failed(setup, context, &error).into()),
     };
-    let remote = Remote::node(setup, context, dc, &live, now);
+    let remote = remote_node(setup, context, dc, &live, now);
     let version = remote.as_ref().map(Remote::version);
     let addressing = remote.map_or(Some(Addressing::Direct), |remote| remote.cached())?;
 
@@ -525,7 +527,7 @@ async fn resolve_step(
                     Ok(found) => found,
                     Err(reply) => return reply,
                 };
-            let remote = Remote::service(setup, context, &selection, &live, clock());
+            let remote = remote_service(setup, context, &selection, &live, clock());
             let addressing = Remote::decide(remote, deadline).await;
             service(
                 setup,
@@ -545,7 +547,7 @@ async fn resolve_step(
                 Err(error) => return failed(error),
             };
             let addressing =
-                Remote::decide(Remote::node(setup, context, dc, &live, clock()), deadline).await;
+                Remote::decide(remote_node(setup, context, dc, &live, clock()), deadline).await;
             from_live(setup, live, clock(), 1, |view| {
                 by_client(
                     setup,
@@ -580,7 +582,7 @@ async fn resolve_step(
                     Ok(found) => found,
                     Err(reply) => return reply,
                 };
-            let remote = Remote::service(setup, context, &selection, &live, clock());
+            let remote = remote_service(setup, context, &selection, &live, clock());
             let addressing = Remote::decide_virtual(remote, deadline).await;
             from_live(setup, live, clock(), 1, |_| {
                 by_client(

@@ -1,15 +1,16 @@
-//! Tells the resolver which targets the client of a query can use.
+//! Tells the resolver which targets the client of a query can use, and at which addresses.
 
 use std::time::Instant;
 
 use causeway_agent::resolver::runtime::Selection;
 use causeway_agent::resolver::{Matcher, Way};
+use causeway_agent::views::{LiveValue, NodeView};
 use causeway_agent::views::{Lookup, ServiceView, ViewError, Views};
 use causeway_proto::query::{ExecuteReply, ExecuteRequest};
 use causeway_tunnel::{Addressing, Asker, Family, Prospect};
+use causeway_tunnel::{Origin, Remote};
 use hickory_proto::rr::RecordType;
 
-use super::addressing::{Remote, of_query};
 use super::answer::{QueryContext, Setup};
 
 /// One query, with the state that answers it.
@@ -38,18 +39,49 @@ fn prospect<'a>(
     }
 }
 
+fn asker<'a>(setup: &'a Setup, context: &QueryContext) -> Asker<'a> {
+    let tunnel = setup.tunnel.as_ref();
+    Asker {
+        tunnel,
+        own: &setup.config.datacenter,
+        origin: Origin::of(tunnel, context.local, context.from),
+        family: match context.qtype {
+            RecordType::A => Family::V4,
+            RecordType::AAAA => Family::V6,
+            _ => Family::Any,
+        },
+        assumes_port: matches!(context.qtype, RecordType::A | RecordType::ANY),
+        names_passing: false,
+        translates: setup.config.translate_wan_addrs,
+    }
+}
+
+/// [`Asker::service`] for a query.
+pub(super) fn remote_service<'a>(
+    setup: &'a Setup,
+    context: &QueryContext,
+    selection: &Selection,
+    live: &LiveValue<ServiceView>,
+    now: Instant,
+) -> Option<Remote<'a>> {
+    asker(setup, context).service(selection, &live.value, live.age(now).is_none())
+}
+
+/// [`Asker::node`] for a query.
+pub(super) fn remote_node<'a>(
+    setup: &'a Setup,
+    context: &QueryContext,
+    datacenter: &str,
+    live: &LiveValue<NodeView>,
+    now: Instant,
+) -> Option<Remote<'a>> {
+    let node = live.value.node.as_ref()?;
+    asker(setup, context).node(datacenter, &node.name, live.age(now).is_none())
+}
+
 impl<'a> Client<'a> {
     fn asker(self) -> Asker<'a> {
-        Asker {
-            tunnel: self.setup.tunnel.as_ref(),
-            own: &self.setup.config.datacenter,
-            family: match self.context.qtype {
-                RecordType::A => Family::V4,
-                RecordType::AAAA => Family::V6,
-                _ => Family::Any,
-            },
-            translates: self.setup.config.translate_wan_addrs,
-        }
+        asker(self.setup, self.context)
     }
 
     /// The way to a target; `None`: the query must wait.
@@ -58,7 +90,7 @@ impl<'a> Client<'a> {
         let Lookup::Warm(live) = self.views.cached_service(&id.datacenter, &id.service) else {
             return None;
         };
-        let remote = Remote::service(self.setup, self.context, to, &live, now);
+        let remote = remote_service(self.setup, self.context, to, &live, now);
         let addressing = remote.map_or(Some(Addressing::Direct), |remote| remote.cached())?;
         let matcher = to.plan.answer_matcher(&to.target, &live.value);
         self.asker()
@@ -71,7 +103,7 @@ impl<'a> Client<'a> {
         let Lookup::Warm(live) = self.views.cached_service(&id.datacenter, &id.service) else {
             return Way::Closed;
         };
-        let remote = Remote::service(self.setup, self.context, &to, &live, now);
+        let remote = remote_service(self.setup, self.context, &to, &live, now);
         // A silent datacenter must leave time to answer from another one.
         let halfway = now + deadline.saturating_duration_since(now) / 2;
         let addressing = Remote::decide(remote, halfway).await;
@@ -107,7 +139,7 @@ impl<'a> Client<'a> {
             let Some(result) = result.await? else {
                 return Ok(None);
             };
-            let addressing = of_query(self.setup, self.context, &result, deadline).await;
+            let addressing = self.asker().query(&result, deadline).await;
             if request.ignores_drains || self.asker().accepts(&result, &addressing).await {
                 return Ok(Some((result, addressing)));
             }

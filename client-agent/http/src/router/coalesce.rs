@@ -14,6 +14,7 @@ use base64::engine::general_purpose::STANDARD_NO_PAD;
 use causeway_proto::meta::Consistency;
 use causeway_proto::trace::Trace;
 use causeway_rpc::transfer::MAX_TRANSFER_TIME;
+use causeway_tunnel::Origin;
 
 use crate::call::Call;
 use crate::message::failure::Failure;
@@ -35,8 +36,8 @@ pub(crate) struct QueryKey {
     token: Option<String>,
     /// The index that the client has; 0: the read does not block.
     index: u64,
-    /// Whether the response may have virtual addresses, which are of no use to other machines.
-    virtual_addresses: bool,
+    /// Decides which addresses the response has.
+    origin: Origin,
 }
 
 impl QueryKey {
@@ -66,7 +67,7 @@ impl QueryKey {
         };
         let rest = call.rest.clone();
         let params = call.params.without(&["wait"]);
-        let virtual_addresses = call.tunnel().is_some();
+        let origin = call.asker().origin;
         Some((
             Self {
                 endpoint,
@@ -74,7 +75,7 @@ impl QueryKey {
                 params,
                 token: meta.token,
                 index: meta.min_index,
-                virtual_addresses,
+                origin,
             },
             wait,
         ))
@@ -101,7 +102,7 @@ impl QueryKey {
         ]);
         let rest = call.rest.clone();
         let token = options.meta.token;
-        let virtual_addresses = call.tunnel().is_some();
+        let origin = call.asker().origin;
         Some((
             Self {
                 endpoint,
@@ -109,7 +110,7 @@ impl QueryKey {
                 params,
                 token,
                 index: 0,
-                virtual_addresses,
+                origin,
             },
             oldest,
         ))
@@ -122,9 +123,13 @@ impl QueryKey {
             &self.rest,
             &self.params,
             &self.token,
-            self.virtual_addresses,
+            self.origin == Origin::ThisMachine,
         );
-        let text = serde_json::json!(fields).to_string();
+        let mut text = serde_json::json!(fields).to_string();
+        // Only the instances of a service have the addresses of listeners.
+        if let (Origin::Admitted(client), "/v1/health/service/") = (self.origin, self.endpoint) {
+            text += &client.to_string();
+        }
         STANDARD_NO_PAD.encode(ring::digest::digest(&ring::digest::SHA256, text.as_bytes()))
     }
 
@@ -140,7 +145,7 @@ impl QueryKey {
             params,
             token: None,
             index: 0,
-            virtual_addresses: false,
+            origin: Origin::Elsewhere,
         }
     }
 

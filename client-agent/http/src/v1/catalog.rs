@@ -1,8 +1,7 @@
 //! `/v1/catalog/*`: nodes, services and datacenters.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::time::Duration;
+mod listed;
+mod names;
 
 use causeway_agent::resolver::Matcher;
 use causeway_api::decode::{DecodeError, Fields};
@@ -10,16 +9,14 @@ use causeway_api::render::{NodeJson, Object, Rendering, Seq, ServiceJson, Servic
 use causeway_api::{decode, filter_fields};
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::catalog::{
-    DatacentersRequest, DeregisterRequest, InventoryRequest, ListNodesRequest, ListServicesRequest,
-    Node, NodeServicesRequest, RegisterRequest, ServiceNodesRequest, ServicesReply,
+    DatacentersRequest, DeregisterRequest, ListNodesRequest, NodeServicesRequest, RegisterRequest,
+    ServiceNodesRequest,
 };
 use causeway_proto::health::ServiceHealthRequest;
 use causeway_proto::registration;
 use causeway_proto::selector::{Selector, normalized};
 use causeway_tunnel::host::Host;
-use futures::future::BoxFuture;
 use serde::Serialize;
-use serde_json::json;
 
 use super::no_effect;
 use crate::cache;
@@ -28,12 +25,10 @@ use crate::call::{
     Call, MAX_RESPONSE_BYTES, call_once, filtered_by_name, headed, once, read, view,
 };
 use crate::message::failure::Failure;
-use crate::message::filter::Filter;
 use crate::message::params::Options;
 use crate::message::reply::{NOTICE, Reply};
 
-/// Timeout of the blocking query that refreshes a cached list.
-const REFRESH_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) use self::listed::services;
 
 fn malformed(error: DecodeError) -> Failure {
     Failure::bad(format!("Request decode failed: {error}"))
@@ -209,125 +204,6 @@ pub(crate) async fn nodes(call: &Call<'_>) -> Result<Reply, Failure> {
     Ok(headed(list, &answer, &options))
 }
 
-/// Names and tags of services with an instance that passes the filter.
-async fn services_by_instance(
-    call: &Call<'_>,
-    mut options: Options,
-    filter: &Filter,
-) -> Result<Reply, Failure> {
-    let request = InventoryRequest {
-        node: String::new(),
-        counts: false,
-    };
-    let (reply, answer) = read!(call, &mut options, CatalogClient<_>, inventory, request)?;
-    let rendering = call.rendering(&options.meta);
-    let node_meta = call.params.node_meta();
-    let mut found: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for row in &reply.nodes {
-        let has = |node: &Node| {
-            node_meta
-                .iter()
-                .all(|(key, value)| node.meta.get(key) == Some(value))
-        };
-        let Some(node) = row.node.as_ref().filter(|node| has(node)) else {
-            continue;
-        };
-        for service in &row.services {
-            let shown = serde_json::to_value(ServiceNodeJson(node, service, rendering));
-            let shown = shown
-                .map_err(|e| Failure::internal(format!("the answer could not be rendered: {e}")))?;
-            if filter.matches(&shown) {
-                found
-                    .entry(&service.name)
-                    .or_default()
-                    .extend(service.tags.iter().map(String::as_str));
-            }
-        }
-    }
-    Ok(headed(call.json(&found)?, &answer, &options))
-}
-
-pub(crate) async fn services(call: &Call<'_>) -> Result<Reply, Failure> {
-    let mut options = call.options()?;
-    let request = ListServicesRequest {
-        node_meta: call.params.node_meta(),
-    };
-    let mut filter = options.filter.take();
-
-    // A filter by name is applied here. Consul 1.8 does not filter this list, and its clients send
-    // the filter for `health/service`, which they read next: such a filter is ignored.
-    if let Some(filter) =
-        filter.take_if(|filter| filter.check(&filter_fields::SERVICE_NAME).is_err())
-    {
-        match filter.check(&filter_fields::SERVICE_NODE) {
-            Ok(()) => return Box::pin(services_by_instance(call, options, &filter)).await,
-            Err(unknown) => filter
-                .check(&filter_fields::SERVICE_HEALTH)
-                .or(Err(unknown))?,
-        }
-    }
-    let show = |reply: &ServicesReply| {
-        let matches_filter = |name: &&String| {
-            filter
-                .as_ref()
-                .is_none_or(|f| f.matches(&json!({ "ServiceName": name })))
-        };
-        let services = reply
-            .services
-            .iter()
-            .filter(|(name, _)| matches_filter(name));
-        call.json(&Object(services.map(|(name, tags)| (name, &tags.values))))
-    };
-
-    // A cached response must not outlive the right to read it, so its key has the token's version.
-    let permissions = match &call.ctx.resolver {
-        _ if !options.cached || options.meta.min_index > 0 => None,
-        Some(resolver) if call.ctx.acls.is_some() => {
-            let reader = resolver.reader(options.meta.token.as_deref()).await;
-            reader.permissions_version()
-        }
-        _ => call.ctx.acls.is_none().then_some(0),
-    };
-    if let Some(permissions) = permissions {
-        // Refreshes do not belong to the trace of this request.
-        let meta = causeway_proto::meta::Meta {
-            trace: None,
-            ..options.meta.clone()
-        };
-        let key = format!(
-            "{permissions} {:?} {:?} {:?} {:?}",
-            meta.datacenter, meta.token, meta.consistency, request.node_meta
-        );
-        let channel = call.channel();
-        let fetch = Arc::new(move |min_index: u64| -> BoxFuture<'static, _> {
-            // Bounded, so that a dead server is noticed.
-            let wait = (min_index > 0).then_some(REFRESH_TIMEOUT);
-            let meta = causeway_proto::meta::Meta {
-                min_index,
-                wait,
-                ..meta.clone()
-            };
-            let mut client =
-                CatalogClient::new(channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
-            let request = meta.request(request.clone());
-            Box::pin(async move { once(&meta, client.list_services(request)).await })
-        });
-        let resolver = call.ctx.resolver.as_ref().filter(|_| options.remote());
-        let stale_limit = resolver.map(|resolver| resolver.views().stale_limit());
-        let (found, age) = call
-            .ctx
-            .response_cache
-            .services(key, call.headers, stale_limit, fetch)
-            .await?;
-        return Ok(cache::headed(
-            headed(show(&found.0)?, &found.1, &options),
-            age,
-        ));
-    }
-    let (reply, answer) = read!(call, &mut options, CatalogClient<_>, list_services, request)?;
-    Ok(headed(show(&reply)?, &answer, &options))
-}
-
 /// How to show the instances of a service, with the virtual address of the listed ones. The catalog
 /// ignores `service-resolver` entries, and its responses have no health, so the agent's view
 /// decides.
@@ -340,7 +216,10 @@ async fn rendering_of_service<'a>(
     let rendering = call.rendering(&options.meta);
     let datacenter = rendering.datacenter.to_lowercase();
     let address = async {
-        let tunnel = call.tunnel_to(&datacenter).filter(|_| has_instances)?;
+        let tunnel = call
+            .asker()
+            .tunnel_to(&datacenter)
+            .filter(|_| has_instances)?;
         let resolver = call.ctx.resolver.as_ref()?;
         let matcher = Matcher::new(Selector {
             tags: normalized(call.params.all("tag")),

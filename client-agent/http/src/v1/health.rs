@@ -3,6 +3,7 @@
 mod listing;
 mod read;
 mod resolved;
+mod rows;
 pub(super) mod steering;
 
 use std::sync::Arc;
@@ -127,5 +128,5 @@ async fn without_rules(
     let listing = query
         .read(&selection, query.options.meta.min_index, 0)
         .await?;
-    query.render(&selection, &listing).await
+    Ok(query.render(&selection, &listing).await?.0)
 }

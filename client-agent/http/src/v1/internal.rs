@@ -13,7 +13,6 @@ use causeway_agent::resolver::runtime::RemoteServices;
 use causeway_api::documents::exports::{Export, Exports, Replica};
 use causeway_api::render::Seq;
 use causeway_proto::access::Access;
-use causeway_proto::selector::Selector;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_proto::status::{ExportsRequest, Reader, ReplicationRequest};
 use http::HeaderName;
@@ -93,13 +92,13 @@ pub(crate) async fn elsewhere(call: &Call<'_>) -> Result<Reply, Failure> {
     };
     let reader = resolver.reader(call.meta()?.token.as_deref()).await;
     let resolver = reader.resolver_of_all();
-    let plain = Selector::default();
+
     let RemoteServices {
         mut found,
         unchecked: unasked,
     } = resolver
         .remote_services(resolver.deadline(LOOKUP_TIMEOUT), |to| {
-            way(call, resolver, call.ctx.tunnel.as_ref(), &plain, to)
+            way(call, resolver, call.local_asker(), to)
         })
         .await;
     let is_seen = |service: &str| call.may(|authorizer| authorizer.service(service, Access::Read));

@@ -10,11 +10,11 @@ use causeway_proto::query::{
     ApplyRequest, ExecuteRequest, Failover, GetRequest, ListRequest, PreparedQuery, ServiceQuery,
     StringMap, Target, Template, Verb,
 };
-use causeway_tunnel::Addressing;
 use http::{HeaderName, Method, StatusCode};
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
+use crate::call::addresses::{Addresses, NO_ADDRESS};
 use crate::call::{Call, call_once, headed, read};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
@@ -449,7 +449,7 @@ async fn execute(call: &Call<'_>, name: &str) -> Result<Reply, Failure> {
         agent: call.ctx.info.node_name.clone(),
         ip: call.client().map(|ip| ip.to_string()).unwrap_or_default(),
     };
-    let (reply, answer, virtual_address) = loop {
+    let (reply, answer, addressing) = loop {
         let attempt = request.clone();
         let (mut reply, answer) = read!(call, &mut options, QueriesClient<_>, execute, attempt)?;
         if let Some(resolver) = &call.ctx.resolver
@@ -458,34 +458,36 @@ async fn execute(call: &Call<'_>, name: &str) -> Result<Reply, Failure> {
         {
             continue;
         }
-        let addressing = match call.tunnel_to(&reply.datacenter) {
-            Some(tunnel) => {
-                tunnel
-                    .decide_for_query(&reply, call.tunnel_deadline())
-                    .await
-            }
-            None => Addressing::Direct,
-        };
+        let addressing = call.asker().query(&reply, call.tunnel_deadline()).await;
+
         if request.ignores_drains || call.asker().accepts(&reply, &addressing).await {
-            break (reply, answer, addressing.virtual_address());
+            break (reply, answer, addressing);
         }
         request.ignores_drains = true;
     };
 
     let own = &call.ctx.info.datacenter;
-    let translate = reply.datacenter != *own && call.ctx.translate_wan_addrs;
-    let rendering = Rendering {
+    let asked = options.meta.datacenter.as_ref().unwrap_or(own);
+    let addresses = Addresses {
         datacenter: &reply.datacenter,
-        translate,
-        virtual_address,
+        addressing,
+        is_chosen: !reply.datacenter.eq_ignore_ascii_case(asked),
+        translates: reply.datacenter != *own && call.ctx.translate_wan_addrs,
+        is_inventory: false,
+        members: &call.ctx.members.members(),
     };
+    let rows = Vec::from_iter(
+        reply
+            .instances
+            .iter()
+            .filter_map(|row| addresses.apply(row)),
+    );
 
     let shown = call.json(&ExecuteJson {
         service: &reply.service,
-        nodes: reply
-            .instances
+        nodes: rows
             .iter()
-            .filter_map(|entry| InstanceJson::new(entry, rendering))
+            .filter_map(|(row, rendering)| InstanceJson::new(row, *rendering))
             .collect(),
         dns: DnsJson {
             ttl: &reply.dns_ttl,
@@ -499,7 +501,9 @@ async fn execute(call: &Call<'_>, name: &str) -> Result<Reply, Failure> {
         // Never cached: distance and health change too often.
         shown = shown.header(CACHE, "MISS");
     }
-    Ok(if reply.unreachable {
+    Ok(if addresses.is_lacking() {
+        shown.reason(NO_ADDRESS)
+    } else if reply.unreachable {
         shown.header(REASON, UNREACHABLE)
     } else {
         shown

@@ -38,7 +38,7 @@ enum Token {
 /// The resolver as one token sees it. While it exists, the agent follows that token's permissions.
 #[derive(Debug, Clone)]
 pub struct Reader {
-    shared: Resolver,
+    pub(super) shared: Resolver,
     token: Token,
 }
 
@@ -130,7 +130,7 @@ impl Resolver {
     }
 }
 
-fn permissions(views: &Views, inputs: &mut Inputs) -> Option<Arc<Authorizers>> {
+pub(super) fn permissions(views: &Views, inputs: &mut Inputs) -> Option<Arc<Authorizers>> {
     match views.token_state(inputs) {
         TokenState::Valid(all) => Some(all),
         _ => None,
@@ -144,7 +144,7 @@ impl Reader {
     }
 
     /// The views that follow the token.
-    fn own_views(&self) -> Option<&Views> {
+    pub(super) fn own_views(&self) -> Option<&Views> {
         match &self.token {
             Token::Agents => Some(self.shared.views()),
             Token::Client(client) => Some(client.resolver.views()),

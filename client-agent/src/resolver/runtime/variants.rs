@@ -18,6 +18,9 @@ pub struct Variant {
     pub target: Option<TargetId>,
     /// The fingerprint of the agent's corrections; see [`crate::views::Views::correct`].
     pub corrections: u64,
+    /// The fingerprint of what the agent adds: the address at which it offers another datacenter's
+    /// instances, or the names of `Listed` entries.
+    pub additions: Option<u64>,
     /// Whether the target could not be read, so that the local instances stand in for it.
     pub is_unread: bool,
     /// The number of times that the index of the instances has fallen, as after a restore.

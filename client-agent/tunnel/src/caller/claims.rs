@@ -42,9 +42,29 @@ impl Claims {
         host: &Host,
         mut ports: BTreeSet<u16>,
     ) -> BTreeMap<u16, Host> {
-        let names = self.0.entry(address).or_default();
-        let is_new = !names.contains_key(host);
+        let taken = self.taken(address, host, &ports);
+        ports.retain(|port| !taken.contains_key(port));
+        if !ports.is_empty() {
+            self.0
+                .entry(address)
+                .or_default()
+                .insert(host.clone(), Some(ports));
+        }
+        taken
+    }
+
+    /// Those of these ports that other names have, with their owners.
+    pub(super) fn taken(
+        &self,
+        address: Ipv4Addr,
+        host: &Host,
+        ports: &BTreeSet<u16>,
+    ) -> BTreeMap<u16, Host> {
         let mut taken = BTreeMap::new();
+        let Some(names) = self.0.get(&address) else {
+            return taken;
+        };
+        let is_new = !names.contains_key(host);
         for (other, theirs) in names.iter().filter(|(other, _)| *other != host) {
             let is_theirs = |port: &&u16| {
                 theirs
@@ -58,11 +78,18 @@ impl Claims {
                     .map(|port| (*port, other.clone())),
             );
         }
-        ports.retain(|port| !taken.contains_key(port));
-        if !ports.is_empty() {
-            names.insert(host.clone(), Some(ports));
-        }
         taken
+    }
+
+    /// Whether no name has this address.
+    pub(super) fn is_free(&self, address: Ipv4Addr) -> bool {
+        !self.0.contains_key(&address)
+    }
+
+    /// The name that has this port.
+    pub(super) fn owner(&self, address: Ipv4Addr, port: u16) -> Option<&Host> {
+        let mut names = self.0.get(&address)?.iter();
+        names.find_map(|(host, ports)| ports.as_ref()?.contains(&port).then_some(host))
     }
 }
 

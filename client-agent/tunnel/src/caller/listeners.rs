@@ -78,7 +78,7 @@ impl Tunnel {
 
     /// How a client on another machine addresses a selection; `None`: it is not offered to it.
     /// `assumed_ports`: those that the client may connect to, because its answer names no port.
-    pub fn listener_addressing(
+    pub(super) fn listener_addressing(
         &self,
         host: &Host,
         client: IpAddr,
@@ -140,7 +140,9 @@ impl Tunnel {
             inner.listen(host, None);
 
             let addressing = inner.addressing_of(listener);
-            listener.addressing.store(Arc::new(addressing.clone()));
+            if *listener.addressing.swap(Arc::new(addressing.clone())) != addressing {
+                inner.exports_version.invalidate();
+            }
             let reason = match addressing {
                 Addressing::Unavailable(reason) | Addressing::Unknown(reason) => {
                     Some((*reason).into())

@@ -36,6 +36,8 @@ pub struct NameStatus {
     pub host: Host,
     /// Its virtual address.
     pub address: Ipv4Addr,
+    /// Whether this agent alone has given it that address, because another name had the usual one.
+    pub is_displaced: bool,
     /// TCP ports with a listener.
     pub ports: Vec<u16>,
     /// UDP ports with a listener.
@@ -64,6 +66,9 @@ pub(super) struct Listening {
 /// them, and nothing else changes those.
 pub(super) struct Name {
     pub(super) address: Ipv4Addr,
+    /// The salt of that address; see [`super::collisions`].
+    pub(super) salt: u8,
+
     pub(super) life: Life,
     pub(super) metrics: Arc<Metrics>,
     /// Changes with its decision, and when it is forgotten. Blocking queries hold it.
@@ -100,6 +105,7 @@ impl Name {
     pub(super) fn new(host: &Host, now: Instant) -> Self {
         Self {
             address: address::of(host),
+            salt: 0,
             life: Life::new(now),
             metrics: Arc::new(Metrics::new(Side::Caller, host)),
             selected: (host.kind == Kind::Service).then(|| Arc::new(Selected::new(host))),
@@ -185,6 +191,7 @@ impl Name {
         NameStatus {
             host: host.clone(),
             address: self.address,
+            is_displaced: self.salt > super::collisions::CONTESTED_SALT,
             ports: self.tcp.ports.keys().copied().filter(works).collect(),
             udp_ports: self.udp.open.keys().copied().collect(),
             failed: self.failures(host),

@@ -12,18 +12,28 @@ use prost::Message;
 use super::{MAX_HOSTS, MAX_SELECTIONS};
 use crate::host::{Host, Kind, Scope};
 
+/// A name with the salt of its address.
+pub(super) type Salted = (Host, u8);
+
+/// Ends the line of a name with a salt. Releases up to 0.5.0 skip such lines.
+const SALTED: &str = ".#salted";
+
 /// Writes the names, one per line. Blocking.
-pub(super) fn write(path: &Path, hosts: &[Host]) -> std::io::Result<()> {
+pub(super) fn write(path: &Path, hosts: &[Salted]) -> std::io::Result<()> {
+    let line = |(host, salt): &Salted| match salt {
+        0 => format!("{}\n", name_of(host)),
+        _ => format!("{}.{salt}{SALTED}\n", name_of(host)),
+    };
     let text: String = hosts.iter().map(line).collect();
     files::replace(path, text, files::PRIVATE)
 }
 
 /// Reads the names. Blocking. Without the file, each name is restored by its first DNS query.
-pub(super) fn read(path: &Path) -> Vec<Host> {
+pub(super) fn read(path: &Path) -> Vec<Salted> {
     match std::fs::read_to_string(path) {
         Ok(text) => text
             .lines()
-            .filter_map(parse)
+            .filter_map(parse_line)
             .take(MAX_HOSTS + MAX_SELECTIONS)
             .collect(),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
@@ -37,7 +47,7 @@ pub(super) fn read(path: &Path) -> Vec<Host> {
 /// Stands in for the kind in the line of a selection. Release 0.2.0 skips such lines.
 const SELECTION: &str = "selection";
 
-fn line(host: &Host) -> String {
+fn name_of(host: &Host) -> String {
     let Host {
         datacenter,
         kind,
@@ -45,12 +55,20 @@ fn line(host: &Host) -> String {
         scope,
     } = host;
     match scope {
-        None => format!("{name}.{}.{datacenter}\n", kind.as_str()),
+        None => format!("{name}.{}.{datacenter}", kind.as_str()),
         Some(scope) => format!(
-            "{name}.{}.{SELECTION}.{datacenter}\n",
+            "{name}.{}.{SELECTION}.{datacenter}",
             STANDARD.encode(scope.encode_to_vec())
         ),
     }
+}
+
+fn parse_line(line: &str) -> Option<Salted> {
+    let (name, salt) = match line.strip_suffix(SALTED) {
+        Some(rest) => rest.rsplit_once('.')?,
+        None => (line, "0"),
+    };
+    Some((parse(name)?, salt.parse().ok()?))
 }
 
 /// Names of services and nodes may contain dots, those of datacenters do not.
@@ -98,9 +116,10 @@ mod tests {
                 },
             ),
         ];
+        let hosts = Vec::from_iter(hosts.into_iter().zip([1, 0, 2]));
         write(&path, &hosts).unwrap();
         assert_eq!(read(&path), hosts);
         std::fs::write(&path, "\n.service.dc2\ndb.query.dc2\nweb.service.dc2\n").unwrap();
-        assert_eq!(read(&path), [Host::new("dc2", Kind::Service, "web")]);
+        assert_eq!(read(&path), [(Host::new("dc2", Kind::Service, "web"), 0)]);
     }
 }

@@ -12,7 +12,7 @@ use crate::host::{Host, Kind};
 use crate::instances;
 
 /// How to address a remote service or node.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Addressing {
     /// At its address in the catalog, as in Consul.
     Direct,

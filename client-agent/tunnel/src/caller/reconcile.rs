@@ -100,6 +100,10 @@ impl ConnectablePorts {
         Some(found)
     }
 
+    fn all(&self) -> BTreeSet<u16> {
+        self.ports.keys().chain(self.udp.keys()).copied().collect()
+    }
+
     fn clear(&mut self) {
         self.ports.clear();
         self.further.clear();
@@ -114,11 +118,7 @@ impl ConnectablePorts {
         host: &Host,
         address: Ipv4Addr,
     ) -> BTreeMap<u16, Host> {
-        let taken = claims.claim(
-            address,
-            host,
-            self.ports.keys().chain(self.udp.keys()).copied().collect(),
-        );
+        let taken = claims.claim(address, host, self.all());
         let is_own = |port| self.ports.contains_key(port) && !self.further.contains(port);
         if host.kind == Kind::Service && taken.keys().any(is_own) {
             self.clear();
@@ -152,7 +152,7 @@ impl Inner {
         {
             remote.set_exists(evaluated.exists, Instant::now());
         }
-        let is_redirected = self.is_redirected(remote);
+
         let found = match host.kind {
             Kind::Service => ConnectablePorts::of_service(remote, exports),
             Kind::Node => ConnectablePorts::of_node(remote, exports),
@@ -173,11 +173,20 @@ impl Inner {
             }
             Kind::Node => !exports.is_empty(),
         };
+        let path = datacenter.path.clone();
+        if let Some(found) = &found {
+            self.leave_contested(state, host);
+            self.leave_taken(state, host, &found.all());
+        }
+        let Some(remote) = state.hosts.get_mut(host) else {
+            return false;
+        };
+        let is_redirected = self.is_redirected(remote);
         let reconciliation = Reconciliation {
             inner: self,
             host,
             address: remote.address,
-            path: datacenter.path.clone(),
+            path,
             local,
             is_redirected,
             is_exported,

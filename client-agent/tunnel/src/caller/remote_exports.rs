@@ -10,7 +10,9 @@ use causeway_proto::status::ExportsRequest;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_util::backoff;
 use tokio::time::{Instant, timeout_at};
+use tokio::time::{sleep, timeout};
 
+use super::EXPORTS_TIMEOUT;
 use super::{Datacenter, Inner, REFRESH_INTERVAL};
 use crate::exports::{Exports, MAX_EXPORTS_BYTES};
 
@@ -18,6 +20,9 @@ use crate::exports::{Exports, MAX_EXPORTS_BYTES};
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval at which a datacenter is asked for its exports until it has answered once.
 const FIRST_EXPORTS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interval at which exports are read that no lookup has needed yet.
+const PREFETCH_INTERVAL: Duration = Duration::from_secs(600);
 
 impl Inner {
     /// A datacenter's exports. If they are not known, it is asked, unless that has failed before
@@ -66,11 +71,53 @@ impl Inner {
                 .lock()
                 .datacenters
                 .get(datacenter)
-                .is_some_and(|known| known.exports.is_some())
+                .is_some_and(|known| known.was_asked && known.exports.is_some())
         {
             return;
         }
 
+        self.record_exports(datacenter, self.fetch_exports(datacenter).await);
+    }
+
+    /// Reads the exports of the datacenters that the agent follows, but for which no lookup has needed
+    /// an address yet. If one is cut off before that, its last known instances must not be given out
+    /// at the catalog's addresses.
+    pub(super) async fn prefetch_exports(&self) {
+        let views = &self.parts.views;
+        loop {
+            for name in views
+                .datacenters()
+                .into_iter()
+                .filter(|name| name != views.datacenter() && !self.parts.routed.contains(name))
+            {
+                let is_due =
+                    |known: &Datacenter| !known.was_asked && Instant::now() >= known.refresh_at;
+                if !self.state.lock().datacenters.get(&name).is_none_or(is_due)
+                    || !views.hears(&name)
+                {
+                    continue;
+                }
+                let answer = timeout(EXPORTS_TIMEOUT * 5, self.fetch_exports(&name)).await;
+                let mut state = self.state.lock();
+                let known = state
+                    .datacenters
+                    .entry(name)
+                    .or_insert_with(|| Datacenter::new(Instant::now()));
+                if !known.was_asked {
+                    known.exports = answer.ok().flatten().map(Arc::new).or(known.exports.take());
+                    known.refresh_at = Instant::now()
+                        + if known.exports.is_some() {
+                            PREFETCH_INTERVAL
+                        } else {
+                            MAX_REFRESH_INTERVAL
+                        };
+                }
+            }
+            sleep(FIRST_EXPORTS_INTERVAL).await;
+        }
+    }
+
+    async fn fetch_exports(&self, datacenter: &str) -> Option<Exports> {
         let meta = Meta {
             datacenter: Some(datacenter.to_owned()),
             ..Meta::default()
@@ -81,7 +128,7 @@ impl Inner {
             .exports(meta.request(ExportsRequest::default()))
             .await
         {
-            Ok(reply) => self.record_exports(datacenter, Some(Exports::of(reply.get_ref()))),
+            Ok(reply) => Some(Exports::of(reply.get_ref())),
             Err(status) => {
                 tracing::debug!(
                     datacenter,
@@ -99,8 +146,8 @@ impl Inner {
                     .lock()
                     .datacenters
                     .get(datacenter)
-                    .is_some_and(|known| known.exports.is_none());
-                self.record_exports(datacenter, (is_refusal && is_first).then(Exports::default));
+                    .is_none_or(|known| known.exports.is_none());
+                (is_refusal && is_first).then(Exports::default)
             }
         }
     }

@@ -13,7 +13,6 @@ use super::exports_file::{ExportsByDatacenter, ExportsFile};
 use super::name::Name;
 use super::{Datacenter, Inner, Tunnel, names_file};
 use crate::address;
-use crate::host::Host;
 
 impl Tunnel {
     /// Saves the names that programs have learnt since the last call.
@@ -24,7 +23,7 @@ impl Tunnel {
 
 impl Inner {
     /// Restores the names from the last run, and returns them.
-    pub(super) async fn restore(self: &Arc<Self>) -> Vec<Host> {
+    pub(super) async fn restore(self: &Arc<Self>) -> Vec<names_file::Salted> {
         let Some(path) = self.parts.names_file.clone() else {
             return Vec::new();
         };
@@ -36,7 +35,7 @@ impl Inner {
         }
         self.detect_redirect_rule().await;
         let mut state = self.state.lock();
-        for host in &hosts {
+        for (host, salt) in &hosts {
             let new = || Datacenter::new(Instant::now());
             state
                 .datacenters
@@ -47,12 +46,17 @@ impl Inner {
                 .entry(host.clone())
                 .or_insert_with(|| Name::new(host, Instant::now()));
             remote.life.restore();
-            state.claims.restore(address::of(host), host);
+            // A lookup may have been given an address already.
+            if remote.life.decided().is_none() {
+                (remote.salt, remote.address) = (*salt, address::salted(host, *salt));
+            }
+            let address = remote.address;
+            state.claims.restore(address, host);
         }
         hosts
     }
 
-    /// Applies the saved exports of the restored names, until their datacenters answer.
+    /// Applies the saved exports until their datacenters answer.
     pub(super) async fn restore_exports(&self) -> Option<ExportsFile> {
         let path = self
             .parts
@@ -62,16 +66,19 @@ impl Inner {
         let (file, saved) = ExportsFile::open(path).await;
         let mut state = self.state.lock();
         for (name, exports) in saved {
-            if let Some(known) = state.datacenters.get_mut(&name) {
-                known.exports.get_or_insert(exports);
-                known.was_asked = true;
-            }
+            let has_names = state.hosts.keys().any(|host| host.datacenter == name);
+            let known = state
+                .datacenters
+                .entry(name)
+                .or_insert_with(|| Datacenter::new(Instant::now()));
+            known.exports.get_or_insert(exports);
+            known.was_asked |= has_names;
         }
         self.publish(&state);
         Some(file)
     }
 
-    /// The exports of the datacenters for which programs may have virtual addresses.
+    /// The exports of the datacenters for which programs may have virtual addresses, or would get them.
     pub(super) fn exports_in_use(&self) -> ExportsByDatacenter {
         let state = self.state.lock();
         let advertised = state
@@ -79,9 +86,13 @@ impl Inner {
             .iter()
             .filter(|(_, remote)| remote.life.is_advertised());
         let names: BTreeSet<&String> = advertised.map(|(host, _)| &host.datacenter).collect();
-        let with_exports =
-            |name: &String| Some((name.clone(), state.datacenters.get(name)?.exports.clone()?));
-        names.into_iter().filter_map(with_exports).collect()
+        let known = state
+            .datacenters
+            .iter()
+            .filter_map(|(name, known)| Some((name.clone(), known.exports.clone()?)));
+        known
+            .filter(|(name, exports)| !exports.is_empty() || names.contains(name))
+            .collect()
     }
 
     /// Writes the file of names if they changed, and again after a failure.
@@ -118,13 +129,13 @@ impl Inner {
     }
 
     /// Names whose virtual addresses programs may have learnt.
-    fn advertised_hosts(&self) -> Vec<Host> {
+    fn advertised_hosts(&self) -> Vec<names_file::Salted> {
         self.state
             .lock()
             .hosts
             .iter()
             .filter(|(_, remote)| remote.life.is_advertised())
-            .map(|(host, _)| host.clone())
+            .map(|(host, remote)| (host.clone(), remote.salt))
             .collect()
     }
 }

@@ -505,7 +505,7 @@ async fn nothing_is_known_of_a_datacenter_that_never_said_what_it_exports() {
 }
 
 #[tokio::test]
-async fn of_two_names_with_one_address_the_second_gets_none() {
+async fn of_two_names_with_one_address_the_second_gets_another() {
     let free = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = free.local_addr().unwrap().port();
     let stop = CancellationToken::new();
@@ -552,27 +552,22 @@ async fn of_two_names_with_one_address_the_second_gets_none() {
         tunnel.decide(&first, &demand(port), deadline).await,
         Addressing::Virtual(address)
     );
-    let refused = tunnel.decide(&second, &demand(port), deadline).await;
-    assert!(matches!(refused, Addressing::Unavailable(_)), "{refused:?}");
-    assert_eq!(
-        *tunnel
-            .0
-            .accepting_at(SocketAddrV4::new(address, port))
-            .unwrap()
-            .host,
-        first
-    );
-    let failed = tunnel
+    let moved = tunnel
+        .decide(&second, &demand(port), deadline)
+        .await
+        .virtual_address()
+        .unwrap();
+    for (host, address) in [(&first, address), (&second, moved)] {
+        let accepting = tunnel.0.accepting_at(SocketAddrV4::new(address, port));
+        assert_eq!(*accepting.unwrap().host, *host);
+    }
+    let displaced = tunnel
         .list()
         .into_iter()
-        .find(|status| status.host == second)
-        .unwrap()
-        .failed;
-    assert!(
-        failed[0]
-            .1
-            .starts_with("db454.service.dc2 has the same address"),
-        "{failed:?}"
+        .filter(|status| status.is_displaced);
+    assert_eq!(
+        Vec::from_iter(displaced.map(|status| status.host)),
+        [second]
     );
     stop.cancel();
 }

@@ -62,6 +62,10 @@ impl Tunnel {
             stop,
         });
         inner.tasks.spawn(inner.clone().run());
+        let this = inner.clone();
+        inner
+            .tasks
+            .spawn(async move { this.stop.run_until_cancelled(this.prefetch_exports()).await });
         let tunnel = Self(inner);
         tunnel.start_listeners();
         tunnel.0.tasks.close();
@@ -123,8 +127,11 @@ impl Inner {
                     .iter_mut()
                     .filter(|(_, known)| now >= known.refresh_at)
                 {
-                    known.refresh_at = now + REFRESH_INTERVAL;
-                    if used(name) {
+                    let is_used = used(name);
+                    if is_used || known.was_asked {
+                        known.refresh_at = now + REFRESH_INTERVAL;
+                    }
+                    if is_used {
                         due.push(name.clone());
                     }
                 }

@@ -22,6 +22,30 @@ pub enum Family {
     V6,
 }
 
+/// Where a caller runs. Callers with the same origin get the same addresses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Origin {
+    /// On the agent's machine, where virtual addresses work.
+    ThisMachine,
+    /// At this address, which a listener admits.
+    Admitted(IpAddr),
+    /// Anywhere else.
+    Elsewhere,
+}
+
+impl Origin {
+    /// The origin of a client with this address.
+    pub fn of(tunnel: Option<&Tunnel>, is_local: bool, address: Option<IpAddr>) -> Self {
+        match (tunnel, address) {
+            (Some(_), _) if is_local => Self::ThisMachine,
+            (Some(tunnel), Some(client)) if tunnel.has_listener_for(client) => {
+                Self::Admitted(client)
+            }
+            _ => Self::Elsewhere,
+        }
+    }
+}
+
 /// The circumstances of one lookup.
 #[derive(Debug, Clone, Copy)]
 pub struct Asker<'a> {
@@ -31,6 +55,12 @@ pub struct Asker<'a> {
     pub own: &'a str,
     /// The addresses that it asks for.
     pub family: Family,
+    /// Where the caller runs.
+    pub origin: Origin,
+    /// Whether the answer has no port, so that the caller connects to the service's own.
+    pub assumes_port: bool,
+    /// Whether the lookup itself asks for passing instances, as `?passing` does.
+    pub names_passing: bool,
     /// Whether `translate_wan_addrs` is set.
     pub translates: bool,
 }

@@ -331,6 +331,7 @@ impl Policy {
             .filter(|c| caller.is_none_or(|caller| is_for(&c.datacenter, caller)));
         ExportsReply {
             readers: Vec::new(),
+            contested: Vec::new(),
             datacenter: datacenter.to_owned(),
             open: rules.is_none(),
             honours_selectors: true,

@@ -172,10 +172,29 @@ fn warn_without_rule(api: &Api, service: &str) {
     }
 }
 
-fn warn_of_held(api: &Api, drained: &str, only: Option<&str>) {
-    match super::what_if::held_in(api, drained) {
-        Ok(mut held) => {
-            held.retain(|name, _| only.is_none_or(|only| only.eq_ignore_ascii_case(name)));
+fn note_unlisted(drained: &str, mut names: Vec<String>) {
+    if names.len() > MAX_WARNINGS {
+        let more = names.drain(MAX_WARNINGS..).count();
+        names.push(format!("and {more} more"));
+    }
+    if !names.is_empty() {
+        eprintln!(
+            "Note: a clean stop in {drained} removes these services from its list, and so from load \
+             balancers such as Traefik, unless their service-resolver has Listed = true: {}",
+            cell(&names.join(", "))
+        );
+    }
+}
+
+fn warn_of_consequences(api: &Api, drained: &str, only: Option<&str>) {
+    match super::what_if::of_drain(api, drained) {
+        Ok(forecast) => {
+            let (mut held, mut unlisted) = (forecast.held, forecast.unlisted);
+            let is_drained =
+                |name: &String| only.is_none_or(|only| only.eq_ignore_ascii_case(name));
+            held.retain(|name, _| is_drained(name));
+            unlisted.retain(is_drained);
+            note_unlisted(drained, unlisted);
             for (name, reason) in held.iter().take(MAX_WARNINGS) {
                 eprintln!("Warning: {} stays in {drained}: {reason}", cell(name));
             }
@@ -288,7 +307,7 @@ fn run(input: &Input) -> ExitCode {
         });
         // A datacenter that has failed would hold the command up again.
         if code == ExitCode::SUCCESS && !input.bool("undo") {
-            warn_of_held(api, &drained.to_lowercase(), input.value("service"));
+            warn_of_consequences(api, &drained.to_lowercase(), input.value("service"));
         }
         Ok(code)
     })

@@ -184,9 +184,8 @@ fn members(api: &Api) -> Result<Vec<DatacenterStatus>, ApiError> {
     Ok(datacenters)
 }
 
-/// The services that stay in a drained datacenter despite a healthy target elsewhere, with the
-/// reasons.
-pub(super) fn held_in(api: &Api, drained: &str) -> Result<BTreeMap<String, String>, ApiError> {
+/// The consequences of a drain.
+pub(super) fn of_drain(api: &Api, drained: &str) -> Result<Forecast, ApiError> {
     let (federation, unknown) = collect(api, &members(api)?, drained)?;
     if let Some(error) = unknown.get(drained) {
         eprintln!(
@@ -194,7 +193,7 @@ pub(super) fn held_in(api: &Api, drained: &str) -> Result<BTreeMap<String, Strin
             cell(error)
         );
     }
-    Ok(federation.without(drained).held)
+    Ok(federation.without(drained))
 }
 
 /// The duties that only this datacenter has.
@@ -278,6 +277,7 @@ fn run(input: &Input) -> ExitCode {
             mut unmoved,
             held,
             moved,
+            unlisted,
             separated,
             quorums,
         } = federation.without(&lost);
@@ -299,6 +299,10 @@ fn run(input: &Input) -> ExitCode {
             ("Roles that would be lost", &roles),
             ("Services that a drain would not move", &unmoved),
             ("Load that would move", &moved),
+            (
+                "Services without Listed, whose routes a clean stop would remove",
+                &unlisted,
+            ),
         ];
         // A program gets everything.
         let is_for_program = !std::io::IsTerminal::is_terminal(&std::io::stdout());

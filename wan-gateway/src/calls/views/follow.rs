@@ -86,7 +86,8 @@ impl<'a> Follower<'a> {
             let broken = tokio::select! {
                 broken = self.pass_on(&mut stream, &mut memory) => broken?,
                 better = self.open_better(link, move_at) => {
-                    may_move_at = Instant::now() + MOVE_INTERVAL; self.shared.lapse((self.clock)());
+                    may_move_at = Instant::now() + MOVE_INTERVAL;
+                    self.shared.lapse((self.clock)());
                     opened = self.overtake(better).await?;
                     continue;
                 }

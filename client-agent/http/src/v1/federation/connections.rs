@@ -32,6 +32,18 @@ pub(super) fn findings(own: &str, listed: &[NameStatus], selected: Option<&str>)
             .flat_map(|status| &status.failed)
             .map(|(_, reason)| reason.as_str())
             .collect::<Vec<_>>();
+        // Programs look a selection up again, and do not pass its address on.
+        for status in statuses
+            .iter()
+            .filter(|status| status.is_displaced && status.host.scope.is_none())
+        {
+            let found = format!(
+                "{} has the address {} on this machine only, because another name has its usual one",
+                status.host, status.address
+            );
+            let advice = "if programs pass these addresses between machines, give one of the services another name or port";
+            findings.push(finding(Severity::Warning, datacenter, found, advice));
+        }
         findings.push(if failed.is_empty() {
             let open: u64 = statuses.iter().map(|status| status.counts.open).sum();
             let found = format!(
@@ -49,7 +61,7 @@ pub(super) fn findings(own: &str, listed: &[NameStatus], selected: Option<&str>)
                     "run `causeway reach enable` as root, which needs no listener for each address"
                 }
                 false => {
-                    "DNS answers SERVFAIL for these names; `causeway resolve NAME` shows the \
+                    "these names get no address; `causeway resolve NAME` shows the \
                      details"
                 }
             };
@@ -97,6 +109,7 @@ mod tests {
             };
             NameStatus {
                 address: address::of(&host),
+                is_displaced: false,
                 host,
                 ports: vec![5432],
                 udp_ports: vec![],

@@ -1,27 +1,17 @@
 //! The list of a health query: the instances of the selected target, and in a list without `passing`
 //! the local ones that it replaces.
-//!
-//! Monitoring must go on seeing the latter. Load balancers read the same list and filter it by
-//! health, so the healthy ones among them are shown as in maintenance.
 
-use std::collections::HashSet;
 use std::time::Instant;
 
-use causeway_agent::resolver::runtime::{Reader, Resolver, Selection};
-use causeway_agent::resolver::{Place, Plan, Target, TargetId, UNRESOLVED};
-use causeway_api::filter_fields;
-use causeway_api::render::{Rendering, ServiceHealthJson};
-use causeway_proto::catalog::{Check, ServiceHealth};
+use causeway_agent::resolver::runtime::{Reader, Selection};
+use causeway_agent::resolver::{Place, Plan, Target};
 use causeway_proto::health::ServiceHealthRequest;
 use causeway_proto::meta::Consistency;
-use causeway_tunnel::Demand;
-use causeway_tunnel::host::Host;
 
 use crate::call::Call;
 use crate::call::view::{Found, Read, now};
 use crate::message::failure::Failure;
 use crate::message::params::Options;
-use crate::message::reply::Reply;
 
 /// One request, whichever target answers it.
 pub(super) struct Query<'a> {
@@ -36,9 +26,9 @@ pub(super) struct Query<'a> {
 pub(super) struct Listing {
     pub(super) serving: Found,
     /// The local instances while another target answers.
-    bypassed: Option<Found>,
+    pub(super) bypassed: Option<Found>,
     /// Whether the response has the headers of a cached one.
-    is_cached: bool,
+    pub(super) is_cached: bool,
 }
 
 impl Listing {
@@ -68,34 +58,8 @@ fn has_two_parts(selection: &Selection) -> bool {
         && plan.is_own(&plan.first.id.datacenter)
 }
 
-/// A local instance as it is listed while `target` answers.
-fn bypassed(instance: &ServiceHealth, target: &TargetId) -> ServiceHealth {
-    let mut instance = instance.clone();
-    // Clients rank maintenance above a failure, which must stay visible.
-    if let (Some(node), Some(service)) = (&instance.node, &instance.service)
-        && instance
-            .checks
-            .iter()
-            .all(|check| check.status != "critical")
-    {
-        instance.checks.push(Check {
-            node: node.name.clone(),
-            id: format!("_service_maintenance:{}:steering", service.id),
-            name: "Traffic Steering".to_owned(),
-            status: "critical".to_owned(),
-            notes: format!("This agent sends the lookups to {target}."),
-            service_id: service.id.clone(),
-            service_name: service.name.clone(),
-            service_tags: service.tags.clone(),
-            r#type: "maintenance".to_owned(),
-            ..Check::default()
-        });
-    }
-    instance
-}
-
 /// Whether the rules, and not the client, have chosen another datacenter.
-fn is_chosen(plan: &Plan, target: &Target) -> bool {
+pub(super) fn is_chosen(plan: &Plan, target: &Target) -> bool {
     !matches!(plan.request.place, Place::Datacenter(_)) && !plan.is_own(&target.id.datacenter)
 }
 
@@ -252,116 +216,4 @@ impl<'a> Query<'a> {
             is_cached: self.options.cached,
         })
     }
-
-    /// The response. Unhealthy instances are included unless the request has `passing`.
-    pub(super) async fn render(
-        &self,
-        selection: &Selection,
-        listing: &Listing,
-    ) -> Result<Reply, Failure> {
-        let Selection { plan, target, .. } = selection;
-        let rows = listed(plan, target, &listing.serving);
-        let mut local = Vec::new();
-        if let Some(found) = &listing.bypassed {
-            // Two subsets of one service may overlap.
-            let is_local = plan.is_own(&target.id.datacenter);
-            let served: HashSet<_> = rows
-                .iter()
-                .filter(|_| is_local)
-                .map(|row| identity(row))
-                .collect();
-            let others = listed(plan, &plan.first, found).into_iter();
-            let others = others.filter(|row| !served.contains(&identity(row)));
-            local.extend(others.map(|row| bypassed(row, &target.id)));
-        }
-
-        let call = self.call;
-        let here = Rendering {
-            datacenter: &call.ctx.info.datacenter,
-            translate: false,
-            virtual_address: None,
-        };
-        let mut there = match plan.request.place {
-            Place::Datacenter(_) => call.rendering(&self.options.meta),
-            _ if plan.is_own(&target.id.datacenter) => here,
-            _ => Rendering {
-                datacenter: &target.id.datacenter,
-                translate: call.ctx.translate_wan_addrs,
-                virtual_address: None,
-            },
-        };
-        let datacenter = &*target.id.datacenter;
-        if let Some(tunnel) = call.tunnel_to(datacenter) {
-            // The tunnel does not listen for instances that connections leave out.
-            let only_passing = *target.named_subset != *UNRESOLVED
-                && call
-                    .ctx
-                    .resolver
-                    .as_ref()
-                    .is_some_and(Resolver::dns_only_passing);
-            let matcher = target.matcher.clone().with_only_passing(only_passing);
-            let healthy = rows
-                .iter()
-                .copied()
-                .filter(|entry| matcher.check(datacenter, entry).is_ok());
-            let demand = Demand::of(healthy, listing.serving.is_current());
-            let host = Host::of_target(target, plan.request.matcher.selector().clone());
-            there.virtual_address = call.virtual_address(tunnel, &host, &demand).await;
-        }
-
-        let rows = rows
-            .iter()
-            .filter_map(|row| ServiceHealthJson::new(row, there));
-        let rows = rows.chain(
-            local
-                .iter()
-                .filter_map(|row| ServiceHealthJson::new(row, here)),
-        );
-        let list = call.list(
-            rows,
-            self.options.filter.as_ref(),
-            &filter_fields::SERVICE_HEALTH,
-        )?;
-        let hides_local = listing
-            .bypassed
-            .as_ref()
-            .is_some_and(|local| local.answer.filtered);
-        Ok(listing
-            .serving
-            .headed(list, listing.is_cached)
-            .filtered(hides_local))
-    }
-}
-
-fn identity(row: &ServiceHealth) -> (Option<&str>, Option<&str>) {
-    let node = row.node.as_ref().map(|node| node.name.as_str());
-    (
-        node,
-        row.service.as_ref().map(|service| service.id.as_str()),
-    )
-}
-
-/// The instances of a target that belong in the list. The request's own filter is applied to them as
-/// they are rendered.
-fn listed<'a>(plan: &Plan, target: &Target, found: &'a Found) -> Vec<&'a ServiceHealth> {
-    let all = found.instances.iter().map(|entry| &**entry);
-    let named = plan.request.matcher.selector();
-    // A list with failing instances is for monitoring, and stays whole.
-    let area = named
-        .only_passing
-        .then(|| plan.area(target, all.clone()))
-        .flatten();
-    let is_listed = |entry: &&ServiceHealth| {
-        let is_near = area.as_ref().is_none_or(|area| area.contains(entry));
-        let is_in_subset = target.id.subset.is_empty()
-            || target
-                .matcher
-                .check_scope(&target.id.datacenter, entry)
-                .is_ok();
-        let is_passing = |service| named.check_health(service, &entry.checks).is_ok();
-        is_in_subset
-            && is_near
-            && (!named.only_passing || entry.service.as_ref().is_some_and(is_passing))
-    };
-    all.filter(is_listed).collect()
 }

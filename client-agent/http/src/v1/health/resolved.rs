@@ -1,7 +1,6 @@
 //! `/v1/health/service` with the rules of `service-resolver` entries: asks the target that answers
 //! now, and gives blocking queries an index that changes with the target.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,6 +13,7 @@ use http::HeaderName;
 use super::listing::{Listing, Query};
 use super::steering::{for_client, until_steered_elsewhere};
 use crate::call::Call;
+use crate::call::turns::{delay_if_foreign, has_turn, inner_index, outer_index, update_variant};
 use crate::call::view::now;
 use crate::message::failure::Failure;
 use crate::message::params::Options;
@@ -46,27 +46,31 @@ pub(super) async fn query(
     let reader = reader_for(shared, request, &options).await;
     let query = Query::new(call, Some(&reader), options);
 
-    let mut failovers = 0;
+    let (mut failovers, mut is_due) = (0, false);
     while failovers < MAX_FAILOVERS {
         let (decided, resolver) = reader.decide(request, now() + CHOICE_TIMEOUT).await?;
         let (selection, ways) = for_client(call, resolver, &decided, query.is_watch()).await;
         let own_target = (selection.target.id != decided.target.id).then_some(&selection.target.id);
-        let seen = update(&query, shared, |variant| {
+        let seen = update_variant(call, &query.options.meta, shared, |variant| {
             variant.target = own_target.cloned()
         });
         let min_index = query.options.meta.min_index;
         let known = match turn(&query, &selection, &seen) {
-            _ if seen.0.is_unread => 0,
+            _ if is_due || seen.0.is_unread => 0,
             // An index is valid only for the target and the turn that it came from.
             Some(turn) => inner_index(min_index, turn).unwrap_or_default(),
             None => min_index,
         };
 
+        let sent = (&selection, seen.0.additions);
         let listing = tokio::select! {
             biased;
             listing = query.read(&selection, known, seen.0.corrections) => listing,
             () = resolver.wait_for_change(&selection), if known > 0 => continue,
-            () = until_steered_elsewhere(call, resolver, &decided, &selection, ways), if known > 0 => continue,
+            () = until_steered_elsewhere(call, resolver, &decided, sent, ways), if known > 0 => {
+                is_due = true;
+                continue;
+            }
         };
         if Box::pin(has_moved(&query, resolver, &selection, &listing)).await? {
             failovers += 1;
@@ -204,43 +208,22 @@ async fn respond(
 
     let min_index = query.options.meta.min_index;
     let has_fallen = listing.index() < known && known != min_index;
-    let variant = update(query, shared, |variant| {
+    let (mut reply, address) = query.render(&shown, &listing).await?;
+    let variant = update_variant(query.call, &query.options.meta, shared, |variant| {
+        variant.additions = address.or(variant.additions);
         (variant.corrections, variant.is_unread) = (listing.corrections(), is_unread);
         // All clients that wait for the same list count its fall once.
         variant.falls = variant.falls.max(falls + u64::from(has_fallen));
     });
-    let mut reply = query.render(&shown, &listing).await?;
+
     if let Some(turn) = turn(query, &selection, &variant) {
-        if has_turn(min_index) && min_index >> INDEX_BITS > turn_bits(turn) {
-            // The index is from another agent, or from before a restart. A client that keeps its
-            // highest index must not spin.
-            tokio::time::sleep_until(query.end.min(now() + FOREIGN_INDEX_DELAY).into()).await;
-        }
+        delay_if_foreign(min_index, turn, query.end).await;
         reply = reply.header(INDEX, &outer_index(listing.index(), turn).to_string());
     }
     if selection.change_count.is_some() {
         reply = reply.header(DATACENTER, &shown.target.id.datacenter);
     }
     Ok(reply)
-}
-
-/// Changes the variant that all requests of one watcher share, and returns it with the number of
-/// its changes.
-fn update(query: &Query<'_>, shared: &Resolver, change: impl Fn(&mut Variant)) -> (Variant, u64) {
-    let call = query.call;
-    let key = || {
-        let params = call.params.without(&["index", "wait"]);
-        let mut hasher = DefaultHasher::new();
-        (
-            &call.rest,
-            params,
-            &query.options.meta.token,
-            call.tunnel().is_some(),
-        )
-            .hash(&mut hasher);
-        hasher.finish()
-    };
-    shared.variants().update(key, change)
 }
 
 /// The turn that the indexes of a response carry; `None`: they are the catalog's own.
@@ -253,53 +236,8 @@ fn turn(
     // fall when the service comes back.
     let is_needed = selection.is_diverted()
         || has_turn(query.options.meta.min_index)
-        || variant.corrections != 0;
+        || variant.corrections != 0
+// Its first address is no change.
+|| variant.additions.is_some() && *changes > 1;
     is_needed.then(|| selection.turn() + changes)
-}
-
-/// Low bits of an index that hold the other datacenter's index. The bits above are the turn.
-/// Together 53 bits, which JSON clients keep exactly.
-const INDEX_BITS: u32 = 40;
-/// Delay of the response to an index of a turn that this agent has not reached.
-const FOREIGN_INDEX_DELAY: Duration = Duration::from_secs(1);
-/// Number of distinct turns.
-const TURN_COUNT: u64 = 1 << 13;
-
-/// The other datacenter's index, if the client's index is from this turn.
-fn inner_index(index: u64, turn: u64) -> Option<u64> {
-    (index >> INDEX_BITS == turn_bits(turn)).then_some(index & ((1 << INDEX_BITS) - 1))
-}
-
-/// Never 0: those bits are 0 in indexes of the local datacenter.
-fn turn_bits(turn: u64) -> u64 {
-    1 + turn % (TURN_COUNT - 1)
-}
-
-fn has_turn(index: u64) -> bool {
-    (1..TURN_COUNT).contains(&(index >> INDEX_BITS))
-}
-
-/// Makes an index valid in this turn only, so that blocking queries with an index of another turn
-/// or datacenter return at once.
-fn outer_index(inner: u64, turn: u64) -> u64 {
-    turn_bits(turn) << INDEX_BITS | (inner & ((1 << INDEX_BITS) - 1))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_index_is_of_one_turn() {
-        for (turn, index) in [(0, 1), (1, 1), (1, 77), (8190, 5), (8191, 5)] {
-            let outer = outer_index(index, turn);
-            assert!(
-                outer >> INDEX_BITS > 0 && outer < 1 << 53,
-                "no index of our own"
-            );
-            assert_eq!(inner_index(outer, turn), Some(index));
-            assert_eq!(inner_index(outer, turn + 1), None);
-            assert_eq!(inner_index(index, turn), None);
-        }
-    }
 }

@@ -1,59 +1,60 @@
-//! Tells the resolver which targets the client of a request can use.
+//! Tells the resolver which targets the client of a request can use, and at which addresses.
+
+use std::time::Duration;
 
 use causeway_agent::resolver::Way;
 use causeway_agent::resolver::runtime::{Resolver, Selection};
-use causeway_agent::views::Inputs;
-use causeway_proto::selector::Selector;
-use causeway_tunnel::host::Host;
-use causeway_tunnel::{Addressing, Demand, Prospect, Tunnel};
+use causeway_agent::views::{Inputs, Lookup, ServiceView};
+use causeway_tunnel::{Addressing, Asker, Prospect, Remote};
 use parking_lot::Mutex;
 
 use crate::call::Call;
+use crate::call::turns::fingerprint;
+use crate::call::view::now;
 
-/// The way to a target for a client that gets the virtual addresses of `tunnel`. `named`: the
-/// conditions of its request.
+/// Delay of the response if the address differs as soon as a query begins. That may go on if the
+/// client sees other instances than the view has, and it must not spin then.
+const OTHER_ADDRESS_DELAY: Duration = Duration::from_secs(2);
+
+/// The addressing of these instances of a target, once the agent listens for them. `None`: the
+/// tunnel has no part in it.
+pub(super) async fn addressing(
+    call: &Call<'_>,
+    asker: Asker<'_>,
+    to: &Selection,
+    view: &ServiceView,
+    is_current: bool,
+) -> Option<Addressing> {
+    let remote = asker.service(to, view, is_current)?;
+    Some(Remote::decide(Some(remote), call.tunnel_deadline()).await)
+}
+
+/// The way to a target.
 pub(crate) async fn way(
     call: &Call<'_>,
     resolver: &Resolver,
-    tunnel: Option<&Tunnel>,
-    named: &Selector,
+    asker: Asker<'_>,
     to: Selection,
 ) -> Way {
     let id = &to.target.id;
-    let Some(view) = resolver.views().peek_service(&id.datacenter, &id.service) else {
+    let Lookup::Warm(live) = resolver.views().cached_service(&id.datacenter, &id.service) else {
         return Way::Closed;
     };
-    let tunnel = tunnel.filter(|_| !to.plan.is_own(&id.datacenter));
-    let instances: Vec<_> = to.target.select(&view).map(|one| &**one.instance).collect();
-    let addressing = match tunnel {
-        Some(tunnel) => {
-            // The tunnel does not listen for instances that connections leave out.
-            let matcher = to
-                .target
-                .matcher
-                .clone()
-                .with_only_passing(resolver.dns_only_passing());
-            let demand = Demand::of(
-                matcher
-                    .select(&id.datacenter, &view)
-                    .map(|one| &**one.instance),
-                true,
-            );
-            let host = Host::of_target(&to.target, named.clone());
-            tunnel.decide(&host, &demand, call.tunnel_deadline()).await
-        }
-        None => Addressing::Direct,
-    };
+    let addressing = addressing(call, asker, &to, &live.value, live.age(now()).is_none()).await;
     let prospect = Prospect {
         datacenter: &id.datacenter,
         service: &id.service,
-        addressing: &addressing,
-        instances,
+        addressing: &addressing.unwrap_or(Addressing::Direct),
+        instances: to
+            .target
+            .select(&live.value)
+            .map(|one| &**one.instance)
+            .collect(),
     };
-    call.asker().way(&prospect).await
+    asker.way(&prospect).await
 }
 
-/// Takes a voluntary move back if the client cannot follow it. For a client that waits, this also
+/// Takes a move back if the client cannot follow it. For a client that waits, this also
 /// returns what could change the result. While those inputs exist, the tunnel keeps its listeners
 /// for the client.
 pub(super) async fn for_client(
@@ -62,27 +63,24 @@ pub(super) async fn for_client(
     decided: &Selection,
     is_watch: bool,
 ) -> (Selection, Inputs) {
-    let named = decided.plan.request.matcher.selector();
     let inputs = Mutex::new(Inputs::default());
     // Returns whether the tunnel lacks the name.
     let track = |to: &Selection| {
-        let tunnel = call
-            .tunnel_to(&to.target.id.datacenter)
-            .filter(|_| is_watch);
-        let host = || Host::of_target(&to.target, named.clone());
-        tunnel.is_some_and(|tunnel| !tunnel.track(&host(), &mut inputs.lock()))
+        is_watch
+            && !to.plan.is_own(&to.target.id.datacenter)
+            && !call.asker().track(to, &mut inputs.lock())
     };
     let tracked_way = async |to: Selection| {
         let (id, views) = (&to.target.id, resolver.views());
         views.tracked_service(&id.datacenter, &id.service, &mut inputs.lock());
         let is_new = track(&to);
-        let way = way(call, resolver, call.tunnel(), named, to.clone()).await;
+        let way = way(call, resolver, call.asker(), to.clone()).await;
         if is_new {
             track(&to);
         }
         way
     };
-    if !is_voluntary(decided) {
+    if decided.steering.is_none() {
         // The name may have made room for another one before the client began to wait.
         if track(decided) {
             Box::pin(tracked_way(decided.clone())).await;
@@ -94,26 +92,41 @@ pub(super) async fn for_client(
     (selection, inputs.into_inner())
 }
 
-fn is_voluntary(decided: &Selection) -> bool {
-    decided
-        .steering
-        .as_ref()
-        .is_some_and(|steering| steering.is_voluntary)
+/// The fingerprint of the addressing that a response would have now, if that is known.
+async fn current_address(call: &Call<'_>, resolver: &Resolver, to: &Selection) -> Option<u64> {
+    let id = &to.target.id;
+    let Lookup::Warm(live) = resolver.views().cached_service(&id.datacenter, &id.service) else {
+        return None;
+    };
+    let is_current = live.age(now()).is_none();
+    addressing(call, call.asker(), to, &live.value, is_current)
+        .await
+        .map(fingerprint)
 }
 
-/// Completes when `selection` is no longer the one that the client gets for this decision. `ways`:
-/// the inputs of that selection.
+/// Completes when the client no longer gets `selection` for this decision, or gets it at another
+/// address than the one with the fingerprint `address`. `ways`: the inputs of that selection.
 pub(super) async fn until_steered_elsewhere(
     call: &Call<'_>,
     resolver: &Resolver,
     decided: &Selection,
-    selection: &Selection,
+    (selection, address): (&Selection, Option<u64>),
     mut ways: Inputs,
 ) {
+    let has_moved = async || {
+        address.is_some()
+            && !selection.plan.is_own(&selection.target.id.datacenter)
+            && Box::pin(current_address(call, resolver, selection))
+                .await
+                .is_some_and(|now| Some(now) != address)
+    };
+    if has_moved().await {
+        return Box::pin(tokio::time::sleep(OTHER_ADDRESS_DELAY)).await;
+    }
     loop {
         ways.changed().await;
         let (next, inputs) = Box::pin(for_client(call, resolver, decided, true)).await;
-        if next.target.id != selection.target.id {
+        if next.target.id != selection.target.id || has_moved().await {
             return;
         }
         ways = inputs;

@@ -13,7 +13,7 @@ use causeway_proto::access::Access;
 use causeway_proto::catalog::ServiceHealth;
 use causeway_proto::drain::STAY_LOCAL_KEY;
 use causeway_proto::selector::Selector;
-use causeway_tunnel::host::Host;
+use causeway_tunnel::Remote;
 use causeway_tunnel::{Addressing, Demand};
 
 use crate::call::Call;
@@ -61,7 +61,7 @@ pub(crate) async fn explain(call: &Call<'_>) -> Result<Reply, Failure> {
     }
 
     let decided = explanation.selection.target.id.clone();
-    let way = |to| health::steering::way(call, resolver, call.ctx.tunnel.as_ref(), &named, to);
+    let way = |to| health::steering::way(call, resolver, call.local_asker(), to);
     explanation.selection = explanation.selection.for_caller(way).await;
 
     let now = resolver.deadline(Duration::ZERO);
@@ -95,15 +95,7 @@ pub(crate) async fn explain(call: &Call<'_>) -> Result<Reply, Failure> {
         .find(|(target, _)| target.id == selection.target.id);
     match chosen.map(|(_, view)| view) {
         Some(Ok(live)) => {
-            add_addresses(
-                call,
-                &mut resolution,
-                selection,
-                named,
-                live,
-                (now, deadline),
-            )
-            .await
+            add_addresses(call, &mut resolution, selection, live, (now, deadline)).await
         }
         Some(Err(error)) => resolution.error = error.to_string(),
         None => resolution.error = "the rules have just changed; ask again".to_owned(),
@@ -337,12 +329,11 @@ fn describe_instance(
     }
 }
 
-/// `named`: the conditions of the request, without those of the agent's DNS.
 async fn add_addresses(
     call: &Call<'_>,
     resolution: &mut Resolution,
     selection: &Selection,
-    named: Selector,
+
     live: &LiveValue<ServiceView>,
     (now, deadline): (Instant, Instant),
 ) {
@@ -359,19 +350,10 @@ async fn add_addresses(
     }
 
     let demand = Demand::of(selected.iter().copied(), live.age(now).is_none());
-    let addressing = match call
-        .ctx
-        .tunnel
-        .as_ref()
-        .filter(|_| !selection.plan.is_own(&target.id.datacenter))
-    {
-        Some(tunnel) => {
-            tunnel
-                .decide(&Host::of_target(target, named), &demand, deadline)
-                .await
-        }
-        None => Addressing::Direct,
-    };
+    let remote = call
+        .local_asker()
+        .service(selection, &live.value, demand.is_current);
+    let addressing = Remote::decide(remote, deadline).await;
     match addressing {
         Addressing::Direct => {
             let visible = selected

@@ -140,6 +140,9 @@ impl Site {
             own: "dc1",
             family,
             translates: false,
+            origin: Origin::Elsewhere,
+            assumes_port: false,
+            names_passing: false,
         };
         asker.judge(&to, means)
     }

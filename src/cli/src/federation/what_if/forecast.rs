@@ -45,7 +45,7 @@ pub(super) struct Federation {
 
 /// The consequences of a loss, one line for each.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Forecast {
+pub(crate) struct Forecast {
     /// Names that have an answer now, and would have none.
     pub(super) unanswered: Vec<String>,
     /// Services that no other datacenter has.
@@ -53,9 +53,11 @@ pub(super) struct Forecast {
     /// Services that would stay in the datacenter during a drain.
     pub(super) unmoved: Vec<String>,
     /// Services that would stay although they have a healthy target elsewhere, with the reasons.
-    pub(super) held: BTreeMap<String, String>,
+    pub(crate) held: BTreeMap<String, String>,
     /// Services whose lookups would go elsewhere.
     pub(super) moved: Vec<String>,
+    /// Those of them that would leave the datacenter's list of services when their instances stop.
+    pub(crate) unlisted: Vec<String>,
     /// Datacenters that would lose their path.
     pub(super) separated: Vec<String>,
     /// Clusters across datacenters that would have no majority.
@@ -345,6 +347,10 @@ impl Federation {
                     };
                     forecast.unmoved.push(format!("{name}: {reason}"));
                 } else if !usual.serving.is_empty() && !broken.contains_key(name.as_str()) {
+                    let is_registered = self.views.contains_key(&(lost.to_owned(), name.clone()));
+                    if *caller == lost && is_registered && !after.0.is_listed(&name) {
+                        forecast.unlisted.push(name.clone());
+                    }
                     gone.extend(usual.serving);
                     takers.extend(then.serving.into_iter().chain(then.equals));
                 }

@@ -1,0 +1,233 @@
+//! Decides at which address a caller gets the instances of another datacenter. DNS and HTTP both
+//! ask [`Asker::service`].
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Instant;
+
+use causeway_agent::resolver::runtime::Selection;
+use causeway_agent::resolver::{Matcher, Place, UNRESOLVED};
+use causeway_agent::views::{Inputs, ServiceView, ViewVersion};
+use causeway_proto::query::ExecuteReply;
+use causeway_proto::selector::{Selector, has_tag, named_port};
+
+use super::{Addressing, Asker, Demand, Origin, Tunnel};
+use crate::host::{Host, Kind};
+
+/// An answer about another datacenter, which may need a virtual address or that of a listener.
+pub struct Remote<'a> {
+    tunnel: &'a Tunnel,
+    host: Host,
+    demand: Demand,
+    /// Set for a client on another machine.
+    at_listener: Option<Addressing>,
+}
+
+/// Whether only instances with a port of this name listen at its numbers. The service's own address
+/// then serves the name, as it does in release 0.2.0.
+fn is_selected_by_number(port_name: &str, view: &ServiceView) -> bool {
+    if port_name.is_empty() {
+        return false;
+    }
+    let services = || {
+        view.instances
+            .iter()
+            .filter_map(|instance| instance.service.as_ref())
+    };
+    let numbers: BTreeSet<i32> = services()
+        .filter_map(|service| named_port(service, port_name))
+        .collect();
+    let as_tag = format!("{port_name}.port");
+    services().all(|service| {
+        let mut own = service
+            .ports
+            .iter()
+            .map(|port| port.port)
+            .chain([service.port]);
+        let named = named_port(service, port_name);
+        !has_tag(service, &as_tag)
+            && own.all(|port| named == Some(port) || !numbers.contains(&port))
+    })
+}
+
+impl<'a> Asker<'a> {
+    /// The tunnel, if the caller can use its virtual addresses for this datacenter.
+    pub fn tunnel_to(&self, datacenter: &str) -> Option<&'a Tunnel> {
+        self.tunnel.filter(|_| {
+            self.origin == Origin::ThisMachine && !datacenter.eq_ignore_ascii_case(self.own)
+        })
+    }
+
+    /// The lookup's own conditions. The tunnel adds the agent's health rule itself, so that all
+    /// machines have one address.
+    fn named(&self, selection: &Selection) -> Selector {
+        Selector {
+            only_passing: self.names_passing,
+            ..selection.plan.request.matcher.selector().clone()
+        }
+    }
+
+    /// The answer with the instances of a target. `None`: it keeps the addresses of the catalog, or
+    /// has none.
+    pub fn service(
+        &self,
+        selection: &Selection,
+        view: &ServiceView,
+        is_current: bool,
+    ) -> Option<Remote<'a>> {
+        let target = &selection.target;
+        let Some(tunnel) = self.tunnel_to(&target.id.datacenter) else {
+            return self.at_listener(selection, view);
+        };
+        let demand_of = |matcher: &Matcher| {
+            let selected = matcher.select(&target.id.datacenter, view);
+            Demand::of(selected.map(|one| &**one.instance), is_current)
+        };
+        // The tunnel does not listen for instances that connections leave out.
+        let mut matcher = Cow::Borrowed(&target.matcher);
+        if tunnel.0.parts.resolver.dns_only_passing() && *target.named_subset != *UNRESOLVED {
+            matcher = Cow::Owned(matcher.into_owned().with_only_passing(true));
+        }
+        let mut demand = demand_of(&matcher);
+        if demand.ports.is_empty() && !matches!(selection.plan.request.place, Place::Datacenter(_))
+        {
+            // If there are only such instances, the caller must learn that it cannot reach them.
+            demand = demand_of(&target.matcher);
+        }
+        if demand.ports.is_empty() {
+            return None;
+        }
+
+        let mut selector = self.named(selection);
+        if is_selected_by_number(&selector.port_name, view) {
+            selector.port_name.clear();
+        }
+        Some(Remote {
+            tunnel,
+            host: Host::of_target(target, selector),
+            demand,
+            at_listener: None,
+        })
+    }
+
+    /// The answer for a client to which a listener offers the target, or the name that leads to it.
+    fn at_listener(&self, selection: &Selection, view: &ServiceView) -> Option<Remote<'a>> {
+        let (Some(tunnel), Origin::Admitted(client)) = (self.tunnel, self.origin) else {
+            return None;
+        };
+        let (request, target) = (&selection.plan.request, &selection.target);
+        let selector = Selector {
+            only_passing: false,
+            ..request.matcher.selector().clone()
+        };
+        let assumed_ports: BTreeSet<u16> = target
+            .select(view)
+            .take_while(|_| self.assumes_port)
+            .filter_map(|one| {
+                let service = one.instance.service.as_ref()?;
+                u16::try_from(named_port(service, &selector.port_name).unwrap_or(service.port)).ok()
+            })
+            .collect();
+        let named = matches!(request.place, Place::Datacenter(_)).then(|| {
+            Host::selection(
+                &target.id.datacenter,
+                &request.service,
+                &request.subset,
+                selector.clone(),
+            )
+        });
+        named
+            .into_iter()
+            .chain([Host::of_target(target, selector)])
+            .find_map(|host| {
+                Some(Remote {
+                    at_listener: Some(tunnel.listener_addressing(&host, client, &assumed_ports)?),
+                    tunnel,
+                    host,
+                    demand: Demand::default(),
+                })
+            })
+    }
+
+    /// As [`Asker::service`], for a node.
+    pub fn node(&self, datacenter: &str, name: &str, is_current: bool) -> Option<Remote<'a>> {
+        Some(Remote {
+            tunnel: self.tunnel_to(datacenter)?,
+            host: Host::new(datacenter, Kind::Node, name),
+            demand: Demand::of([], is_current),
+            at_listener: None,
+        })
+    }
+
+    /// The addressing of a prepared query's result.
+    pub async fn query(&self, result: &ExecuteReply, deadline: Instant) -> Addressing {
+        match self.tunnel_to(&result.datacenter) {
+            Some(tunnel) => tunnel.decide_for_query(result, deadline).await,
+            None => Addressing::Direct,
+        }
+    }
+
+    /// Adds what the addressing of a target depends on to the inputs of a blocking query. Returns
+    /// `false` if the tunnel does not have its name yet.
+    pub fn track(&self, to: &Selection, inputs: &mut Inputs) -> bool {
+        if let Some(tunnel) = self.tunnel_to(&to.target.id.datacenter) {
+            return tunnel.track(&Host::of_target(&to.target, self.named(to)), inputs);
+        }
+        if let Some(tunnel) = self.tunnel {
+            inputs.add(&tunnel.0.exports_version);
+        }
+        true
+    }
+}
+
+impl Remote<'_> {
+    /// The version of the addressing, which a cached answer depends on.
+    pub fn version(&self) -> (Arc<ViewVersion>, u64) {
+        let version = self.tunnel.view_version();
+        (version.clone(), version.version())
+    }
+
+    /// The addressing, if it is known from memory.
+    pub fn cached(&self) -> Option<Addressing> {
+        self.at_listener
+            .clone()
+            .or_else(|| self.tunnel.cached_addressing(&self.host, &self.demand))
+    }
+
+    /// The addressing, once the agent listens.
+    pub async fn decide(remote: Option<Self>, deadline: Instant) -> Addressing {
+        match remote {
+            Some(Self {
+                at_listener: Some(at_listener),
+                ..
+            }) => at_listener,
+            Some(remote) => {
+                remote
+                    .tunnel
+                    .decide(&remote.host, &remote.demand, deadline)
+                    .await
+            }
+            None => Addressing::Direct,
+        }
+    }
+
+    /// As [`Remote::decide`], for a `.virtual.` name. It has a virtual address even where there is
+    /// a route, and only the datacenter's exports can show that it has none.
+    pub async fn decide_virtual(remote: Option<Self>, deadline: Instant) -> Addressing {
+        let Some(Self {
+            tunnel,
+            host,
+            demand,
+            at_listener: None,
+        }) = remote
+        else {
+            return Self::decide(remote, deadline).await;
+        };
+        let demand = Demand {
+            is_current: true,
+            ..demand
+        };
+        tunnel.decide_without_route(&host, &demand, deadline).await
+    }
+}
