@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use causeway_testkit::company::{Company, READS_CATALOG, Size, VALUE_BYTES};
 use causeway_testkit::deployment::Machine;
+use causeway_testkit::traffic::{self, Program, Site};
 
 fn setting(name: &str, default: usize) -> usize {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())
@@ -180,8 +181,27 @@ fn idle() {
     }
 }
 
+/// The failed requests of real programs, and how soon they arrive again.
+fn requests() {
+    let outcomes = traffic::run(Site::DialsOut, &Program::ALL);
+    for event in outcomes.chunk_by(|a, b| a.event == b.event) {
+        let sum = |count: fn(&traffic::Outcome) -> usize| event.iter().map(count).sum::<usize>();
+        println!(
+            "{}: {} requests, {} failed, {} at a wrong server",
+            event[0].event,
+            sum(|one| one.requests),
+            sum(|one| one.failed.len()),
+            sum(|one| one.wrong.len())
+        );
+        for one in event.iter().filter(|one| !one.failed.is_empty()) {
+            println!("  {}: failures for {:.1?}", one.stream, one.outage);
+        }
+    }
+}
+
 fn main() {
-    let rows: [(&str, fn()); 7] = [
+    let rows: [(&str, fn()); 8] = [
+        ("requests", requests),
         ("websocket", websocket::compare),
         ("views", views),
         ("replicas", replicas),

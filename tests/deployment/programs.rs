@@ -2,10 +2,9 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::{Child, Command};
 
 use causeway_testkit::deployment::{Daemon, Deployment, Machine, installed_in, succeeded};
-use causeway_testkit::harness::{TEST_TIMEOUT, http, signal, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, http, wait};
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 

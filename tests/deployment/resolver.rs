@@ -1,9 +1,11 @@
 //! Every way of asking leads to the same instances, and connections behave like the network that
 //! they replace. This file has the instances and the clients that the tests share.
 
+mod addresses;
 mod callers;
 mod clients;
 mod from_nodes;
+mod listed;
 mod listeners;
 mod locality;
 mod matrix;
@@ -11,6 +13,7 @@ mod narrow_tokens;
 mod neighbours;
 mod own_tokens;
 mod patroni;
+mod requests;
 mod rules;
 mod sockets;
 mod steering;

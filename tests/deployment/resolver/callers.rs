@@ -4,13 +4,13 @@ use std::fmt::Debug;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use causeway_testkit::deployment::container;
 use causeway_testkit::deployment::{Deployment, Machine, Options, printed};
 use causeway_testkit::harness::http::Answer;
 use causeway_testkit::harness::{TEST_TIMEOUT, dns, wait};
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 
-use super::listeners::container;
 use super::{Responder, register, set_status, write_resolver};
 
 const INVENTORY: &str = "/v1/health/service/db?";

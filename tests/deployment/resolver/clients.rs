@@ -2,12 +2,12 @@
 
 use std::fs;
 
+use causeway_testkit::deployment::container;
 use causeway_testkit::deployment::{Daemon, Machine, installed_in, succeeded};
 use causeway_testkit::harness::http;
 use serde_json::{Value, json};
 
 use super::callers::until;
-use super::listeners::container;
 use super::write_resolver;
 
 fn get(machine: &Machine, port: u16, path: &str) -> Result<Value, String> {
@@ -40,7 +40,7 @@ fn targets(machine: &Machine) -> Result<String, String> {
 
 #[test]
 #[ignore = "needs clients and root"]
-fn prometheus_keeps_its_targets_while_traefik_follows_the_traffic() {
+fn prometheus_without_a_datacenter_keeps_its_local_targets() {
     let deployment = super::start("inventory");
     let (host, operator) = (deployment.agent("dc1"), deployment.server("dc1"));
     write_resolver(
@@ -60,40 +60,15 @@ fn prometheus_keeps_its_targets_while_traefik_follows_the_traffic() {
     ]);
     let _prometheus = Daemon::start(host, prometheus, "prometheus.log");
 
-    let mut traefik = host.command(installed_in("traefik/bin", "traefik"));
-    traefik.args([
-        "--global.checknewversion=false",
-        "--global.sendanonymoususage=false",
-        "--api.insecure",
-        "--entrypoints.traefik.address=127.0.0.1:8080",
-        "--entrypoints.web.address=127.0.0.1:8000",
-        "--providers.consulcatalog.endpoint.address=127.0.0.1:8500",
-        "--providers.consulcatalog.refreshinterval=1s",
-    ]);
-    let _traefik = Daemon::start(host, traefik, "traefik.log");
-
-    let expect = |serving: &str, watched: &str| {
-        let address = deployment.agent(serving).service_address("web");
-        until(vec![json!(format!("http://{address}"))], || {
-            let service = get(host, 8080, "/api/http/services/web@consulcatalog")?;
-            let servers = service["loadBalancer"]["servers"]
-                .as_array()
-                .into_iter()
-                .flatten();
-            Ok(servers
-                .map(|server| server["url"].clone())
-                .collect::<Vec<_>>())
-        });
-        until(watched, || targets(host));
-    };
-    expect("dc1", "dc1-agent:passing");
+    let expect = |watched: &str| until(watched, || targets(host));
+    expect("dc1-agent:passing");
     host.set_healthy("web", false);
-    expect("dc2", "dc1-agent:critical dc2-agent:passing");
+    expect("dc1-agent:critical dc2-agent:passing");
     operator.run(&["federation", "drain", "dc1"]);
     host.set_healthy("web", true);
-    expect("dc2", "dc1-agent:maintenance dc2-agent:passing");
+    expect("dc1-agent:maintenance dc2-agent:passing");
     operator.run(&["federation", "drain", "-undo", "dc1"]);
-    expect("dc1", "dc1-agent:passing");
+    expect("dc1-agent:passing");
 }
 
 /// Prints how many of 2,000 lookups without a pause have failed.

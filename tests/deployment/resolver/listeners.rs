@@ -6,8 +6,9 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use causeway_testkit::deployment::Machine;
+use causeway_testkit::deployment::container;
 use causeway_testkit::harness::{TEST_TIMEOUT, dns, wait};
-use causeway_testkit::lab::{Space, cable};
+use causeway_testkit::lab::Space;
 use causeway_testkit::manual::code_block;
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::RecordType;
@@ -17,22 +18,6 @@ use super::{Responder, register, set_status, write_resolver};
 
 const LISTENER: &str = "172.17.0.1:15432";
 const NAME: &str = "db.service.dc2.consul";
-
-/// A container behind a bridge of its own, whose network is 172.`number`.0.0/24.
-pub(super) fn container(host: &Machine, number: u8) -> Space {
-    let container = Space::new(&format!("container-{number}"));
-    let (bridge, own) = (format!("172.{number}.0.1"), format!("172.{number}.0.2/24"));
-    cable(
-        host.space.as_ref().unwrap(),
-        &format!("docker{number}"),
-        &format!("{bridge}/24"),
-        &container,
-        "eth0",
-        &own,
-    );
-    container.ip(&format!("route add default via {bridge}"));
-    container
-}
 
 /// The name of the instance that answers.
 fn ask(container: &Space, address: &str) -> Result<String, String> {

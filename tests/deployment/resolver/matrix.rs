@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use causeway_testkit::deployment::container;
 use causeway_testkit::deployment::{Deployment, Machine};
 use causeway_testkit::harness::http::Answer;
 use causeway_testkit::harness::{TEST_TIMEOUT, dns, wait};
@@ -11,7 +12,6 @@ use causeway_util::percent;
 use hickory_proto::rr::{RData, RecordType};
 use serde_json::{Value, json};
 
-use super::listeners::container;
 use super::{
     PORT, Responder, ask_by_tcp, ask_by_udp, register, set_status, udp_socket, write_resolver,
 };

@@ -40,6 +40,8 @@ pub mod raft_model;
 pub mod recursor;
 pub mod subject;
 pub mod table;
+#[cfg(target_os = "linux")]
+pub mod traffic;
 pub mod usage;
 pub mod wan;
 

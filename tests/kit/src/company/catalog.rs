@@ -68,11 +68,10 @@ impl Catalog {
 
     fn instance(&self, service: usize, number: usize, port: usize, status: &str) -> [Value; 2] {
         let node = self.node(service * self.size.instances + number);
-        // Among thousands of names, some share a virtual address, and so need different ports.
-        let port = port + service.saturating_sub(1);
+
         // Real IDs have a random part, which does not compress.
         let suffix = ((service << 20 | number) as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let id = format!("s{service}-{}-{suffix:016x}", self.datacenter);
+        let id = format!("s{service}-{suffix:016x}");
         let meta = json!({"version": self.version.load(Relaxed).to_string()});
         let tags = ["production", "http"];
         let service = json!({"ID": id, "Service": format!("s{service}"), "Port": port, "Tags": tags, "Meta": meta});
