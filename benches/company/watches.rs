@@ -83,6 +83,7 @@ impl<'a> Meter<'a> {
         };
         let served = || self.readers.served_by(datacenter);
         let (before, mut change) = (link_bytes(), Some(change));
+        let cpu = usage::cpu(&self.pids[..1]);
         let seconds = seconds_until(|| {
             if let Some(change) = change.take() {
                 change();
@@ -98,6 +99,10 @@ impl<'a> Meter<'a> {
             served(),
             self.watches,
             wrong.len()
+        );
+        println!(
+            "the agent took {:.1} CPU-seconds for that",
+            usage::cpu(&self.pids[..1]) - cpu
         );
         if let Some(one) = wrong.first().cloned().or(self.readers.error()) {
             println!("such as: {one}");

@@ -53,6 +53,8 @@ use crate::acl::{Acls, TokenState};
 const DEFAULT_STALE_LIMIT: Duration = Duration::from_secs(72 * 3600);
 /// Interval of the metrics on the age of views.
 const METRICS_INTERVAL: Duration = Duration::from_secs(2);
+/// Is added to that for each view, so that counting them takes a bounded share of a core.
+const REST_PER_VIEW: Duration = Duration::from_micros(500);
 /// How long the first lookup of a name waits for the servers while the list of names is stale.
 const STALE_NAMES_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a view that nobody waits for may take to find the spelling of its name.
@@ -862,7 +864,9 @@ async fn report_metrics(inner: Arc<Inner>) {
     let mut by_datacenter: BTreeMap<String, (u32, Duration)> = BTreeMap::new();
     while inner
         .stop
-        .run_until_cancelled(sleep(METRICS_INTERVAL))
+        .run_until_cancelled(sleep(
+            METRICS_INTERVAL + REST_PER_VIEW.mul_f64(inner.services.len() as f64),
+        ))
         .await
         .is_some()
     {

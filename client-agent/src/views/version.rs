@@ -21,6 +21,8 @@ use super::view::STALE_THRESHOLD;
 /// A time that never comes, so that a view without a stream is never silent.
 const NO_STREAM: u64 = u64::MAX;
 
+static ALL_CHANGES: AtomicU64 = AtomicU64::new(0);
+
 /// Version of a view. Caches compare it, without a lock, to see whether a response made from the
 /// view is still current.
 #[derive(Debug)]
@@ -118,7 +120,13 @@ impl ViewVersion {
     /// Invalidates everything cached from the view, and wakes the tasks that wait for its change.
     pub fn invalidate(&self) {
         self.version.fetch_add(1, Ordering::AcqRel);
+        ALL_CHANGES.fetch_add(1, Ordering::AcqRel);
         self.changed.notify_waiters();
+    }
+
+    /// The number of changes of all versions. While it stays the same, a scan would find none.
+    pub fn all_changes() -> u64 {
+        ALL_CHANGES.load(Ordering::Acquire)
     }
 
     /// Time since the last use, to the second.

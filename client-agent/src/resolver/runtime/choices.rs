@@ -16,7 +16,8 @@ pub(super) const MAX_FILTERED_CHOICES: usize = 512;
 /// The choices for one token.
 #[derive(Default)]
 pub(super) struct Choices {
-    by_service: HashMap<Arc<str>, HashMap<Request, Arc<Choice>>>,
+    /// The keys are boxed, because a table has room for four and most hold one.
+    by_service: HashMap<Arc<str>, HashMap<Box<Request>, Arc<Choice>>>,
     len: usize,
     /// The rules that all choices are known to hold.
     rules: Option<Arc<Rules>>,
@@ -28,7 +29,10 @@ impl Choices {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&Request, &Arc<Choice>)> {
-        self.by_service.values().flatten()
+        self.by_service
+            .values()
+            .flatten()
+            .map(|(request, choice)| (&**request, choice))
     }
 
     pub(super) fn of_service(&self, service: &str) -> impl Iterator<Item = &Arc<Choice>> {
@@ -41,7 +45,7 @@ impl Choices {
     pub(super) fn insert(&mut self, request: Request, choice: Arc<Choice>) {
         self.rules.take_if(|rules| !choice.plan.is_of(rules));
         let others = self.by_service.entry(request.service.clone()).or_default();
-        self.len += usize::from(others.insert(request, choice).is_none());
+        self.len += usize::from(others.insert(Box::new(request), choice).is_none());
     }
 
     /// Retires a choice, and removes it unless its request has a newer one.

@@ -1,33 +1,46 @@
-//! Subscribes with small buffers. Those of the generated client take 8 kB for each of thousands of
-//! streams, most of which carry only heartbeats.
+//! Reads the events of a view. tonic's stream would keep the buffer of the snapshot for as long as the
+//! view is open, which takes more memory than its content.
 
+use bytes::{BufMut, Bytes};
 use causeway_proto::channel::Channel;
+use causeway_proto::rejection::Reason;
 use causeway_proto::view::{SubscribeRequest, ViewEvent};
-use http::uri::PathAndQuery;
-use tonic::client::Grpc;
-use tonic::codec::{BufferSettings, Codec};
-use tonic::{Request, Response, Status, Streaming};
-use tonic_prost::{ProstDecoder, ProstEncoder};
+use causeway_rpc::view::{PREFIX_BYTES, Splitter};
+use http::{HeaderMap, HeaderValue, Method, Uri, Version, header};
+use http_body_util::{BodyExt, Full};
+use prost::Message;
+use tonic::body::Body;
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Request, Response, Status};
 
-use crate::views::MAX_MESSAGE_BYTES;
+pub(super) struct Events {
+    body: Body,
+    splitter: Splitter,
+}
 
-/// The first size of a buffer, and the size at which it is passed on.
-const BUFFER_BYTES: usize = 64;
+fn check_status(headers: &HeaderMap) -> Result<(), Status> {
+    let error = Status::from_header_map(headers).filter(|status| status.code() != Code::Ok);
+    error.map_or(Ok(()), Err)
+}
 
-struct SmallBuffers;
-
-impl Codec for SmallBuffers {
-    type Encode = SubscribeRequest;
-    type Decode = ViewEvent;
-    type Encoder = ProstEncoder<SubscribeRequest>;
-    type Decoder = ProstDecoder<ViewEvent>;
-
-    fn encoder(&mut self) -> Self::Encoder {
-        ProstEncoder::new(BufferSettings::new(BUFFER_BYTES, BUFFER_BYTES))
-    }
-
-    fn decoder(&mut self) -> Self::Decoder {
-        ProstDecoder::new(BufferSettings::new(BUFFER_BYTES, BUFFER_BYTES))
+impl Events {
+    /// The next event; `None`: the stream has ended. Cancel-safe.
+    pub(super) async fn message(&mut self) -> Result<Option<ViewEvent>, Status> {
+        loop {
+            if let Some(event) = self.splitter.take()? {
+                let event = ViewEvent::decode(event.slice(PREFIX_BYTES..));
+                return event
+                    .map(Some)
+                    .map_err(|error| Status::internal(error.to_string()));
+            }
+            let Some(frame) = self.body.frame().await.transpose()? else {
+                return Ok(None);
+            };
+            match frame.into_data() {
+                Ok(data) => self.splitter.push(&data),
+                Err(frame) => frame.trailers_ref().map_or(Ok(()), check_status)?,
+            }
+        }
     }
 }
 
@@ -35,10 +48,36 @@ impl Codec for SmallBuffers {
 pub(super) async fn subscribe(
     channel: Channel,
     request: Request<SubscribeRequest>,
-) -> Result<Response<Streaming<ViewEvent>>, Status> {
-    let mut client = Grpc::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
-    let ready = client.ready().await;
-    ready.map_err(|error| Status::unknown(error.to_string()))?;
-    let path = PathAndQuery::from_static("/causeway.view.v1.Views/Subscribe");
-    client.server_streaming(request, path, SmallBuffers).await
+) -> Result<Response<Events>, Status> {
+    let (metadata, extensions, message) = request.into_parts();
+    let message = message.encode_to_vec();
+    let mut bytes = vec![0];
+    bytes.put_u32(u32::try_from(message.len()).unwrap_or(u32::MAX));
+    bytes.extend(message);
+    let (mut head, body) =
+        http::Request::new(Body::new(Full::new(Bytes::from(bytes)))).into_parts();
+    (head.method, head.version) = (Method::POST, Version::HTTP_2);
+    head.uri = Uri::from_static("/causeway.view.v1.Views/Subscribe");
+    (head.headers, head.extensions) = (metadata.into_headers(), extensions);
+    head.headers
+        .insert(header::TE, HeaderValue::from_static("trailers"));
+    head.headers.insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("application/grpc"),
+    );
+
+    let response = channel.call(http::Request::from_parts(head, body)).await;
+    let (head, body) = response
+        .map_err(|error| Reason::Unreachable.status(error.text))?
+        .into_parts();
+    check_status(&head.headers)?;
+    let events = Events {
+        body,
+        splitter: Splitter::default(),
+    };
+    Ok(Response::from_parts(
+        MetadataMap::from_headers(head.headers),
+        events,
+        head.extensions,
+    ))
 }

@@ -13,12 +13,13 @@ use causeway_proto::view::{HeartbeatKind, SubscribeRequest, TopicKind, ViewEvent
 use causeway_rpc::view::standing::{MayStand, Pulse};
 use causeway_util::boot_clock;
 use tokio::time::{sleep, timeout};
-use tonic::{Status, Streaming};
+use tonic::Status;
 use tracing::Instrument;
 
 use super::super::ViewError;
 use super::super::table::Slot;
 use super::super::view::{Effect, Machine, STALE_THRESHOLD, STREAM_TIMEOUT, Violation, backoff};
+use super::codec::Events;
 use super::outage::{MAX_RETRY_INTERVAL, Outage};
 use super::saving::{Saving, forget_copy, save_copy};
 use super::token::recheck;
@@ -267,7 +268,7 @@ pub(super) async fn run_view<C: Topic>(
 
 /// The events of a view, and the pulse of their bundle if they have one.
 struct Stream {
-    events: Streaming<ViewEvent>,
+    events: Events,
     pulse: Option<Pulse>,
 }
 
@@ -351,7 +352,7 @@ async fn subscribe<C: Topic>(
 async fn timed_event<C: Topic>(
     slot: &Slot<C::Value>,
     machine: &mut Machine<C>,
-    events: &mut Streaming<ViewEvent>,
+    events: &mut Events,
     silence: Duration,
 ) -> Option<Result<Option<ViewEvent>, Status>> {
     if let Ok(event) = timeout(STALE_THRESHOLD.saturating_sub(silence), events.message()).await {

@@ -28,6 +28,8 @@ const MAX_CONCURRENT_REFRESHES: usize = 16;
 /// same for any number of them. Those that no longer exist may return, and have their own share.
 const NODES_PER_REFRESH: usize = 32;
 const GONE_NODES_PER_REFRESH: usize = 2;
+/// While nothing changes, only time can affect a name, so a scan may pause this long for each.
+const REST_PER_NAME: std::time::Duration = std::time::Duration::from_millis(1);
 
 /// What the ports of all names depend on. While it stays the same, only unsettled names are
 /// reconciled.
@@ -87,15 +89,28 @@ impl Inner {
         let mut exports_file = self.restore_exports().await;
         let mut tick = interval(RECONCILE_INTERVAL);
         let mut last = None;
+        let mut rest = None;
         let mut saved = (None, Instant::now());
         while self.stop.run_until_cancelled(tick.tick()).await.is_some() {
             let conditions = self.conditions();
-            let hosts: Vec<_> = {
-                let (is_same, now) = (last.as_ref() == Some(&conditions), Instant::now());
+            let (is_same, now) = (last.as_ref() == Some(&conditions), Instant::now());
+            let changes = ViewVersion::all_changes();
+            let is_resting =
+                is_same && rest.is_some_and(|(seen, until)| seen == changes && now < until);
+            let hosts: Vec<_> = if is_resting {
+                Vec::new()
+            } else {
                 let is_due = |remote: &Name| !is_same || !remote.is_settled(&conditions.local, now);
                 let state = self.state.lock();
                 let due = state.hosts.iter().filter(|(_, remote)| is_due(remote));
-                due.map(|(host, _)| host.clone()).collect()
+                let due = Vec::from_iter(due.map(|(host, _)| host.clone()));
+                rest = due.is_empty().then(|| {
+                    (
+                        changes,
+                        now + REST_PER_NAME.mul_f64(state.hosts.len() as f64),
+                    )
+                });
+                due
             };
             let local = &last.insert(conditions).local;
             for host in &hosts {
@@ -106,8 +121,8 @@ impl Inner {
             let now = Instant::now();
             let due: Vec<String> = {
                 let state = &mut *self.state.lock();
-                let mut has_changed = state.expire_selections(now);
-                has_changed |= state.expire_gone(now, |host| self.is_listed(host));
+                let mut has_changed = !is_resting && state.expire_selections(now);
+                has_changed |= !is_resting && state.expire_gone(now, |host| self.is_listed(host));
                 for host in &hosts {
                     has_changed |= self.reconcile(state, host, local);
                 }
@@ -146,7 +161,7 @@ impl Inner {
             }
             // Without a change, this only repeats a write that has failed.
             let version = Some(self.view_version.version());
-            if version != saved.0 || now >= saved.1 + REFRESH_INTERVAL {
+            if version != saved.0 || now >= saved.1 + REFRESH_INTERVAL && !is_resting {
                 saved = (version, now);
                 self.save().await;
                 if let Some(file) = &mut exports_file {
