@@ -7,6 +7,7 @@
 //!   connection. [`verify`] and [`issue_time`] have the rules for a peer's names and validity.
 //! * **Certificates in use.** [`material`] holds the certificate, the key, the trusted certificate
 //!   authorities (CAs) and the revocation lists of a process, and reloads them.
+//! * **What is in force.** [`in_force`] replaces retired certificates, keys and tokens as files are read.
 //! * **Issuing.** [`authority`] is the CA. It issues [`certificates`] for each role, signs
 //!   certificate signing [`requests`], and renews and revokes certificates. [`agents`] has the
 //!   rules for the certificates that servers issue to agents (`auto_encrypt`).
@@ -17,6 +18,7 @@
 //! This crate opens no sockets. `causeway-rpc` and `causeway-gateway` make the connections.
 
 mod error;
+pub mod in_force;
 mod issue;
 pub mod issue_time;
 pub mod tls_command;

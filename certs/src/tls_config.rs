@@ -395,7 +395,7 @@ struct CertificateResolver(Arc<Material>);
 
 impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.0.current().key.clone()
+        self.0.current().served.clone()
     }
 }
 

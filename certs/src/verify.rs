@@ -345,3 +345,13 @@ pub fn is_timely(certificate: &CertificateDer<'_>, now: SystemTime) -> bool {
     validity(certificate)
         .is_some_and(|period| period.start <= now + CLOCK_SKEW_TOLERANCE && now < period.end)
 }
+
+/// Whether a certificate names this authority as its issuer.
+pub(crate) fn names_issuer(certificate: &[u8], authority: &[u8]) -> bool {
+    match [certificate, authority].map(x509_parser::parse_x509_certificate) {
+        [Ok((_, certificate)), Ok((_, authority))] => {
+            certificate.issuer().as_raw() == authority.subject().as_raw()
+        }
+        _ => false,
+    }
+}

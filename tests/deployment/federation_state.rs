@@ -214,12 +214,10 @@ fn a_rotation_renews_the_certificates_of_members_and_no_other() {
     };
     issue(&old, Kind::Server, "dc1", Duration::ZERO, &outsider);
 
-    // Nodes do not replace symbolic links, so the rotation stops while both authorities are trusted
-    // and the new one signs.
-    let link = files(third, "server").cert.unwrap();
-    let target = third.home.join("linked.pem");
-    fs::rename(&link, &target).unwrap();
-    std::os::unix::fs::symlink(&target, &link).unwrap();
+    // A node waits for whoever has locked its key, so the rotation stops while both authorities are
+    // trusted and the new one signs.
+    let locked = fs::File::open(files(third, "server").key.unwrap()).unwrap();
+    locked.lock().unwrap();
     wait("the rotation to reach the renewals", TEST_TIMEOUT, || {
         let output = printed(&first.cli(&["federation", "rotate", "authority", "-timeout=2s"]));
         if output.contains("dc1: 4 members have certificates of the new CA") {
@@ -238,7 +236,7 @@ fn a_rotation_renews_the_certificates_of_members_and_no_other() {
         ))
         .unwrap()
         .csr,
-        proof: Vec::new(),
+        ..RenewRequest::default()
     };
     let refused = call(first, &outsider, async |channel| {
         DirectoryClient::new(channel).renew(request).await
@@ -246,7 +244,7 @@ fn a_rotation_renews_the_certificates_of_members_and_no_other() {
     let refused = refused.expect_err("the new CA renewed a certificate that no member has");
     assert!(refused.message().contains("from another CA"), "{refused}");
 
-    fs::rename(&target, &link).unwrap();
+    drop(locked);
     wait("the rotation to end", TEST_TIMEOUT, || {
         succeeded(&first.cli(&["federation", "rotate", "authority"]))
     });

@@ -30,6 +30,7 @@ mod proxies;
 mod quorum;
 mod recovery;
 mod resolver;
+mod rotations;
 mod sick_machines;
 mod tokens;
 mod verdict;

@@ -12,8 +12,10 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use x509_parser::prelude::GeneralName;
 
+use super::encoding::with_public_key;
 use super::encoding::{CERTIFICATE, to_pem, to_pkcs8, with_issuer};
 pub use crate::error::IssueError;
+use crate::verify::names_issuer;
 
 /// Certificates are valid from this long before their issue, so that machines with slow clocks
 /// accept them at once.
@@ -133,7 +135,8 @@ impl Authority {
         }
 
         let key = match &key {
-            PrivateKeyDer::Pkcs8(key) => key.clone_key(),
+            PrivateKeyDer::Pkcs8(key) => with_public_key(key.secret_pkcs8_der(), &der)
+                .map_or_else(|| key.clone_key(), Into::into),
             key => PrivatePkcs8KeyDer::from(to_pkcs8(key.secret_der(), parsed.public_key().raw)?),
         };
         let key = KeyPair::try_from(&key).map_err(|e| {
@@ -153,7 +156,22 @@ impl Authority {
 
         let cert_pem = String::from_utf8_lossy(cert_pem).into_owned();
         let key_pem = key.serialize_pem();
-        let issuer = Issuer::from_ca_cert_der(&der, key)?;
+        let issuer = match Issuer::from_ca_cert_der(&der, KeyPair::from_pem(&key_pem)?) {
+            Ok(issuer) => issuer,
+            // rcgen cannot read a name with several values in one part. `as_issuer_of` fills it in.
+            Err(_) => {
+                let mut params = CertificateParams::default();
+                for extension in parsed.extensions() {
+                    if let x509_parser::extensions::ParsedExtension::SubjectKeyIdentifier(id) =
+                        extension.parsed_extension()
+                    {
+                        params.key_identifier_method =
+                            rcgen::KeyIdMethod::PreSpecified(id.0.to_vec());
+                    }
+                }
+                Issuer::new(params, key)
+            }
+        };
         Ok(Self {
             issuer,
             der,
@@ -162,13 +180,48 @@ impl Authority {
         })
     }
 
-    /// Leaves out the other certificates of its file. A company's root must not be trusted, because
-    /// anybody with a certificate below it could then become a member.
+    /// Makes it the only CA of its file. A company's root must not be trusted, because anybody with a
+    /// certificate below it could then become a member.
+    ///
+    /// OpenSSL's clients need the CAs above it, so those stay under the older label `X509 CERTIFICATE`.
+    /// OpenSSL reads that label, and every release of Causeway skips it.
     pub(super) fn alone(self) -> Self {
-        Self {
-            cert_pem: to_pem(CERTIFICATE, &self.der),
-            ..self
+        let mut others =
+            Vec::from_iter(CertificateDer::pem_slice_iter(self.cert_pem.as_bytes()).flatten());
+        let (mut cert_pem, mut last) = (to_pem(CERTIFICATE, &self.der), self.der.clone());
+        while let Some(at) = others.iter().position(|other| names_issuer(&last, other)) {
+            last = others.swap_remove(at);
+            cert_pem += &to_pem("X509 CERTIFICATE", &last);
         }
+        Self { cert_pem, ..self }
+    }
+
+    /// Whether its file has the root above it.
+    pub fn has_root(&self) -> bool {
+        let blocks = pem::parse_many(&self.cert_pem).unwrap_or_default();
+        blocks
+            .iter()
+            .any(|block| names_issuer(block.contents(), block.contents()))
+    }
+
+    /// Whether it has name constraints on directory names, for which webpki refuses every certificate.
+    pub(super) fn constrains_directory_names(&self) -> bool {
+        let Ok((_, parsed)) = x509_parser::parse_x509_certificate(&self.der) else {
+            return false;
+        };
+        parsed
+            .name_constraints()
+            .ok()
+            .flatten()
+            .is_some_and(|found| {
+                let mut all = found
+                    .value
+                    .permitted_subtrees
+                    .iter()
+                    .chain(&found.value.excluded_subtrees)
+                    .flatten();
+                all.any(|subtree| matches!(subtree.base, GeneralName::DirectoryName(_)))
+            })
     }
 
     /// The subject of the certificate, DER.

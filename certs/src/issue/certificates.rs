@@ -131,10 +131,15 @@ impl Authority {
         lifetime: Duration,
         now: SystemTime,
     ) -> Result<String, IssueError> {
+        if self.not_after()? < now {
+            return Err(IssueError("the CA has expired by this machine's clock: replace it with `causeway federation rotate authority`".to_owned()));
+        }
         let cert = params(subject, lifetime, now)?.signed_by(key, &self.issuer)?;
         let der = CertificateDer::from(self.as_issuer_of(cert.der())?);
         self.accepts(&der, now).map_err(|error| {
-            let mut names = subject.dns_names();
+            if self.constrains_directory_names() {
+return IssueError("the CA has name constraints on directory names, which Causeway cannot verify: ask for one without them".to_owned()); }
+let mut names = subject.dns_names();
             names.extend(subject.ips().iter().map(IpAddr::to_string));
             let names = names.join(", ");
             IssueError(format!("{error}: its name constraints must permit {names}"))
@@ -159,6 +164,9 @@ impl Authority {
             return Err(IssueError(
                 "the CA has expired: ask for a new one".to_owned(),
             ));
+        }
+        if !self.is_valid_at(now) {
+            return Err(IssueError("the CA is not valid yet by this machine's clock: check that, or wait until it begins".to_owned()));
         }
         let example = Subject {
             kind: Kind::Server,

@@ -62,6 +62,32 @@ pub(crate) fn to_pkcs8(key: &[u8], public_key_info: &[u8]) -> Result<Vec<u8>, Is
     ))
 }
 
+/// Adds the public key of a certificate to an elliptic key of PKCS #8 that lacks it, as those of
+/// Java do. ring needs it. `None`: the key is of another kind.
+pub(crate) fn with_public_key(pkcs8: &[u8], certificate: &[u8]) -> Option<Vec<u8>> {
+    const PUBLIC_KEY: u8 = 0xa1;
+    let (_, inner) = Any::from_der(
+        elements(pkcs8)
+            .ok()?
+            .get(2)
+            .filter(|it| it.first() == Some(&OCTET_STRING))?,
+    )
+    .ok()?;
+    let fields = elements(inner.data)
+        .ok()
+        .filter(|_| inner.data.first() == Some(&SEQUENCE))?;
+    let [version, private @ [OCTET_STRING, ..], ref rest @ ..] = fields[..] else {
+        return None;
+    };
+    if rest.iter().any(|field| field.first() == Some(&PUBLIC_KEY)) {
+        return None;
+    }
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
+    let info = parsed.public_key().raw;
+    let public = element(PUBLIC_KEY, elements(info).ok()?.get(1)?);
+    to_pkcs8(&sequence(&[version, private, &public].concat()), info).ok()
+}
+
 /// Gives a certificate or a revocation list exactly this issuer, and signs it again if that changes
 /// it. rcgen keeps only one attribute of each type, but Active Directory's names have several `DC`.
 pub(crate) fn with_issuer(

@@ -1,4 +1,4 @@
-//! Renews certificates: same key, names and lifetime.
+//! Renews certificates: the names and the lifetime stay, and so does the key except in a rotation.
 
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
@@ -56,10 +56,28 @@ impl Authority {
         }
         if !self.is_valid_at(now) {
             return Err(IssueError(
-                "the CA is not valid now: check the clock of the machine with its key".to_owned(),
+                "the CA is not valid now: check the clock of the machine with its key, or rotate an expired CA".to_owned(),
             ));
         }
         // The certificate may outlast its CA on paper. If it were cut, its successors would stay short.
+        self.sign_for(
+            csr,
+            &subject(certificate, &old, domain)?,
+            lifetime(&old),
+            now,
+        )
+    }
+
+    /// As [`Authority::reissue`], for another key. The caller has verified that the holder asks for it.
+    pub fn rekey(
+        &self,
+        certificate: &CertificateDer<'_>,
+        csr: &[u8],
+        domain: &str,
+        now: SystemTime,
+    ) -> Result<String, IssueError> {
+        let (_, old) = x509_parser::parse_x509_certificate(certificate)
+            .map_err(|e| IssueError(format!("the certificate cannot be read: {e}")))?;
         self.sign_for(
             csr,
             &subject(certificate, &old, domain)?,

@@ -27,6 +27,14 @@ impl std::fmt::Debug for KeyRequest {
 }
 
 impl KeyRequest {
+    /// Whether a certificate (DER) is for its key.
+    pub fn is_certified_by(&self, certificate: &[u8]) -> bool {
+        let parsed = x509_parser::parse_x509_certificate(certificate);
+        parsed.is_ok_and(|(_, it)| {
+            public_key(&self.csr).is_ok_and(|key| *key == *it.public_key().subject_public_key.data)
+        })
+    }
+
     /// Creates a request for a new key, or for an existing one to repeat a request.
     pub fn new(key_pem: Option<&str>) -> Result<Self, IssueError> {
         let key = match key_pem {

@@ -91,17 +91,30 @@ pub fn revoke(
 ) -> Result<Vec<String>, TlsError> {
     let (ca, _, authority) = authority(dir, options)?;
     let path = dir.join(&ca);
-    let text = std::fs::read_to_string(&path)
+    let text = crate::in_force::read_pem(&path)
         .map_err(|source| file("Error reading CA:", &path, source))?;
     let mut chains = Vec::new();
     for name in certificates {
-        let pem = read("Error reading certificate:", &dir.join(name))?;
+        // The file may be a stolen one that has been replaced since.
+        let pem = crate::in_force::read_new_pem(dir.join(name))
+            .map_err(|source| file("Error reading certificate:", &dir.join(name), source))?
+            .into_bytes();
         let der = CertificateDer::from_pem_slice(&pem).map_err(|e| {
             TlsError::Usage(format!(
                 "{}: holds no certificate in PEM form: {e}",
                 name.display()
             ))
         })?;
+        // A renewal has the same key, and a read-only file still holds the certificate before it.
+        let current =
+            CertificateDer::from_pem_slice(&read("Error reading certificate:", &dir.join(name))?)
+                .ok();
+        let key = |der: &[u8]| {
+            x509_parser::parse_x509_certificate(der)
+                .ok()
+                .map(|(_, it)| it.public_key().raw.to_vec())
+        };
+        chains.extend(current.filter(|current| *current != der && key(current) == key(&der)));
         chains.push(der);
     }
     let text = authority.revoke(&chains, &text, SystemTime::now())?;
@@ -187,7 +200,9 @@ pub fn issue_for_dev(
 }
 
 fn read(what: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
-    std::fs::read(path).map_err(|source| file(what, path, source))
+    crate::in_force::read_pem(path)
+        .map(String::into_bytes)
+        .map_err(|source| file(what, path, source))
 }
 
 /// Creates a file and never overwrites one. Secrets are readable only by their owner from the

@@ -14,7 +14,7 @@ use causeway_proto::peer::{Identity, Role};
 pub use loader::{read_authorities, save_or_keep, system_bundles};
 pub(crate) use parse::Current;
 use rustls_pki_types::{CertificateDer, TrustAnchor, UnixTime};
-use x509_parser::prelude::{FromDer, X509Certificate};
+use x509_parser::prelude::FromDer;
 
 use super::agents::{AgentRoots, Agents};
 use super::expiry::Validity;
@@ -335,20 +335,14 @@ impl Material {
 
     /// Whether our certificate or an intermediate names this authority as its issuer.
     pub fn is_issued_by(&self, authority: &CertificateDer<'_>) -> bool {
-        let Ok((_, authority)) = X509Certificate::from_der(authority) else {
-            return false;
-        };
-        let names = |certificate: &CertificateDer<'_>| {
-            let certificate = X509Certificate::from_der(certificate);
-            certificate.is_ok_and(|(_, certificate)| {
-                certificate.issuer().as_raw() == authority.subject().as_raw()
-            })
-        };
-        self.current
-            .load()
-            .key
-            .as_ref()
-            .is_some_and(|key| key.cert.iter().any(names))
+        self.chain()
+            .iter()
+            .any(|own| own != authority && crate::verify::names_issuer(own, authority))
+    }
+
+    /// The certificates of the trusted authorities.
+    pub fn authorities(&self) -> Vec<CertificateDer<'static>> {
+        self.current.load().authorities.clone()
     }
 
     /// The files in use.

@@ -111,12 +111,13 @@ fn every_refusal_names_the_file_and_what_to_do() {
         "{text}"
     );
     let dead = Authority::create(1, &[], now - Duration::from_secs(86_400 * 9)).unwrap();
-    let text = reason(files(&dir, &dead, &subject(Kind::Server, "dc1"), now));
+    let refused = dead
+        .issue(&subject(Kind::Server, "dc1"), 1, now)
+        .unwrap_err()
+        .to_string();
     assert!(
-        text.contains("ca.pem")
-            && text.contains("expired on")
-            && text.contains("causeway tls ca create"),
-        "{text}"
+        refused.contains("the CA has expired") && refused.contains("rotate authority"),
+        "{refused}"
     );
 }
 

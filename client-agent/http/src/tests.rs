@@ -697,7 +697,7 @@ async fn what_the_agent_says_of_itself() {
     );
     assert_eq!(
         this["DebugConfig"].to_string(),
-        r#"{"DNSPort":8600,"ACLToken":"hidden"}"#
+        r#"{"DNSPort":8600,"ACLToken":"hidden","CAKeyRecipients":[]}"#
     );
     assert_eq!(
         (

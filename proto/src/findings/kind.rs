@@ -32,6 +32,7 @@ macro_rules! kinds {
 kinds! {
     AclReplication = "acl-replication",
     Agent = "agent",
+    Authority = "authority",
     Certificate = "certificate",
     Clock = "clock",
     ConfigReplication = "config-replication",
@@ -52,6 +53,7 @@ kinds! {
     Quorum = "quorum",
     Release = "release",
     Restore = "restore",
+    Retired = "retired",
     Role = "role",
     Server = "server",
     Servers = "servers",

@@ -22,6 +22,10 @@ pub enum Outcome {
     Disk,
     /// It has reached a limit on lookups.
     Limit,
+    /// It trusts more than one CA. The reason has their names.
+    SecondCa,
+    /// Its files hold retired secrets. The reason has their names.
+    Retired,
 }
 
 impl Outcome {
@@ -32,6 +36,8 @@ impl Outcome {
             Self::Certificate => "certificate",
             Self::Disk => "disk",
             Self::Limit => "limit",
+            Self::SecondCa => "second-ca",
+            Self::Retired => "retired",
         }
     }
 
@@ -55,6 +61,8 @@ impl Outcome {
             Self::Certificate,
             Self::Disk,
             Self::Limit,
+            Self::SecondCa,
+            Self::Retired,
         ];
         Some((all.into_iter().find(|it| it.word() == word)?, reason))
     }
@@ -96,7 +104,11 @@ impl Outcome {
                 "On a full disk, a server takes no writes, and an agent saves no registrations",
                 "Free space on the disk of its data directory",
             ),
-            Self::Limit => agent(
+            Self::SecondCa => Finding::new(Kind::Authority, Severity::Warning, node, format!("{node} trusts more than one CA")).because(reason)
+.costs("Whoever has a certificate of any of them can pose as a member", "Finish the rotation with `causeway federation rotate authority`, or remove the other CA from ca_file"),
+Self::Retired => Finding::new(Kind::Retired, Severity::Note, node, format!("{node} ignores retired secrets in its files")).because(reason)
+.costs("With these files and an empty data directory, it may not be accepted", "Take the files for backups and new machines from current-config in its data directory"),
+Self::Limit => agent(
                 Severity::Warning,
                 format!("{node} has reached a limit on lookups"),
             )

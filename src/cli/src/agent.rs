@@ -89,7 +89,7 @@ fn run(input: &Input) -> ExitCode {
         return ExitCode::FAILURE;
     }
     let (sources, plan) =
-        match sources(input).and_then(|sources| Ok((sources.clone(), sources.read()?))) {
+        match sources(input).and_then(|sources| Ok((sources.clone(), sources.read_as_node()?))) {
             Ok(read) => read,
             Err(e) => {
                 eprintln!("==> {e}");

@@ -193,7 +193,7 @@ impl Api {
 
         let token = match TokenSource::of(input, env) {
             Some(TokenSource::File(path)) => {
-                let text = std::fs::read_to_string(&path)
+                let text = causeway_certs::in_force::read(&path)
                     .map_err(|e| ApiError::Settings(format!("token file {path}: {e}")))?;
                 if text.trim().is_empty() {
                     eprintln!(
@@ -478,11 +478,15 @@ impl Api {
         if listed.len() > 1 {
             return Ok(listed);
         }
-        self.members_where(|state| state != "left")
+        self.members_where("", |state| state != "left")
     }
 
     /// Names of the federation's members that have such a state. Fails if no gateway responds.
-    pub fn members_where(&self, counts: fn(&str) -> bool) -> Result<Vec<String>, ApiError> {
+    pub fn members_where(
+        &self,
+        query: &str,
+        counts: fn(&str) -> bool,
+    ) -> Result<Vec<String>, ApiError> {
         let members: Vec<Member> = self.read("/v1/agent/members")?;
         let is_gateway = |member: &Member| {
             member.tags.contains_key(tag::GATEWAY) && member.status() != Some(MemberStatus::Left)
@@ -491,7 +495,7 @@ impl Api {
             return self.read("/v1/catalog/datacenters");
         }
 
-        let federation: FederationStatus = self.read("/v1/internal/federation")?;
+        let federation: FederationStatus = self.read(&format!("/v1/internal/federation{query}"))?;
         let known = federation
             .datacenters
             .into_iter()

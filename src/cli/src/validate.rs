@@ -58,7 +58,7 @@ pub(super) fn check(input: &Input) -> Result<(Plan, Vec<String>), ConfigError> {
         partial: true,
         ..Sources::default()
     }
-    .read()?;
+    .read_as_node()?;
     let mut warnings = causeway_node::check(&plan)?;
     warnings.extend(causeway_node::check_machine(&mut plan)?);
     let empty = input

@@ -259,7 +259,7 @@ pub fn authority(plan: &GatewayPlan) -> Result<Option<Arc<Authority>>, ConfigErr
             format!("key \"gateway.ca_key_file\" {text}"),
         )
     };
-    let key = match std::fs::read(path) {
+    let key = match causeway_certs::in_force::read_pem(path) {
         Ok(key) => key,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(e) => {
@@ -271,8 +271,10 @@ pub fn authority(plan: &GatewayPlan) -> Result<Option<Arc<Authority>>, ConfigErr
     };
     let mut reason = "needs \"ca_file\" too".to_owned();
     for file in plan.tls.ca.iter().filter(|f| f.is_file()) {
-        let cert = std::fs::read(file).map_err(|e| e.to_string());
-        match cert.and_then(|cert| Authority::from_pem(&cert, &key).map_err(|e| e.to_string())) {
+        let cert = causeway_certs::in_force::read_pem(file).map_err(|e| e.to_string());
+        match cert.and_then(|cert| {
+            Authority::from_pem(cert.as_bytes(), key.as_bytes()).map_err(|e| e.to_string())
+        }) {
             Ok(authority) => return Ok(Some(Arc::new(authority))),
             Err(e) => {
                 reason = format!(

@@ -44,6 +44,7 @@ mod reload;
 mod remote_exec;
 mod renewal;
 mod rotation;
+mod secret_files;
 mod server;
 mod shared;
 mod start;

@@ -81,6 +81,7 @@ pub(super) struct Reloader {
     /// The client whose calls are limited, if this process is no server.
     pub(super) calls: Option<Servers>,
     pub(super) meta: Arc<RwLock<BTreeMap<String, String>>>,
+    pub(super) key_recipients: Arc<RwLock<Vec<String>>>,
     /// Set after the start of the HTTP API, which watches query.
     pub(super) watches: OnceLock<Watches>,
     /// Serialises reloads.
@@ -221,6 +222,11 @@ impl Reloader {
             .write()
             .unwrap_or_else(PoisonError::into_inner)
             .clone_from(&plan.node_meta);
+        let standbys = plan.settings.list(&t::ACL_STANDBY_DATACENTERS);
+        self.key_recipients
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .retain(|name| standbys.contains(name));
         agent
             .sync
             .set_meta(agent::node(&plan, &shared.node_id).meta);

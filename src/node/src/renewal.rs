@@ -1,6 +1,6 @@
 //! Renews the certificates of this node through a gateway that has the authority's key.
 //!
-//! The private key stays, so only one file changes, which all users of the certificate reload. If
+//! The private key stays, unless the CA is rotated. [`in_force`] stores the result. If
 //! no gateway has the authority's key, the log warns before the expiry
 //! ([`causeway_certs::material::Material::watch`]).
 
@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use causeway_certs::authority::IssueError;
+use causeway_certs::in_force;
 use causeway_certs::material::{Files, LoadError, Material};
 use causeway_certs::requests::KeyRequest;
 use causeway_certs::succession;
@@ -22,8 +23,8 @@ use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{DirectoryRequest, RenewRequest};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
+use causeway_util::backoff;
 use causeway_util::clock::sleep_by_wall;
-use causeway_util::{backoff, files};
 use http::HeaderValue;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -283,47 +284,84 @@ pub(super) enum RenewError {
     File(PathBuf, std::io::Error),
     #[error("{0}: {1}")]
     Key(PathBuf, IssueError),
-    #[error("{0} is a symbolic link: the program that created it renews the certificate")]
-    SymbolicLink(PathBuf),
+    #[error("the gateway's certificate is not for this node's key, or no trusted CA has issued it")]
+    Unusable,
     #[error(transparent)]
     Load(#[from] LoadError),
     #[error(transparent)]
     Task(#[from] tokio::task::JoinError),
 }
 
-/// Renews a certificate, and replaces its file. `voucher`: for a renewal by the next authority, see
-/// [`succession`].
+/// A renewal by the next authority.
+#[derive(Clone, Copy)]
+pub(super) struct Succession<'a> {
+    /// See [`succession`].
+    pub(super) voucher: &'a [u8],
+    pub(super) keeps_key: bool,
+}
+
+/// The private key that is in force for a file.
+fn private_key(path: &Path) -> Result<String, RenewError> {
+    let text = in_force::read_pem(path).map_err(|e| RenewError::File(path.to_owned(), e))?;
+    let key = in_force::secrets(&text).find(|block| block.ends_with("PRIVATE KEY-----"));
+    Ok(key.unwrap_or_default().to_owned())
+}
+
+/// Whether two different certificates have the same key.
+pub(super) fn share_a_key(one: &Material, other: &Material) -> bool {
+    let key = |material: &Material| private_key(&material.files().key?).ok();
+    one.certificate_der() != other.certificate_der()
+        && one.files().cert != other.files().cert
+        && key(one) == key(other)
+}
+
+/// Renews a certificate, and puts it into force.
 pub(super) async fn renew(
     material: &Arc<Material>,
     channel: &Channel,
-    voucher: Option<&[u8]>,
+    next: Option<Succession<'_>>,
 ) -> Result<(), RenewError> {
-    let files = material.files();
-    let (Some(cert), Some(key)) = (files.cert.clone(), files.key.clone()) else {
+    let Files {
+        cert: Some(cert),
+        key: Some(key),
+        ..
+    } = material.files()
+    else {
         return Err(RenewError::NoCertificate);
     };
-    let certificate = material.certificate_der();
-    let pem = tokio::fs::read_to_string(&key)
-        .await
-        .map_err(|e| RenewError::File(key.clone(), e))?;
-    let request = KeyRequest::new(Some(&pem)).map_err(|e| RenewError::Key(key.clone(), e))?;
-    let proof = voucher
-        .map(|voucher| succession::proof(voucher, &certificate))
-        .unwrap_or_default();
-    let mut renewed = request_renewal(
-        channel,
-        &RenewRequest {
-            certificate,
-            csr: request.csr,
-            proof,
-        },
-    )
-    .await?;
-    if cert == key {
-        renewed.push_str(&request.key_pem);
+    let (certificate, old_key) = (material.certificate_der(), private_key(&key)?);
+    let request_for = |pem| KeyRequest::new(pem).map_err(|e| RenewError::Key(key.clone(), e));
+    let (same, new) = (request_for(Some(&old_key))?, request_for(None)?);
+    let mut request = RenewRequest {
+        certificate: certificate.clone(),
+        csr: same.csr.clone(),
+        ..RenewRequest::default()
+    };
+    if let Some(next) = next {
+        request.proof = succession::proof(next.voucher, &certificate);
+        if !next.keeps_key {
+            request.new_proof =
+                succession::proof(next.voucher, &[&*certificate, &new.csr].concat());
+            request.new_csr.clone_from(&new.csr);
+        }
+    }
+
+    let renewed = request_renewal(channel, &request).await?;
+    let renewed = succession::certificate(renewed.as_bytes())
+        .filter(|it| material.accepts(it, SystemTime::now()))
+        .ok_or(RenewError::Unusable)?;
+    let mut pairs = vec![(succession::pem(&certificate), succession::pem(&renewed))];
+    if new.is_certified_by(&renewed) {
+        pairs.push((old_key, new.key_pem));
+    } else if !same.is_certified_by(&renewed) {
+        return Err(RenewError::Unusable);
     }
     let material = Arc::clone(material);
-    tokio::task::spawn_blocking(move || install(&material, &files, &cert, &renewed)).await?
+    tokio::task::spawn_blocking(move || {
+        install(&[cert.clone(), key], &pairs).map_err(|e| RenewError::File(cert, e))?;
+        Ok(material.reload().map(drop)?)
+    })
+    .await?
 }
 
 /// Sends the request to one datacenter after the other, starting with the own one.
@@ -391,37 +429,21 @@ async fn request_renewal(channel: &Channel, request: &RenewRequest) -> Result<St
     })
 }
 
-/// Validates the new certificate, and replaces the file.
-fn install(
-    material: &Material,
-    current: &Files,
-    cert: &Path,
-    renewed: &str,
-) -> Result<(), RenewError> {
-    let fail = |e: std::io::Error| RenewError::File(cert.to_owned(), e);
-    if std::fs::symlink_metadata(cert).map_err(fail)?.is_symlink() {
-        return Err(RenewError::SymbolicLink(cert.to_owned()));
+/// Replaces secrets in the files of a certificate and its key, unless those have changed meanwhile.
+fn install(paths: &[PathBuf; 2], pairs: &[(String, String)]) -> std::io::Result<()> {
+    // Two processes that share the files must not leave one's certificate with the other's key. Where
+    // the file cannot be locked at all, the comparison must do.
+    let file = std::fs::File::open(&paths[1])?;
+    if let Err(busy @ std::fs::TryLockError::WouldBlock) = file.try_lock() {
+        return Err(busy.into());
     }
-    let beside = cert.with_extension(format!("{}.new", std::process::id()));
-    files::replace(&beside, renewed, files::PRIVATE).map_err(fail)?;
-    let key = if current.key.as_deref() == Some(cert) {
-        Some(beside.clone())
-    } else {
-        current.key.clone()
-    };
-    let good = material.stage(Files {
-        ca: current.ca.clone(),
-        cert: Some(beside.clone()),
-        key,
-    });
-    // Keeps the owner and group, by which other programs may read the file.
-    let taken = good
-        .map_err(RenewError::from)
-        .and_then(|_| files::update(cert, renewed).map_err(fail));
-    let _ = std::fs::remove_file(&beside);
-    taken?;
-    material.reload()?;
-    Ok(())
+    let both = in_force::read_pem(&paths[0])? + &in_force::read_pem(&paths[1])?;
+    if !pairs.iter().all(|(old, _)| in_force::contains(&both, old)) {
+        return Ok(());
+    }
+    in_force::replace(paths, |ledger| {
+        pairs.iter().for_each(|(old, new)| ledger.record(old, new))
+    })
 }
 
 #[cfg(test)]
@@ -468,9 +490,13 @@ mod tests {
         let group = 12_345;
         std::os::unix::fs::chown(&cert, None, Some(group))
             .expect("only root can give a file to any group");
-        let renewed = std::fs::read_to_string(&cert).unwrap() + "\n";
-        let material = Material::load(issued.clone(), "consul").unwrap();
-        install(&material, &issued, &cert, &renewed).unwrap();
+        let [old, renewed] =
+            [&cert, &issued.ca[0]].map(|path| std::fs::read_to_string(path).unwrap());
+        install(
+            &[cert.clone(), issued.key.unwrap()],
+            &[(old, renewed.clone())],
+        )
+        .unwrap();
         assert_eq!(std::fs::read_to_string(&cert).unwrap(), renewed);
         assert_eq!(std::fs::metadata(&cert).unwrap().gid(), group);
     }

@@ -1,19 +1,20 @@
-//! Rotation of secrets at this node: replaces them in configuration files, and changes the trusted
+//! Rotation of secrets at this node: replaces them, and changes the trusted
 //! certificate authority.
+
+mod outset;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use causeway_certs::in_force;
 use causeway_certs::material::{Files, LoadError, Material};
 use causeway_certs::signed_statement::Signature;
 use causeway_certs::succession;
 use causeway_config::options::{ConfigError, table as t};
-use causeway_config::plan::Plan;
-use causeway_config::plan::sources::Sources;
 use causeway_gossip::keyring::KeyringError;
 use causeway_gossip::settings::{SettingsBackend, SettingsError};
 use causeway_gossip::successor;
@@ -22,7 +23,6 @@ use causeway_proto::channel::Channel;
 use causeway_proto::keyring::{AuthorityChange, Step};
 use causeway_proto::member::{Member, Members};
 use causeway_proto::peer::Role;
-use causeway_util::files;
 use futures::future::BoxFuture;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
@@ -30,19 +30,16 @@ use tokio::time::timeout;
 
 use super::reload::Reloader;
 use super::renewal::{CommandLine, RenewError};
-use super::{acl, gateway, renewal};
+use super::{gateway, renewal};
 
 /// Interval at which the gateway's authority key is checked, besides after each reload.
 const KEY_POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum size of files that are searched for secrets.
-const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Reason why a step of a rotation failed at this node.
 #[derive(Debug, thiserror::Error)]
 enum RotationError {
-    /// One message for each file that could not be changed.
-    #[error("{}", .0.join("; "))]
-    Rewrite(Vec<String>),
+    #[error(transparent)]
+    Files(#[from] std::io::Error),
     #[error(transparent)]
     Config(#[from] ConfigError),
     #[error(transparent)]
@@ -78,21 +75,123 @@ impl Rotation {
         }
     }
 
-    /// Edits the configuration files, on a blocking thread.
-    async fn rewrite(
+    /// Retires the first secret of each pair for the second.
+    async fn retire(&self, pairs: Vec<(String, String)>) -> Result<(), RotationError> {
+        let files = self.reloader.shared.secret_files.clone();
+        Ok(tokio::task::spawn_blocking(move || files.replace(&pairs)).await??)
+    }
+
+    /// Runs a function of [`outset`]; `None`: the node has no data directory.
+    async fn with_outset<T: Send + 'static>(
         &self,
-        change: impl Fn(&str) -> Option<String> + Send + 'static,
+        work: impl FnOnce(&Path) -> std::io::Result<T> + Send + 'static,
+    ) -> Result<Option<T>, RotationError> {
+        let file = self
+            .reloader
+            .shared
+            .plan
+            .data_dir
+            .as_ref()
+            .map(|data| data.join(outset::FILE));
+        Ok(tokio::task::spawn_blocking(move || file.as_deref().map(work).transpose()).await??)
+    }
+
+    /// Trusts the new CA beside the first outgoing one.
+    async fn trust(
+        &self,
+        outgoing: &[CertificateDer<'static>],
+        new: &CertificateDer<'static>,
+        pem: String,
     ) -> Result<(), RotationError> {
-        let sources = self.reloader.sources.clone();
-        let plan = self.reloader.shared.plan.clone();
-        let all = move || {
-            // This node does not use them, and the unit lets it write only to its own directory.
-            if let Err(error) = rewrite(&other_roles(&sources, &plan.datacenter), &change) {
-                tracing::warn!(%error, "settings for other roles keep what was replaced: remove them, or edit them before they are used");
+        let gateway = self.reloader.shared.plan.gateway.as_ref();
+        let mut secrets =
+            Vec::from_iter(gateway.and_then(|it| Some((outset::KEY, it.ca_key.clone()?))));
+        for material in self
+            .issued_by(&[outgoing, std::slice::from_ref(new)].concat())
+            .await
+        {
+            let Files { cert, key, .. } = material.files();
+            secrets.extend(cert.map(|path| (outset::CERTIFICATE, path)));
+            secrets.extend(key.map(|path| (outset::KEY, path)));
+        }
+        let pair = outgoing
+            .first()
+            .map(|old| (succession::pem(old), succession::pem(old) + &pem));
+        let continues = outgoing.len() > 1;
+        self.with_outset(move |file| outset::begin(file, &pem, &secrets, continues))
+            .await?;
+        self.retire(Vec::from_iter(pair)).await
+    }
+
+    /// Trusts the new CA instead of the outgoing ones.
+    async fn distrust(
+        &self,
+        outgoing: &[CertificateDer<'static>],
+        pem: &str,
+    ) -> Result<(), RotationError> {
+        self.with_outset(outset::finish).await?;
+        self.retire(
+            outgoing
+                .iter()
+                .map(|old| (succession::pem(old), pem.to_owned()))
+                .collect(),
+        )
+        .await
+    }
+
+    /// Completes the record of a CA that another process has already taken out of a shared file.
+    async fn confirm_retired(
+        &self,
+        old: &CertificateDer<'static>,
+        new: &CertificateDer<'static>,
+    ) -> Result<(), RotationError> {
+        let [old_pem, new_pem] = [old, new].map(|der| succession::pem(der));
+        let both = self
+            .with_outset(in_force::ledger_of)
+            .await?
+            .and_then(|ledger| ledger.apply(&old_pem))
+            .unwrap_or_default();
+        if in_force::contains(&both, &old_pem) && in_force::contains(&both, &new_pem) {
+            self.distrust(std::slice::from_ref(old), &new_pem).await?;
+        }
+        Ok(())
+    }
+
+    /// The CAs that give way to `new`: `old`, and those that unfinished rotations have left beside it.
+    /// Any other one is for the operator to remove, so that a rotation ends with exactly one.
+    fn outgoing(
+        &self,
+        old: &CertificateDer<'static>,
+        new: &CertificateDer<'_>,
+    ) -> Result<Vec<CertificateDer<'static>>, KeyringError> {
+        let materials = &self.reloader.shared.materials;
+        let mut all = vec![old.clone()];
+        for material in materials
+            .rpc
+            .iter()
+            .chain(&materials.gateway)
+            .filter(|it| it.trusts(old))
+        {
+            let file = material.files().ca.into_iter().next().unwrap_or_default();
+            let ledger = in_force::ledger_of(&file).map_err(|_| KeyringError::Settings)?;
+            for other in material.authorities() {
+                if other == *new || all.contains(&other) {
+                    continue;
+                }
+                if !succession::is_predecessor(&other, old)
+                    && !ledger.has_in_force(&succession::pem(&other))
+                {
+                    let text = format!(
+                        "it also trusts {:?}, whose certificates count as members: remove that from {}",
+                        succession::name(&other),
+                        file.display()
+                    );
+                    return Err(KeyringError::ByHand(text.into()));
+                }
+                all.push(other);
             }
-            rewrite(&files_with_secrets(&sources, &plan), &change)
-        };
-        tokio::task::spawn_blocking(all).await?
+        }
+        Ok(all)
     }
 
     /// Names and channels of the other live members that have such an address.
@@ -120,10 +219,10 @@ impl Rotation {
             .collect()
     }
 
-    /// Materials whose certificate this authority issued. They must be renewed before it is
+    /// Materials whose certificate one of these authorities issued. They must be renewed before it is
     /// removed, by hand if no gateway can: without the authority they no longer load. Excludes
     /// agents' certificates from the servers, which have another authority.
-    async fn issued_by(&self, authority: &CertificateDer<'_>) -> Vec<Arc<Material>> {
+    async fn issued_by(&self, authorities: &[CertificateDer<'_>]) -> Vec<Arc<Material>> {
         let mut all = self.materials();
         if let Some(command_line) = CommandLine::of(&self.reloader.shared) {
             all.extend(command_line.load().await);
@@ -137,9 +236,10 @@ impl Rotation {
             .as_ref()
             .map(|request| &request.file);
         let counts = |material: &Arc<Material>| {
-            material.is_issued_by(authority)
-                && (!material.identities().is_empty() || material.trusts(authority))
-                && material.files().cert.as_ref() != issued_file
+            authorities.iter().any(|authority| {
+                material.is_issued_by(authority)
+                    && (!material.identities().is_empty() || material.trusts(authority))
+            }) && material.files().cert.as_ref() != issued_file
         };
         all.into_iter().filter(counts).collect()
     }
@@ -208,11 +308,15 @@ impl Rotation {
         let renewing = self.renewing.clone();
         let all = self.materials();
         let without_key = self.without_key.clone();
+
         self.reloader.shared.spawn(async move {
             let mut known = BTreeSet::new();
             let mut is_key_missing = false;
             for material in materials.into_iter().filter(|material| known.insert(material.files().cert)) {
-                match renewal::renew(&material, &channel, Some(&voucher)).await {
+                // The successor of a key replaces it everywhere, so a key with two certificates must stay.
+let is_shared = all.iter().any(|other| renewal::share_a_key(&material, other));
+let succession = renewal::Succession { voucher: &voucher, keeps_key: is_shared };
+match renewal::renew(&material, &channel, Some(succession)).await {
                     Ok(()) => tracing::info!(%material, "renewed a certificate for the new CA"),
                     Err(reason) => {
                         is_key_missing |= matches!(reason, RenewError::NoKey(_));
@@ -279,11 +383,31 @@ impl Rotation {
             .filter(|material| material.trusts(&old))
             .collect();
         let step = change.step();
+        let outgoing = self.outgoing(&old, &new)?;
+        let pem = String::from_utf8(change.new.clone()).map_err(|_| KeyringError::Unsigned)?;
+        let failed = |error: RotationError| {
+            tracing::error!(%error, "cannot change the CA file");
+            KeyringError::Settings
+        };
         let done = match step {
             Step::Unspecified => return Err(KeyringError::Unsigned),
-            Step::Trust => trusting.iter().all(|material| material.trusts(&new)),
-            Step::Renew => self.issued_by(&old).await.is_empty(),
-            Step::Retire => trusting.is_empty(),
+            Step::Confirm if self.issued_by(std::slice::from_ref(&new)).await.is_empty() => true,
+            Step::Confirm => {
+                return match self
+                    .with_outset(move |file| outset::has_new_keys(file, &pem))
+                    .await
+                    .map_err(failed)?
+                {
+                    Some(true) => Ok(()),
+                    _ => Err(KeyringError::ByHand("it has kept a private key".into())),
+                };
+            }
+            Step::Trust => trusting.is_empty(),
+            Step::Renew => self.issued_by(&outgoing).await.is_empty(),
+            Step::Retire if trusting.is_empty() => {
+                return self.confirm_retired(&old, &new).await.map_err(failed);
+            }
+            Step::Retire => false,
         };
         if done {
             return Ok(());
@@ -306,8 +430,8 @@ impl Rotation {
             return Err(KeyringError::ByHand(text.into()));
         }
 
-        if step != Step::Trust {
-            let signs = signs_with(&self.reloader, &old).await.map_err(|error| {
+        for old in outgoing.iter().filter(|_| step != Step::Trust) {
+            let signs = signs_with(&self.reloader, old).await.map_err(|error| {
                 tracing::error!(%error, "cannot look for the key of the old CA");
                 KeyringError::Settings
             })?;
@@ -317,18 +441,11 @@ impl Rotation {
             }
         }
 
-        let outdated = self.issued_by(&old).await;
+        let outdated = self.issued_by(&outgoing).await;
+
         let rewritten = match step {
-            Step::Trust => {
-                let pem =
-                    String::from_utf8(change.new.clone()).map_err(|_| KeyringError::Unsigned)?;
-                self.rewrite(move |text| succession::add(text, &old, &new, &pem))
-                    .await
-            }
-            Step::Retire if outdated.is_empty() => {
-                self.rewrite(move |text| succession::remove(text, &old))
-                    .await
-            }
+            Step::Trust => self.trust(&outgoing, &new, pem).await,
+            Step::Retire if outdated.is_empty() => self.distrust(&outgoing, &pem).await,
             _ => {
                 let pending = self.pending(&outdated);
                 self.renew(outdated, change.voucher.clone());
@@ -340,10 +457,7 @@ impl Rotation {
             Ok(()) => self.reload_authorities().await,
             Err(error) => Err(error),
         };
-        applied.map_err(|error| {
-            tracing::error!(%error, "cannot change the CA file");
-            KeyringError::Settings
-        })?;
+        applied.map_err(failed)?;
         let step = if step == Step::Trust {
             "trust the new CA"
         } else {
@@ -381,9 +495,14 @@ async fn signs_with(
 impl SettingsBackend for Rotation {
     fn replace(&self, secrets: Vec<(Secret, Secret)>) -> BoxFuture<'_, Result<(), SettingsError>> {
         Box::pin(async move {
-            self.rewrite(move |text| replaced(text, &secrets))
-                .await
-                .map_err(SettingsError::new)?;
+            self.retire(
+                secrets
+                    .into_iter()
+                    .map(|(old, new)| (old.0, new.0))
+                    .collect(),
+            )
+            .await
+            .map_err(SettingsError::new)?;
             self.reloader
                 .reload()
                 .await
@@ -409,9 +528,14 @@ impl SettingsBackend for Rotation {
                 .optional_string(&t::ENCRYPT)
                 .map(|text| (Secret(text), new.clone()));
             let secrets: Vec<_> = std::iter::once((old, new)).chain(written).collect();
-            self.rewrite(move |text| replaced(text, &secrets))
-                .await
-                .map_err(SettingsError::new)
+            self.retire(
+                secrets
+                    .into_iter()
+                    .map(|(old, new)| (old.0, new.0))
+                    .collect(),
+            )
+            .await
+            .map_err(SettingsError::new)
         })
     }
 
@@ -429,13 +553,13 @@ impl SettingsBackend for Rotation {
                 .into_iter()
                 .filter_map(|kind| shared.acl.tokens.get(kind));
             let in_use: Vec<_> = in_use.map(|secret| Secret(secret.to_string())).collect();
-            let sources = self.reloader.sources.clone();
-            let plan = shared.plan.clone();
+            let files = shared.secret_files.clone();
             let written = tokio::task::spawn_blocking(move || {
-                let texts = files_with_secrets(&sources, &plan)
-                    .into_iter()
-                    .filter_map(|path| text(&path));
-                texts.flat_map(|text| successor::find(&text)).collect()
+                files
+                    .texts()
+                    .iter()
+                    .flat_map(|text| successor::find(text))
+                    .collect()
             });
             let written: Vec<_> = written.await.unwrap_or_else(|error| {
                 tracing::error!(%error, "cannot look for secrets in settings files");
@@ -453,212 +577,5 @@ impl SettingsBackend for Rotation {
         self.others(Role::Gateway, |member| {
             member.gateway_addr().filter(|_| !member.is_server())
         })
-    }
-}
-
-/// Replaces old secrets in a text; `None`: it has none of them.
-fn replaced(text: &str, secrets: &[(Secret, Secret)]) -> Option<String> {
-    let mut out = text.to_owned();
-    for (old, new) in secrets {
-        let old = old.0.trim();
-        let new = new.0.trim();
-        if !old.is_empty() && old != new && out.contains(old) {
-            out = out.replace(old, new);
-        }
-    }
-    (out != text).then_some(out)
-}
-
-/// Reads a file that may hold secrets; `None`: too large or no text.
-fn text(path: &Path) -> Option<String> {
-    let small =
-        std::fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() <= MAX_FILE_BYTES);
-    small.then(|| std::fs::read_to_string(path).ok()).flatten()
-}
-
-/// Files and subdirectories of a directory, without hidden ones; empty if it is unreadable.
-fn entries(dir: &Path) -> (Vec<PathBuf>, Vec<PathBuf>) {
-    let entries = std::fs::read_dir(dir)
-        .into_iter()
-        .flatten()
-        .filter_map(Result::ok)
-        .map(|entry| entry.path());
-    let hidden = |path: &PathBuf| {
-        path.file_name()
-            .is_some_and(|name| name.to_string_lossy().starts_with('.'))
-    };
-    entries
-        .filter(|path| !hidden(path))
-        .partition(|path| !path.is_dir())
-}
-
-/// Files that may hold secrets of this node: its configuration, files beside and one directory
-/// below it, and files that it names.
-fn files_with_secrets(sources: &Sources, plan: &Plan) -> BTreeSet<PathBuf> {
-    let mut all = BTreeSet::new();
-
-    for path in &sources.paths {
-        if path.is_dir() {
-            let (files, directories) = entries(path);
-            all.extend(files);
-            let data = plan
-                .data_dir
-                .as_deref()
-                .and_then(|dir| dir.canonicalize().ok());
-            let below = directories
-                .iter()
-                .filter(|dir| dir.canonicalize().ok() != data);
-            all.extend(below.flat_map(|dir| entries(dir).0));
-        } else {
-            all.insert(path.clone());
-        }
-    }
-
-    let gateway = plan.gateway.as_ref();
-    let https = plan.https_tls.as_ref().map(|https| &https.files);
-    let tls = plan
-        .tls
-        .iter()
-        .chain(gateway.map(|gateway| &gateway.tls))
-        .chain(https);
-    for file in tls.flat_map(|files| &files.ca) {
-        all.extend(if file.is_dir() {
-            entries(file).0
-        } else {
-            vec![file.clone()]
-        });
-    }
-    all.extend(gateway.and_then(|gateway| gateway.ca_key.clone()));
-    all.extend(plan.data_dir.as_ref().map(|dir| dir.join(acl::TOKENS_FILE)));
-    all
-}
-
-/// Settings and authorities for a gateway, a server or an agent alone, which `federation join`
-/// writes beside the datacenter's directory.
-fn other_roles(sources: &Sources, datacenter: &str) -> BTreeSet<PathBuf> {
-    let directories = sources
-        .paths
-        .iter()
-        .filter_map(|path| path.canonicalize().ok());
-    let outputs = directories
-        .filter(|dir| dir.ends_with(datacenter))
-        .filter_map(|dir| dir.parent().map(Path::to_owned));
-    let files = [
-        "gateway.json",
-        "ca.pem",
-        "server/server.json",
-        "server/ca.pem",
-        "agent/agent.json",
-        "agent/ca.pem",
-    ];
-    let is_of_join = |out: &PathBuf| out.join("gateway.json").is_file();
-    outputs
-        .filter(is_of_join)
-        .flat_map(|out| files.map(|file| out.join(file)))
-        .collect()
-}
-
-/// Edits files as text, and continues after errors. Owner and mode are kept; symbolic links are
-/// reported and left to the tool that manages them.
-fn rewrite(
-    files: &BTreeSet<PathBuf>,
-    change: impl Fn(&str) -> Option<String>,
-) -> Result<(), RotationError> {
-    let mut failed = Vec::new();
-    for path in files {
-        let Some(new) = text(path).and_then(|text| change(&text)) else {
-            continue;
-        };
-        if let Err(error) = files::update(path, new) {
-            failed.push(format!("{} cannot be changed: {error}", path.display()));
-        }
-    }
-    if failed.is_empty() {
-        Ok(())
-    } else {
-        Err(RotationError::Rewrite(failed))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn settings_that_join_wrote_beside_the_folder_are_found() {
-        let out = tempfile::tempdir().unwrap();
-        let out = out.path().canonicalize().unwrap();
-        let write = |name: &str| files::replace(&out.join(name), "{}", 0o600).unwrap();
-        let found = |datacenter| {
-            other_roles(
-                &Sources {
-                    paths: vec![out.join("dc3")],
-                    ..Sources::default()
-                },
-                datacenter,
-            )
-        };
-        write("dc3/server.json");
-        write("agent/agent.json");
-        assert!(found("dc3").is_empty(), "not written by join");
-        write("gateway.json");
-        assert!(found("dc3").contains(&out.join("agent/agent.json")) && found("dc4").is_empty());
-    }
-
-    #[test]
-    fn secrets_are_replaced_wherever_settings_have_them() {
-        let temp = tempfile::tempdir().unwrap();
-        let dir = temp.path();
-        let write =
-            |name: &str, text: &str, mode| files::replace(&dir.join(name), text, mode).unwrap();
-        write(
-            "server.json",
-            r#"{"data_dir": "DIR/data", "encrypt": "old="}"#,
-            0o600,
-        );
-        write("token", "old=\n", 0o640);
-        write("agent/agent.json", r#"{"encrypt": "old="}"#, 0o600);
-        write("data/kept", "old=", 0o600);
-        write("other.hcl", "datacenter = \"dc1\"", 0o644);
-        let mut settings = causeway_config::options::Settings::default();
-        let text = format!(
-            r#"{{"data_dir": "{}", "bind_addr": "127.0.0.1"}}"#,
-            dir.join("data").display()
-        );
-        settings.read_text("t", &text, false).unwrap();
-        let plan = causeway_config::plan::plan(&settings).unwrap();
-        let sources = Sources {
-            paths: vec![dir.to_owned()],
-            ..Sources::default()
-        };
-        let secrets = [(Secret("old=".into()), Secret("new=".into()))];
-        rewrite(&files_with_secrets(&sources, &plan), |text| {
-            replaced(text, &secrets)
-        })
-        .unwrap();
-        let read = |name: &str| std::fs::read_to_string(dir.join(name)).unwrap();
-        assert_eq!(
-            (
-                read("token").as_str(),
-                read("agent/agent.json").contains("new=")
-            ),
-            ("new=\n", true)
-        );
-        assert!(read("server.json").contains("new=") && read("data/kept") == "old=");
-        let mode = std::os::unix::fs::PermissionsExt::mode(
-            &std::fs::metadata(dir.join("token")).unwrap().permissions(),
-        );
-        assert_eq!(mode & 0o777, 0o640);
-        // The tool that manages a link would restore the old secret.
-        std::os::unix::fs::symlink(dir.join("data/kept"), dir.join("linked.json")).unwrap();
-        let error = rewrite(&files_with_secrets(&sources, &plan), |text| {
-            replaced(text, &secrets)
-        })
-        .unwrap_err()
-        .to_string();
-        assert!(
-            error.contains("linked.json") && error.contains("symbolic link"),
-            "{error}"
-        );
     }
 }

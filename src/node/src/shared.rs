@@ -26,6 +26,7 @@ pub(super) struct Shared {
     pub(super) plan: Plan,
     pub(super) node_id: String,
     pub(super) materials: Materials,
+    pub(super) secret_files: std::sync::Arc<crate::secret_files::SecretFiles>,
     pub(super) tls_rules: TlsRules,
     pub(super) acl: Acl,
     pub(super) limits: RateLimits,

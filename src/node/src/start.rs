@@ -34,6 +34,7 @@ use super::{
 };
 use crate::datadir;
 use crate::log::Level;
+use crate::secret_files::SecretFiles;
 
 /// Starts all components. Returns when the API and DNS are listening.
 pub(super) async fn start(
@@ -89,6 +90,7 @@ pub(super) async fn start(
         limits: RateLimits::new(&limit_settings),
         consul: member.as_ref().map(|member| member.channel.clone()),
         to_do: watch::Sender::new(None),
+        secret_files: Arc::new(SecretFiles::new(sources.clone(), plan.clone())),
         stop: CancellationToken::new(),
         tasks: Tasks::new(),
         materials,
@@ -191,6 +193,7 @@ pub(super) async fn start(
 
     consul_member::start_external_sync(&shared, &agent.views)?;
     shared.materials.watch(&shared.tasks, stop);
+    shared.spawn(shared.secret_files.clone().keep());
     auto_encrypt::start(&shared, &agent, &servers, &gossip);
     auto_encrypt::accept_agents(&shared, &servers, &gossip);
     let channel = match &gateway {
@@ -243,6 +246,7 @@ pub(super) async fn start(
         naming,
         calls,
         meta: info.meta.clone(),
+        key_recipients: info.key_recipients.clone(),
         watches: OnceLock::new(),
         turn: tokio::sync::Mutex::default(),
         valid_files: Some(valid_files).into(),

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use causeway_certs::succession;
 use causeway_gossip::Gossip;
 use causeway_http::call::backend::Notice;
 use causeway_proto::findings::trouble::{MAX_REPORTERS, Outcome};
@@ -49,7 +50,26 @@ impl Patience {
     }
 }
 
-pub(super) fn start(shared: &Shared, agent: Arc<Agent>, notice: Notice, gossip: Gossip) {
+/// What an operator should know about this node's secrets.
+pub(super) fn of_secrets(shared: &Shared) -> Vec<(Outcome, String)> {
+    let materials = shared.materials.rpc.iter().chain(&shared.materials.gateway);
+    let several = materials
+        .map(|material| material.authorities())
+        .find(|all| all.len() > 1);
+    let names = several
+        .map(|all| Vec::from_iter(all.iter().take(4).map(|one| succession::name(one))).join("; "));
+    let retired = shared
+        .secret_files
+        .outdated()
+        .map(|files| (Outcome::Retired, files));
+    names
+        .map(|names| (Outcome::SecondCa, names))
+        .into_iter()
+        .chain(retired)
+        .collect()
+}
+
+pub(super) fn start(shared: &Arc<Shared>, agent: Arc<Agent>, notice: Notice, gossip: Gossip) {
     let (own, data_dir) = (shared.plan.datacenter.clone(), shared.plan.data_dir.clone());
     // The verdict asks servers and gateways about their certificates.
     let is_asked = shared.plan.server || shared.plan.gateway.is_some();
@@ -57,13 +77,16 @@ pub(super) fn start(shared: &Shared, agent: Arc<Agent>, notice: Notice, gossip: 
         lot: rand::random::<u16>().into(),
         ..Patience::default()
     };
+    // The verdict asks servers about their secrets.
+    let client = (!shared.plan.server).then(|| shared.clone());
     shared.spawn(async move {
         let mut reported: Option<(Outcome, String)> = None;
         for review in 0_usize.. {
             tokio::time::sleep(REVIEW_INTERVAL).await;
             let expires = !is_asked && notice.load().is_some();
             let is_full = is_nearly_full(data_dir.clone()).await;
-            let found = troubles(&agent, &own, expires, is_full);
+            let mut found = troubles(&agent, &own, expires, is_full);
+            found.extend(client.iter().flat_map(|shared| of_secrets(shared)));
             // The words of an error vary, and each change would go to all members.
             let holds = |old: &(Outcome, String)| {
                 found

@@ -70,7 +70,12 @@ async fn of_process(reloader: &Reloader, notice: &Notice) -> Vec<Finding> {
     let certificate = notice
         .load_full()
         .map(|text| Finding::certificate(node, &String::from_utf8_lossy(text.as_bytes())));
-    configuration.into_iter().chain(certificate).collect()
+    let secrets = crate::trouble::of_secrets(&reloader.shared).into_iter();
+    configuration
+        .into_iter()
+        .chain(certificate)
+        .chain(secrets.map(|(outcome, reason)| outcome.finding(node, &reason)))
+        .collect()
 }
 
 /// Updates the metric after each read, so that no scrape waits for a server that is down.

@@ -17,6 +17,8 @@ const LAST_DAY: u32 = 3690;
 
 struct Years {
     quorum: Quorum,
+    /// Whether the first files are copied back after each step.
+    has_playbook: bool,
     rotations: u32,
     quorum_renewals: u32,
 }
@@ -53,6 +55,16 @@ impl Years {
         {
             self.await_certificates(machine, day);
         }
+        self.run_playbook();
+    }
+
+    fn run_playbook(&self) {
+        self.quorum
+            .deployment
+            .machines
+            .iter()
+            .filter(|_| self.has_playbook)
+            .for_each(Machine::run_playbook);
     }
 
     fn await_certificates(&self, machine: &Machine, day: u32) {
@@ -65,7 +77,12 @@ impl Years {
         for file in files.lines() {
             wait(&format!("{file} on day {day}"), TEST_TIMEOUT, || {
                 self.look_up().unwrap();
-                let certificate = CertificateDer::from_pem_file(machine.home.join(file)).unwrap();
+                let certificate = CertificateDer::from_pem_slice(
+                    causeway_certs::in_force::read_pem(machine.home.join(file))
+                        .unwrap()
+                        .as_bytes(),
+                )
+                .unwrap();
                 let period = verify::validity(&certificate).unwrap();
                 assert_eq!(period.start + DAY * 2 + lifetime, period.end, "{file}");
                 let now = SystemTime::now() + DAY * day;
@@ -103,6 +120,7 @@ impl Years {
                 }
             })
         });
+        self.run_playbook();
         self.rotations += u32::from(has_rotated);
         self.quorum_renewals += u32::from(has_renewed);
     }
@@ -110,7 +128,17 @@ impl Years {
 
 #[test]
 #[ignore = "on request: .ci/nightly years"]
-fn a_federation_runs_for_ten_years() {
+fn a_federation_runs_for_ten_years_with_read_only_configuration() {
+    ten_years(false);
+}
+
+#[test]
+#[ignore = "on request: .ci/nightly years"]
+fn a_federation_runs_for_ten_years_while_its_first_files_are_copied_back() {
+    ten_years(true);
+}
+
+fn ten_years(has_playbook: bool) {
     let quorum = Quorum::create(
         "ten-years",
         "-standby dc2",
@@ -118,8 +146,14 @@ fn a_federation_runs_for_ten_years() {
         &|_| {},
     );
     quorum.deployment.publish();
+    quorum.deployment.machines.iter().for_each(if has_playbook {
+        Machine::run_playbook
+    } else {
+        Machine::make_read_only
+    });
     let mut years = Years {
         quorum,
+        has_playbook,
         rotations: 0,
         quorum_renewals: 0,
     };

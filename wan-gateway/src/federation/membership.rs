@@ -107,12 +107,21 @@ pub struct Bound {
 }
 
 impl Bound {
+    /// Whether a wrong clock has dated it.
+    pub fn is_in_future(self, now: u64) -> bool {
+        self.issued_after > now + causeway_certs::verify::CLOCK_SKEW_TOLERANCE.as_secs()
+    }
+
     /// Applies an operator's decision. `removed`: whether the datacenter was removed; `now`: Unix
     /// seconds.
     #[must_use]
     pub fn after(self, readmission: Option<Readmission>, removed: bool, now: u64) -> Self {
         match (readmission, removed) {
             (None, _) => self,
+            (Some(Readmission::NewCertificates), _) if self.is_in_future(now) => Self {
+                issued_after: now,
+                before: self.before.min(now),
+            },
             (Some(Readmission::NewCertificates), _) => Self {
                 issued_after: now.max(self.issued_after),
                 before: self.issued_after,
@@ -321,6 +330,19 @@ mod tests {
             );
         }
         assert!(!Membership::default().apply_notice(&notice("A.b", true, 1), |_| true));
+    }
+
+    #[test]
+    fn a_readmission_corrects_a_bound_from_the_future_but_not_one_of_a_slightly_fast_clock() {
+        let repeated = |issued_after| {
+            Bound {
+                issued_after,
+                before: 5,
+            }
+            .after(Some(Readmission::NewCertificates), true, 100)
+            .issued_after
+        };
+        assert_eq!([160, 86_400].map(repeated), [160, 100]);
     }
 
     #[test]

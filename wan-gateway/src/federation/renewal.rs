@@ -77,12 +77,22 @@ impl Renewal {
             .iter()
             .filter_map(|datacenter| self.material.readmitted(datacenter))
             .max();
-        let renewed = authority.reissue(
-            &certificate,
-            &request.csr,
-            domain,
-            after_readmission(now, readmitted),
-        );
+        let now = after_readmission(now, readmitted);
+        // This also shows that the caller has the old key.
+        let mut renewed = authority.reissue(&certificate, &request.csr, domain, now);
+        if renewed.is_ok() && changes_authority && !request.new_csr.is_empty() {
+            if !succession::is_new_key_vouched_for(
+                &authority,
+                &certificate,
+                domain,
+                &request.new_csr,
+                &request.new_proof,
+            ) {
+                return Err(Reason::Denied
+                    .status("the new key is not the one that the member has asked for"));
+            }
+            renewed = authority.rekey(&certificate, &request.new_csr, domain, now);
+        }
         let renewed = renewed.map_err(|error| Reason::Invalid.status(error.to_string()))?;
         let names = peer_identities(std::slice::from_ref(&certificate), domain);
         let names: Vec<String> = names
@@ -159,7 +169,7 @@ mod tests {
         let request = RenewRequest {
             certificate,
             csr,
-            proof: Vec::new(),
+            ..RenewRequest::default()
         };
         let reason = |renewal: &Renewal, request: &RenewRequest| {
             renewal
@@ -241,6 +251,7 @@ mod tests {
                 certificate,
                 csr: KeyRequest::new(Some(&issued.key_pem)).unwrap().csr,
                 proof,
+                ..RenewRequest::default()
             }
         };
         let voucher = succession::voucher(&new, "dc2");
@@ -257,6 +268,18 @@ mod tests {
         }
 
         let server = || request(Kind::Server, &[], &voucher);
+        let (mut rekeying, key) = (server(), KeyRequest::new(None).unwrap());
+        rekeying.new_proof =
+            succession::proof(&voucher, &[&*rekeying.certificate, &key.csr].concat());
+        rekeying.new_csr.clone_from(&key.csr);
+        let renewed = renewal.renew(&rekeying, now).unwrap().certificate;
+        assert!(key.is_certified_by(&succession::certificate(renewed.as_bytes()).unwrap()));
+        rekeying.new_csr = KeyRequest::new(None).unwrap().csr;
+        assert!(
+            renewal.renew(&rekeying, now).is_err(),
+            "another key was put in on the way"
+        );
+
         for (case, refused) in [
             (
                 "no proof",

@@ -95,6 +95,7 @@ pub struct Gateway {
     removals: Arc<RemovedDatacenters>,
     authority: Option<CurrentAuthority>,
     renewal: Renewal,
+    stored_roster: roster::StoredRoster,
     dialler: Dialler,
     material: Arc<Material>,
     views: ViewMultiplexer,
@@ -196,6 +197,7 @@ impl Gateway {
             history: self.history.clone(),
             gateway: config.node_name.clone(),
             renewal: self.renewal.clone(),
+            stored_roster: self.stored_roster.clone(),
             examiner: self.examiner(),
             examinations: Arc::new(Semaphore::new(MAX_EXAMINATIONS)),
         });

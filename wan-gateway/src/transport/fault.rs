@@ -266,6 +266,16 @@ impl DialError {
                      trust"
                 ),
             ),
+            Some(rustls::Error::InvalidCertificate(
+                CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+                | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
+            )) => (
+                Fault::Other,
+                format!(
+                    "the HTTPS certificate of {name} has a signature that Causeway cannot verify, such as \
+                     ECDSA with SHA-512: have it signed with SHA-256 or SHA-384"
+                ),
+            ),
             Some(rustls::Error::InvalidCertificate(reason)) => (
                 Fault::OuterCertificate,
                 format!("the HTTPS certificate of {name} is refused: {reason}"),

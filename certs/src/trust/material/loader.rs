@@ -17,6 +17,7 @@ use rustls_pki_types::pem::PemObject;
 
 use super::parse::{self, Current, FileContents};
 use super::{Files, LoadError, Material, StagedMaterial};
+use crate::in_force;
 use crate::issue::encoding::{CERTIFICATE, to_pem};
 use crate::trust::expiry::ExpiryLog;
 use crate::trust::tls_builders::TlsBuilders;
@@ -116,10 +117,22 @@ fn read(files: &Files) -> Result<FileContents, LoadError> {
             .map(|p| read_file(p).map(|bytes| (p.clone(), bytes)))
             .transpose()
     };
+    let (mut cert, mut key) = (one(&files.cert)?, one(&files.key)?);
+    // Files with one data directory share one reading of its ledger. That of the CAs comes last.
+    let (mut ledger, mut directory) = (in_force::Ledger::default(), None);
+    for (path, bytes) in cert.iter_mut().chain(&mut key).chain(&mut ca) {
+        if directory.replace(in_force::data_dir(path)) != directory {
+            ledger = in_force::ledger_of(path).map_err(|error| LoadError(error.to_string()))?;
+        }
+        if let Some(text) = ledger.apply(&String::from_utf8_lossy(bytes)) {
+            *bytes = text.into_bytes();
+        }
+    }
     Ok(FileContents {
         ca,
-        cert: one(&files.cert)?,
-        key: one(&files.key)?,
+        cert,
+        key,
+        ledger,
     })
 }
 
@@ -182,7 +195,9 @@ fn read_file(path: &Path) -> Result<Vec<u8>, LoadError> {
             path.display()
         )));
     }
-    Ok(bytes)
+    in_force::decode_pem(&bytes)
+        .map(String::into_bytes)
+        .map_err(unreadable)
 }
 
 impl Material {

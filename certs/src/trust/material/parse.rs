@@ -16,7 +16,10 @@ use x509_parser::time::ASN1Time;
 
 use super::pinned::Pinned;
 use crate::error::LoadError;
+use crate::in_force::Ledger;
+use crate::issue::encoding::{CERTIFICATE, to_pem, with_public_key};
 use crate::trust::revocation::RevokedCertificates;
+use crate::verify::names_issuer;
 use crate::verify::{self, CLOCK_SKEW_TOLERANCE};
 
 /// Contents of the files, with their paths for error messages.
@@ -24,12 +27,18 @@ pub(super) struct FileContents {
     pub(super) ca: Vec<(PathBuf, Vec<u8>)>,
     pub(super) cert: Option<(PathBuf, Vec<u8>)>,
     pub(super) key: Option<(PathBuf, Vec<u8>)>,
+    /// It has been applied to them.
+    pub(super) ledger: Ledger,
 }
 
 /// Certificates, key and authorities in use.
 pub(crate) struct Current {
     /// Our certificate and key.
     pub(crate) key: Option<Arc<CertifiedKey>>,
+    /// The same with a company's intermediate CA, for clients that trust only the root above it.
+    pub(crate) served: Option<Arc<CertifiedKey>>,
+    /// The certificates of the trusted authorities.
+    pub(crate) authorities: Vec<CertificateDer<'static>>,
     /// Trusted authorities.
     pub(crate) roots: Arc<RootCertStore>,
     /// The certificates in the files of authorities.
@@ -97,7 +106,19 @@ pub(super) fn parse(
     own_is_trusted: bool,
     now: SystemTime,
 ) -> Result<Current, LoadError> {
-    let (roots, ca_validity) = authorities(&raw.ca, now)?;
+    let mut trusted = Vec::new();
+    // An expired CA issues nothing. It stays trusted where it is needed, so that it can be replaced.
+    let own = raw
+        .cert
+        .iter()
+        .flat_map(|(_, pem)| CertificateDer::from_pem_slice(pem))
+        .next();
+    let is_needed = |der: &CertificateDer<'_>| {
+        own.as_ref().is_some_and(|own| names_issuer(own, der))
+            || raw.ledger.has_in_force(&to_pem(CERTIFICATE, der))
+    };
+    let (roots, ca_validity) = authorities(&raw.ca, now, is_needed, &mut trusted)
+        .or_else(|_| authorities(&raw.ca, now, |_| true, &mut trusted))?;
 
     // Intermediates may issue revocation lists, too; that of our certificate may be only in our
     // chain.
@@ -131,6 +152,8 @@ pub(super) fn parse(
     let mut current = Current {
         key: None,
         roots,
+        served: None,
+        authorities: trusted,
         pinned,
         client_verifier,
         revoked,
@@ -192,6 +215,10 @@ fn add_own_certificate(
             key_path.display()
         ))
     })?;
+    let key = chain
+        .first()
+        .and_then(|leaf| with_public_key(key.secret_der(), leaf))
+        .map_or(key, |whole| PrivateKeyDer::Pkcs8(whole.into()));
     let certified =
         CertifiedKey::from_der(chain, key, &verify::provider()).map_err(|e| match e {
             rustls::Error::InconsistentKeys(_) => LoadError(format!(
@@ -248,6 +275,14 @@ fn add_own_certificate(
     if let Some(end) = authority_end(&raw.ca, &certified.cert) {
         current.authorities_end = end;
     }
+    let mut served = certified.clone();
+    let is_missing = |der: &&CertificateDer<'_>| {
+        names_issuer(leaf, der) && !names_issuer(der, der) && intermediates.is_empty()
+    };
+    served
+        .cert
+        .extend(current.authorities.iter().find(is_missing).cloned());
+    current.served = Some(Arc::new(served));
     current.key = Some(Arc::new(certified));
     Ok(())
 }
@@ -261,12 +296,11 @@ fn authority_end(files: &[(PathBuf, Vec<u8>)], chain: &[CertificateDer<'_>]) -> 
             let Ok((_, parsed)) = X509Certificate::from_der(&authority) else {
                 continue;
             };
-            let issued = |certificate: &CertificateDer<'_>| {
-                X509Certificate::from_der(certificate).is_ok_and(|(_, certificate)| {
-                    certificate.issuer().as_raw() == parsed.subject().as_raw()
-                })
-            };
-            if chain.iter().any(issued) {
+
+            if chain
+                .iter()
+                .any(|certificate| names_issuer(certificate, &authority))
+            {
                 // An authority may have been renewed with the same name and key.
                 end = end.max(Some(system_time(parsed.validity().not_after)));
             }
@@ -275,11 +309,13 @@ fn authority_end(files: &[(PathBuf, Vec<u8>)], chain: &[CertificateDer<'_>]) -> 
     end
 }
 
-/// Collects the valid authorities. Expired ones are skipped, so that a bundle may hold an old one
+/// Collects the valid authorities. Expired ones are skipped unless `is_needed`, so that a bundle may hold an old one
 /// beside its successor; if none is left, the error gives the reason.
 fn authorities(
     files: &[(PathBuf, Vec<u8>)],
     now: SystemTime,
+    is_needed: impl Fn(&CertificateDer<'_>) -> bool,
+    trusted: &mut Vec<CertificateDer<'static>>,
 ) -> Result<(RootCertStore, (SystemTime, SystemTime)), LoadError> {
     let mut roots = RootCertStore::empty();
     let mut validity = (SystemTime::UNIX_EPOCH, SystemTime::UNIX_EPOCH);
@@ -298,12 +334,18 @@ fn authorities(
         for der in certificates(path, pem)? {
             let checked = validity_of(path, &der)
                 .and_then(|(from, to)| {
-                    check_time(path, &der, from, to, now, new_ca).map(|()| (from, to))
+                    let at = if now > to && is_needed(&der) { to } else { now };
+                    check_time(path, &der, from, to, at, new_ca).map(|()| (from, to))
                 })
                 .and_then(|v| check_is_authority(path, &der).map(|()| v));
             match checked {
-                Ok((from, to)) => match roots.add(der) {
-                    Ok(()) => validity = (validity.0.max(from), validity.1.max(to)),
+                Ok((from, to)) => match roots.add(der.clone()) {
+                    Ok(()) => {
+                        validity = (validity.0.max(from), validity.1.max(to));
+                        if !trusted.contains(&der) {
+                            trusted.push(der);
+                        }
+                    }
                     Err(e) => {
                         reason = Some(LoadError(format!(
                             "{}: cannot be used as a CA: {e}",
@@ -503,6 +545,7 @@ mod tests {
             let cert = own.cert_pem.into_bytes();
             let key = own.key_pem.into_bytes();
             let raw = FileContents {
+                ledger: Ledger::default(),
                 ca: ca(),
                 cert: Some(("cert.pem".into(), cert)),
                 key: Some(("key.pem".into(), key)),
@@ -512,6 +555,7 @@ mod tests {
         }
         let without = parse(
             &FileContents {
+                ledger: Ledger::default(),
                 ca: ca(),
                 cert: None,
                 key: None,
@@ -565,6 +609,7 @@ mod tests {
         let client = CertificateDer::from_pem_slice(other.cert_pem.as_bytes()).unwrap();
         let verify = |authorities: String| {
             let raw = FileContents {
+                ledger: Ledger::default(),
                 ca: vec![("ca.pem".into(), authorities.into_bytes())],
                 cert: Some((
                     "cert.pem".into(),

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Command, Gossip, Link, discover, tcp};
 use crate::JoinError;
+use crate::envelope::OpenError;
 use crate::retry_join::{JoinSchedule, MAX_RETRY_DELAY, MIN_RETRY_DELAY};
 
 /// Number of addresses tried concurrently.
@@ -38,6 +39,8 @@ pub(super) struct JoinOutcome {
     answers: Vec<(SocketAddr, SocketAddr)>,
     /// Failed addresses with their reasons.
     pub(super) failures: Vec<(String, String)>,
+    /// Whether a node has another gossip key.
+    has_other_key: bool,
 }
 
 /// Why an address to join leads to no IP address.
@@ -140,9 +143,13 @@ pub(super) async fn join(link: &Link, addrs: &[String], deadline: Duration) -> J
                     *count += 1;
                     joined.answers.push((to, node.addr));
                 }
-                Ok(Err(error)) => joined
-                    .failures
-                    .push((to.ip().to_string(), error.to_string())),
+                Ok(Err(error)) => {
+                    joined.has_other_key |=
+                        matches!(error, tcp::ExchangeError::Open(OpenError::Key));
+                    joined
+                        .failures
+                        .push((to.ip().to_string(), error.to_string()));
+                }
                 Err(_) => joined
                     .failures
                     .push((to.ip().to_string(), format!("dial tcp {to}: i/o timeout"))),
@@ -155,6 +162,7 @@ pub(super) async fn join(link: &Link, addrs: &[String], deadline: Duration) -> J
     all.into_iter()
         .fold(JoinOutcome::default(), |mut sum, one| {
             sum.others += one.others;
+            sum.has_other_key |= one.has_other_key;
             sum.ourselves += one.ourselves;
             sum.answers.extend(one.answers);
             sum.failures.extend(one.failures);
@@ -247,6 +255,13 @@ impl RetryJoin {
                 return Ok(());
             };
             self.tried.cancel();
+            if joined.has_other_key && joined.others == 0 {
+                tracing::warn!(
+                    "the members have another gossip key. If this node's files are from before a rotation, \
+                     copy the current ones from a server (current-config in its data directory, if that \
+                     exists), delete serf/local.keyring in this node's data directory, and restart"
+                );
+            }
             let has_joined = joined.others > 0 || joined.failures.is_empty();
             let delay = joined.next_delay(&mut schedule, has_joined, link);
             let last = JoinError {

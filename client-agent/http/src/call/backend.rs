@@ -225,6 +225,8 @@ pub struct Info {
     pub host_name: String,
     /// Node metadata; a reload may change it.
     pub meta: Arc<RwLock<BTreeMap<String, String>>>,
+    /// The standbys to which a rotation sends the CA key; a reload may remove some.
+    pub key_recipients: Arc<RwLock<Vec<String>>>,
     /// Whether this server bootstraps the cluster alone.
     pub bootstrap: bool,
     /// `DebugConfig`, in order.

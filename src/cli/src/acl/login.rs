@@ -175,7 +175,7 @@ fn unread(path: &str, error: &std::io::Error) -> String {
 fn loaded(argument: &str) -> Result<String, String> {
     match (argument, argument.strip_prefix('@')) {
         ("-", _) => std::io::read_to_string(std::io::stdin()).map_err(|e| e.to_string()),
-        (_, Some(file)) => std::fs::read_to_string(file)
+        (_, Some(file)) => causeway_certs::in_force::read(file)
             .map_err(|e| format!("Failed to read file: {}", unread(file, &e))),
         (_, None) => Ok(argument.to_owned()),
     }
@@ -505,7 +505,7 @@ fn login(input: &Input) -> ExitCode {
         meta.insert(key.to_owned(), json!(value));
     }
 
-    let jwt = match std::fs::read_to_string(from) {
+    let jwt = match causeway_certs::in_force::read(from) {
         Ok(text) => text.trim().to_owned(),
         Err(e) => return fail(&unread(from, &e)),
     };

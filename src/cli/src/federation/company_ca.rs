@@ -20,9 +20,15 @@ pub(super) fn named(
         [Some(ca), Some(key)] => (ca, key),
         _ => return Err(format!("give both -{ca_flag} and -{key_flag}")),
     };
-    let read = |flag, path| std::fs::read(path).map_err(|e| format!("-{flag} {path}: {e}"));
+    let read = |flag, path| {
+        causeway_certs::in_force::read_new_pem(path)
+            .map(String::into_bytes)
+            .map_err(|e| format!("-{flag} {path}: {e}"))
+    };
     Authority::from_pem(&read(ca_flag, ca)?, &read(key_flag, key)?)
         .and_then(|authority| authority.adopt(domain, servers, SystemTime::now()))
-        .map(Some)
+        .inspect(|authority| if !authority.has_root() {
+eprintln!("Warning: {ca} lacks the CAs above the intermediate, so Python, Node.js and OpenSSL \
+                     will need the company's root instead of CONSUL_CACERT."); }).map(Some)
         .map_err(|e| format!("-{ca_flag} {ca}: {e}"))
 }

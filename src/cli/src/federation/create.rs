@@ -364,8 +364,9 @@ pub(crate) fn created(input: &Input) -> Result<String, FederationError> {
         Ok(_) | Err(TlsError::Exists(_)) => {}
         Err(e) => return Err(made(e)),
     }
-    let ca = std::fs::read_to_string(CA).map_err(super::disk(Path::new(CA)))?;
-    let ca_key = std::fs::read_to_string(CA_KEY).map_err(super::disk(Path::new(CA_KEY)))?;
+    let ca = causeway_certs::in_force::read_pem(CA).map_err(super::disk(Path::new(CA)))?;
+    let ca_key =
+        causeway_certs::in_force::read_pem(CA_KEY).map_err(super::disk(Path::new(CA_KEY)))?;
     let secrets = datacenters
         .iter()
         .map(|_| Secrets::new(Some(Tokens::new())))

@@ -131,7 +131,7 @@ fn datacenters(api: &Api, input: &Input) -> Result<Vec<String>, ApiError> {
     match input.values("datacenter") {
         [] if input.operands == ["gossip"] => api.datacenters(),
         // A datacenter whose gateways have left may return, and must not find itself locked out.
-        [] => match api.members_where(|_| true) {
+        [] => match api.members_where("?consistent", |_| true) {
             Err(error) if error.is_denied() => {
                 eprintln!(
                     "Warning: without operator:read, datacenters that have left are skipped."

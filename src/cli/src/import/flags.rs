@@ -51,7 +51,7 @@ pub(crate) const VALID_DATACENTER: Flag = flag(
 /// The text of the file that a flag names.
 pub(crate) fn file(input: &Input, flag: &Flag) -> Result<Option<String>, ApiError> {
     let read = |path: &str| {
-        std::fs::read_to_string(path)
+        causeway_certs::in_force::read(path)
             .map_err(|error| ApiError::Settings(format!("-{} {path}: {error}", flag.name)))
     };
     input.value(flag.name).map(read).transpose()

@@ -17,7 +17,12 @@ pub(super) fn read(dir: &Path) -> Result<Files, String> {
         let entry = entry.map_err(failed)?;
         let name = entry.file_name().to_string_lossy().into_owned();
         if name == SETTINGS || name == "token" || name.ends_with(".pem") {
-            all.insert(name, std::fs::read(entry.path()).map_err(failed)?);
+            all.insert(
+                name,
+                causeway_certs::in_force::read_pem(entry.path())
+                    .map_err(failed)?
+                    .into_bytes(),
+            );
         }
     }
     if !all.contains_key(SETTINGS) {

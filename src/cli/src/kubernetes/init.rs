@@ -163,7 +163,7 @@ impl<'a> Server<'a> {
     }
 
     fn join(&self, token_file: &str, work: &Path) -> Result<(), String> {
-        let text = std::fs::read_to_string(token_file).map_err(|error| {
+        let text = causeway_certs::in_force::read(token_file).map_err(|error| {
             format!(
                 "cannot read the join token in {token_file}: {error}; set join.token of the chart"
             )

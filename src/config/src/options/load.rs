@@ -91,14 +91,15 @@ impl Format {
     }
 }
 
-/// Reads a text file.
+/// Reads a text file, with the secrets that are in force.
 pub fn read_text_file(path: &Path) -> Result<String, ConfigError> {
     let origin = || path.display().to_string();
     let bytes = std::fs::read(path)
         .map_err(|e| ConfigError::new(origin(), format!("cannot be read: {e}")))?;
-    text::decode(&bytes)
-        .map(str::to_owned)
-        .map_err(|e| ConfigError::new(origin(), e.to_string()))
+    let text = text::decode(&bytes).map_err(|e| ConfigError::new(origin(), e.to_string()))?;
+    let ledger = causeway_certs::in_force::ledger_of(path)
+        .map_err(|e| ConfigError::new(origin(), e.to_string()))?;
+    Ok(ledger.apply(text).unwrap_or_else(|| text.to_owned()))
 }
 
 /// Placeholder for the directory of the configuration file, so that a directory can be copied

@@ -1,5 +1,6 @@
 //! Sources of a configuration, kept for reloads.
 
+use causeway_certs::in_force;
 use std::path::PathBuf;
 
 use super::{Plan, plan};
@@ -21,6 +22,21 @@ pub struct Sources {
 }
 
 impl Sources {
+    /// As [`Sources::read`], for the one node that this process runs or checks. From then on, its data
+    /// directory decides which secrets are in force.
+    pub fn read_as_node(&self) -> Result<Plan, ConfigError> {
+        let plan = self.read()?;
+        // Whoever checks the files may have no access to the data.
+        let is_usable = |directory: &&PathBuf| {
+            !self.partial || std::fs::File::open(directory.join(in_force::LEDGER_FILE)).is_ok()
+        };
+        let Some(directory) = plan.data_dir.as_ref().filter(is_usable) else {
+            return Ok(plan);
+        };
+        in_force::set_data_dir(directory);
+        self.read()
+    }
+
     /// Reads all sources and creates the plan.
     pub fn read(&self) -> Result<Plan, ConfigError> {
         let mut settings = Settings::default();

@@ -113,6 +113,10 @@ pub fn info(plan: &Plan, node_id: &str) -> Info {
         advertise: Some(plan.advertise),
         host_name: host_name(),
         meta: Arc::new(RwLock::new(plan.node_meta.clone())),
+        key_recipients: Arc::new(RwLock::new(
+            plan.settings
+                .list(&causeway_config::options::table::ACL_STANDBY_DATACENTERS),
+        )),
         bootstrap: plan.bootstrap,
         acl_default_policy: if s.bool(&t::ACL_ENABLED) {
             s.string_or_default(&t::ACL_DEFAULT_POLICY)

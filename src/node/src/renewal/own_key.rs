@@ -3,15 +3,15 @@
 //! No gateway renews such a certificate, and its node cannot even ask. This happens when a
 //! datacenter starts from an old copy of its directory, or after its clock was corrected.
 
-use std::path::Path;
+use std::path::PathBuf;
 use std::time::SystemTime;
 
 use causeway_certs::authority::Authority;
+use causeway_certs::in_force;
 use causeway_certs::material::{Files, Material};
 use causeway_certs::requests::KeyRequest;
 use causeway_certs::{succession, verify};
 use causeway_config::plan::Plan;
-use causeway_util::files;
 
 /// The files of the command line's certificate, which lie beside those of a server.
 pub(super) fn command_line_files(plan: &Plan, server: &Files) -> Option<Files> {
@@ -47,10 +47,10 @@ pub(crate) fn renew_untimely(plan: &Plan) {
         .chain(https)
         .chain(&command_line)
     {
-        let Some((path, text)) = successor(files, &authority, &plan.domain) else {
+        let Some((path, old, new)) = successor(files, &authority, &plan.domain) else {
             continue;
         };
-        match files::update(path, text) {
+        match in_force::replace([path], |ledger| ledger.record(&old, &new)) {
             Ok(()) => {
                 tracing::warn!(file = %path.display(), "replaced a certificate that is not valid by this machine's clock")
             }
@@ -61,15 +61,15 @@ pub(crate) fn renew_untimely(plan: &Plan) {
     }
 }
 
-/// The file and its new content, if nothing but the time is wrong with its certificate.
+/// The file with its old and its new certificate, if nothing but the time is wrong with its certificate.
 fn successor<'a>(
     files: &'a Files,
     authority: &Authority,
     domain: &str,
-) -> Option<(&'a Path, String)> {
-    let (path, key) = (files.cert.as_deref()?, files.key.as_deref()?);
+) -> Option<(&'a PathBuf, String, String)> {
+    let (path, key) = (files.cert.as_ref()?, files.key.as_deref()?);
     let now = SystemTime::now();
-    let old = succession::certificate(&std::fs::read(path).ok()?)?;
+    let old = succession::certificate(in_force::read_pem(path).ok()?.as_bytes())?;
     if verify::is_timely(&old, now) || !authority.has_issued(&old) {
         return None;
     }
@@ -86,14 +86,7 @@ fn successor<'a>(
     if !trusted.accepts(&old, verify::validity(&old)?.start) {
         return None;
     }
-    let request = KeyRequest::new(Some(&std::fs::read_to_string(key).ok()?)).ok()?;
+    let request = KeyRequest::new(Some(&super::private_key(key).ok()?)).ok()?;
     let text = authority.reissue(&old, &request.csr, domain, now).ok()?;
-    Some((
-        path,
-        if path == key {
-            text + &request.key_pem
-        } else {
-            text
-        },
-    ))
+    Some((path, succession::pem(&old), text))
 }

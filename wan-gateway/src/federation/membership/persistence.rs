@@ -280,7 +280,10 @@ impl RemovedDatacenters {
             return Err(RemoveError::Unknown(datacenter.to_owned()));
         }
         // A repeated command must not invalidate the new certificates that the first one required.
-        if !was_removed && readmission == Some(Readmission::NewCertificates) {
+        let is_misdated = [next.bound(datacenter), next.local_bound(datacenter)]
+            .iter()
+            .any(|bound| bound.is_in_future(now / 1000));
+        if !was_removed && !is_misdated && readmission == Some(Readmission::NewCertificates) {
             return Err(RemoveError::Member(datacenter.to_owned()));
         }
 

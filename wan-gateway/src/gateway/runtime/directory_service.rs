@@ -32,6 +32,7 @@ use crate::diagnostics::history::History;
 use crate::directory::{self, Anomalies};
 use crate::federation::membership::persistence::RemovedDatacenters;
 use crate::federation::renewal::Renewal;
+use crate::federation::shared_state::StoreError;
 use crate::gateway::control::event_loop::Command;
 use crate::transport::dialler::Dialler;
 
@@ -176,6 +177,7 @@ pub(super) struct DirectoryService {
     pub(super) history: watch::Receiver<History>,
     pub(super) gateway: String,
     pub(super) renewal: Renewal,
+    pub(super) stored_roster: super::roster::StoredRoster,
     pub(super) examiner: Examiner,
     pub(super) examinations: Arc<Semaphore>,
 }
@@ -191,6 +193,34 @@ fn answer(index: u64, reply: DirectoryReply) -> Response<DirectoryReply> {
 }
 
 impl DirectoryService {
+    /// Fails until this gateway lists every member that its servers have stored.
+    async fn require_all_members(&self) -> Result<(), Status> {
+        let (statuses, removed) = (
+            self.statuses.borrow().clone(),
+            self.examiner.removals.removed().load_full(),
+        );
+        let listed = std::collections::BTreeSet::from_iter(
+            statuses
+                .iter()
+                .flat_map(|status| &status.record)
+                .map(|record| &*record.datacenter),
+        );
+        let text = match self
+            .stored_roster
+            .unknown(|name| listed.contains(name) || removed.contains(name))
+            .await
+        {
+            Ok(None) => return Ok(()),
+            // A gateway whose token may not read the list has never stored one.
+            Err(StoreError::Request(status)) if Reason::from_status(&status) == Reason::Denied => {
+                return Ok(());
+            }
+            Ok(Some(name)) => format!("the gateway has not taken up the member {name} yet"),
+            Err(error) => format!("the servers do not tell the members of the federation: {error}"),
+        };
+        Err(Reason::Unreachable.status(text))
+    }
+
     /// All datacenters with their links and the last changes; a blocking query if the request has
     /// an index.
     async fn links(&self, meta: &Meta, changes: usize) -> Response<DirectoryReply> {
@@ -267,6 +297,9 @@ impl Directory for DirectoryService {
     ) -> Result<Response<DirectoryReply>, Status> {
         let meta = Meta::read(request.metadata().as_ref());
         if request.get_ref().links {
+            if meta.consistency == causeway_proto::meta::Consistency::Consistent {
+                Box::pin(self.require_all_members()).await?;
+            }
             return Ok(self.links(&meta, request.get_ref().changes as usize).await);
         }
 

@@ -6,9 +6,11 @@
 //! and [removals](crate::federation::membership) are subtracted where it is read.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use tokio::sync::Notify;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -26,10 +28,48 @@ const LEFT: &str = " left";
 /// The other members, each with whether its gateways have left.
 pub(super) type Roster = BTreeMap<String, bool>;
 
+/// The list at the servers.
+#[derive(Debug, Clone)]
+pub(super) struct StoredRoster {
+    state: SharedState,
+    outdated: Arc<Notify>,
+}
+
+impl StoredRoster {
+    pub(super) fn new(state: SharedState) -> Self {
+        Self {
+            state,
+            outdated: Arc::default(),
+        }
+    }
+
+    /// A stored member that this gateway does not know yet, as after a restore. It then catches up.
+    pub(super) async fn unknown(
+        &self,
+        is_known: impl Fn(&str) -> bool,
+    ) -> Result<Option<String>, StoreError> {
+        let stored = self
+            .state
+            .get(&format!("{ROOT}members"))
+            .await?
+            .map(|entry| entry.value)
+            .unwrap_or_default();
+        let stored = String::from_utf8_lossy(&stored);
+        let mut names = stored
+            .lines()
+            .take(MAX_MEMBERS)
+            .map(|line| line.trim_end_matches(LEFT));
+        Ok(names
+            .find(|name| !is_known(name))
+            .inspect(|_| self.outdated.notify_one())
+            .map(str::to_owned))
+    }
+}
+
 /// Passes the names of all other members to `notify`, until that returns `false`.
 pub(super) async fn keep(
     mut history: watch::Receiver<History>,
-    shared_state: SharedState,
+    stored: StoredRoster,
     notify: impl Fn(Roster) -> BoxFuture<'static, bool>,
 ) {
     let mut roster = Roster::new();
@@ -39,7 +79,7 @@ pub(super) async fn keep(
         if !notify(known.clone()).await {
             return;
         }
-        let is_stored = exchange(&shared_state, &mut roster, &history)
+        let is_stored = exchange(&stored.state, &mut roster, &history)
             .await
             .unwrap_or_else(|error| {
                 tracing::debug!(%error, "cannot ask the servers for the members of the federation");
@@ -57,7 +97,10 @@ pub(super) async fn keep(
                         .is_none_or(|has_left| seen == Some(!has_left))
                 })
             };
-            drop(timeout(MAX_INTERVAL, history.wait_for(has_news)).await);
+            tokio::select! {
+                _ = timeout(MAX_INTERVAL, history.wait_for(has_news)) => {}
+                () = stored.outdated.notified() => {}
+            }
         }
     }
 }

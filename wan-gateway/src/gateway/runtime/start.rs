@@ -147,9 +147,11 @@ impl Gateway {
         );
 
         let history = common.follow_statuses(saved.history);
+        let stored_roster =
+            roster::StoredRoster::new(shared_state.clone().unwrap_or_else(SharedState::memory));
         let roster = roster::keep(
             history.clone(),
-            shared_state.clone().unwrap_or_else(SharedState::memory),
+            stored_roster.clone(),
             common.sender_for(Command::Roster),
         );
         let stopped = common.context.stop.clone();
@@ -217,6 +219,7 @@ impl Gateway {
         Ok(Self {
             views: common.views(&secrets),
             renewal: common.renewal(),
+            stored_roster,
             secrets,
             history,
             anomalies,

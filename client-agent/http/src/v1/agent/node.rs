@@ -87,6 +87,15 @@ pub(crate) async fn this(call: &Call<'_>) -> Result<Reply, Failure> {
         ..call.meta()?
     };
     let info = &call.ctx.info;
+    let recipients = info
+        .key_recipients
+        .read()
+        .unwrap_or_else(std::sync::PoisonError::into_inner)
+        .clone();
+    let recipients = (
+        "CAKeyRecipients".to_owned(),
+        Setting::List(recipients.into_iter().map(Setting::Text).collect()),
+    );
     let mut node_meta = info
         .meta
         .read()
@@ -253,6 +262,7 @@ pub(crate) async fn this(call: &Call<'_>) -> Result<Reply, Failure> {
         debug_config: Object(
             info.debug_config
                 .iter()
+                .chain([&recipients])
                 .map(|(name, setting): &(String, Setting)| (name, setting)),
         ),
         coord: call.ctx.members.coordinate().as_ref().map(Coordinate::from),

@@ -8,6 +8,7 @@ use std::time::SystemTime;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use causeway_certs::authority::Authority;
+use causeway_certs::in_force::{self, Ledger};
 use causeway_certs::succession;
 use causeway_gossip::successor;
 use causeway_proto::keyring::{AuthorityChange, Step};
@@ -23,7 +24,7 @@ use crate::federation::company_ca;
 /// Lifetime of the new authority in days, as in `tls ca create`.
 const VALIDITY_DAYS: u32 = 1825;
 
-/// Both authorities, stored beside the old key until the rotation is complete.
+/// Both authorities, stored in a [`state_file`] until the rotation is complete.
 struct Succession {
     old: Authority,
     old_pem: String,
@@ -53,6 +54,50 @@ fn named(input: &Input) -> Result<(PathBuf, PathBuf), ApiError> {
     Ok((ca, key))
 }
 
+/// A file of this command. It lies beside the key, or in the node's data directory if that place is
+/// read-only.
+fn state_file(key: &Path, extension: &str) -> PathBuf {
+    let beside = key.with_extension(extension);
+    let in_data = in_force::data_dir(key).join(beside.file_name().unwrap_or_default());
+    let is_writable =
+        rustix::fs::access(key.with_file_name("."), rustix::fs::Access::WRITE_OK).is_ok();
+    if beside.exists() || is_writable && !in_data.exists() {
+        beside
+    } else {
+        in_data
+    }
+}
+
+/// Deletes the files of an unfinished rotation if another machine has since retired both its CAs.
+fn forget_if_overtaken(ca: &Path, key: &Path) -> Result<(), ApiError> {
+    let stored = std::fs::read(state_file(key, "rotation"))
+        .ok()
+        .and_then(|bytes| serde_json::from_slice::<Value>(&bytes).ok());
+    if let (Some(stored), Ok(trusted)) = (stored, in_force::read_pem(ca))
+        && !["Old", "New"]
+            .iter()
+            .any(|name| in_force::contains(&trusted, &text(&stored, name)))
+    {
+        remove_state(key)?;
+    }
+    Ok(())
+}
+
+fn remove_state(key: &Path) -> Result<(), ApiError> {
+    let files = ["stolen", "rotation"].map(|extension| state_file(key, extension));
+    files
+        .iter()
+        .filter(|file| file.exists())
+        .try_for_each(|file| std::fs::remove_file(file).map_err(|e| settings(file, e)))
+}
+
+/// The other CAs of this federation in a file, as PEM.
+fn predecessors(text: &str, current: &Authority) -> impl Iterator<Item = String> {
+    let all = in_force::secrets(text).filter_map(|block| succession::certificate(block.as_bytes()));
+    all.filter(|one| **one != *current.der() && succession::is_predecessor(one, current.der()))
+        .map(|one| succession::pem(&one))
+}
+
 impl Succession {
     /// Continues an earlier attempt, or creates a new authority and stores it before any node is
     /// notified.
@@ -62,15 +107,15 @@ impl Succession {
         chosen: Option<Authority>,
         may_self_sign: bool,
     ) -> Result<Self, ApiError> {
-        let file = key.with_extension("rotation");
-        let read = |path: &Path| std::fs::read_to_string(path).map_err(|e| settings(path, e));
+        let file = state_file(key, "rotation");
+        let read = |path: &Path| in_force::read_pem(path).map_err(|e| settings(path, e));
         let authority = |cert: &str, key: &str| {
             Authority::from_pem(cert.as_bytes(), key.as_bytes()).map_err(|e| settings(&file, e))
         };
 
         if file.exists() {
-            let stored: Value =
-                serde_json::from_str(&read(&file)?).map_err(|e| settings(&file, e))?;
+            let stored = std::fs::read_to_string(&file).map_err(|e| settings(&file, e))?;
+            let stored: Value = serde_json::from_str(&stored).map_err(|e| settings(&file, e))?;
             let [old_pem, old_key, new, new_key] =
                 ["Old", "OldKey", "New", "NewKey"].map(|name| text(&stored, name));
             let old = authority(&old_pem, &old_key)?;
@@ -108,24 +153,33 @@ impl Succession {
         })?;
         let old = Authority::from_pem(trusted.as_bytes(), old_key.as_bytes())
             .map_err(|e| settings(ca, e))?;
-        let old_pem = succession::pem_block(&trusted, &old.der().into())
-            .unwrap_or_default()
-            .to_owned();
+        let old_pem = succession::pem(old.der());
 
-        let new = match chosen {
+        let earlier = predecessors(&trusted, &old).next();
+        let new = match (chosen, earlier) {
+            // Another machine has begun this rotation, and its CA signs the remaining steps.
+            (Some(new), Some(old_pem)) if new.der() == old.der() => {
+                return Ok(Self {
+                    old,
+                    old_pem,
+                    old_key,
+                    new,
+                    file,
+                });
+            }
             // Nodes tell the two apart by their subjects and keys.
-            Some(new) if new.subject() == old.subject() || new.key_pem() == old.key_pem() => {
+            (Some(new), _) if new.subject() == old.subject() || new.key_pem() == old.key_pem() => {
                 let reason = "-new-ca needs another subject and another key than this CA: put the \
                               year into its name";
                 return Err(settings(ca, reason));
             }
-            Some(new) => new,
-            None if !old.is_root() && !may_self_sign => {
+            (Some(new), _) => new,
+            _ if !old.is_root() && !may_self_sign => {
                 let reason = "this CA is in your company's chain. Name its successor with -new-ca \
                               and -new-key, or leave the chain with -self-signed";
                 return Err(settings(ca, reason));
             }
-            None => {
+            _ => {
                 let permitted = old.permitted_domains().map_err(|e| settings(ca, e))?;
                 Authority::create(VALIDITY_DAYS, &permitted, SystemTime::now())
                     .map_err(|e| settings(key, e))?
@@ -143,9 +197,43 @@ impl Succession {
         })
     }
 
-    /// A signed step for a datacenter, in the API's format.
-    fn step(&self, step: Step, datacenter: &str) -> Result<String, ApiError> {
-        let old = self.old_pem.as_bytes();
+    /// Stores the new key, unless a node has, and returns its file. A company's key and one in another
+    /// encoding are never overwritten.
+    fn save_key(&self, key: &Path) -> Result<PathBuf, ApiError> {
+        let is_ours = self.old.is_root() && in_force::contains(&self.old_key, self.old.key_pem());
+        // If this fails, the key goes to another file.
+        let _ = is_ours.then(|| change(key, self.old.key_pem(), self.new.key_pem()));
+        if in_force::read_new_pem(key)
+            .is_ok_and(|text| in_force::contains(&text, self.new.key_pem()))
+        {
+            return Ok(key.to_owned());
+        }
+        let copy = in_force::data_dir(key)
+            .join("current-config")
+            .join(key.file_name().unwrap_or_default());
+        if in_force::read_new_pem(&copy)
+            .is_ok_and(|text| in_force::contains(&text, self.new.key_pem()))
+        {
+            return Ok(copy);
+        }
+        let other = state_file(key, "next.pem");
+        super::super::write(&other, self.new.key_pem())
+            .map_err(|e| ApiError::Settings(e.to_string()))?;
+        Ok(other)
+    }
+
+    /// The CAs of a file that give way to the new one. An unfinished rotation may have left an earlier
+    /// one. The old one signs the steps, so it comes last.
+    fn outgoing(&self, ca: &Path) -> Result<Vec<String>, ApiError> {
+        let text = in_force::read_pem(ca).map_err(|e| settings(ca, e))?;
+        let earlier = predecessors(&text, &self.old)
+            .filter(|one| *one != self.old_pem && *one != succession::pem(self.new.der()));
+        Ok(earlier.chain([self.old_pem.clone()]).collect())
+    }
+
+    /// A signed step that concerns the CA `old`, for a datacenter, in the API's format.
+    fn step(&self, (step, old): (Step, &str), datacenter: &str) -> Result<String, ApiError> {
+        let old = old.as_bytes();
         let new = self.new.cert_pem().as_bytes();
         let made = succession::sign(&self.old, step.into(), old, new)
             .map_err(|e| settings(&self.file, e))?;
@@ -166,13 +254,18 @@ impl Succession {
 }
 
 /// Edits a file that this command uses, unless an agent on this machine already did.
-fn change(path: &Path, change: impl Fn(&str) -> Option<String>) -> Result<(), ApiError> {
-    let text = std::fs::read_to_string(path).map_err(|e| settings(path, e))?;
-    match change(&text) {
-        Some(new) => {
-            super::super::rewrite(path, &new).map_err(|e| ApiError::Settings(e.to_string()))
-        }
-        None => Ok(()),
+fn change(path: &Path, old: &str, new: &str) -> Result<(), ApiError> {
+    let mut ledger = Ledger::default();
+    ledger.record(old, new);
+    let written = in_force::read_new_pem(path).map_err(|e| settings(path, e))?;
+    let current = in_force::read_pem(path).map_err(|e| settings(path, e))?;
+    let wanted = ledger.apply(&current).unwrap_or_else(|| current.clone());
+    match (wanted != written).then(|| super::super::rewrite(path, &wanted)) {
+        // The node has the successors for a read-only file.
+        Some(Err(error)) if wanted != current => Err(ApiError::Settings(format!(
+            "{error}. On a server with read-only files, set CAUSEWAY_DATA_DIR"
+        ))),
+        _ => Ok(()),
     }
 }
 
@@ -242,7 +335,7 @@ fn everywhere(
     retries: &Retries<'_>,
     all: &[String],
     both: &Succession,
-    step: Step,
+    step: (Step, &str),
     done: &str,
 ) -> Outcome {
     let failed = retries.everywhere(all, &|datacenter| {
@@ -269,11 +362,64 @@ fn everywhere(
     }
 }
 
-/// Encrypts the new key with the old one.
-fn sealed(old: &str, new: &str) -> Option<String> {
-    let old = successor::find(old).pop()?;
-    let sealed = successor::seal(&old, &new.into(), rand::random())?;
-    Some(json!({ "Sealed": [STANDARD.encode(sealed)] }).to_string())
+/// Encrypts the new key with the old one, in the encoding of its file and in that of gateways.
+///
+/// A company's own file may lie among the configuration, where a node must not replace it.
+fn sealed(both: &Succession, is_named: bool) -> Option<String> {
+    let seal = |old: &str| {
+        let sealed = successor::seal(
+            &successor::find(old).pop()?,
+            &both.new.key_pem().into(),
+            rand::random(),
+        )?;
+        Some(STANDARD.encode(sealed))
+    };
+    let written = if is_named && !both.old.is_root() {
+        both.old.key_pem()
+    } else {
+        &both.old_key
+    };
+    Some(json!({ "Sealed": [seal(written)?, seal(both.old.key_pem())?] }).to_string())
+}
+
+/// The members of each datacenter that do not confirm new private keys.
+fn with_old_keys(
+    api: &Api,
+    retries: &Retries<'_>,
+    all: &[String],
+    both: &Succession,
+) -> Vec<String> {
+    let of = |datacenter: &String| {
+        let ask = || {
+            api.reload_certificates();
+            let Err(error) = request_rotation(
+                api,
+                "authority",
+                datacenter,
+                both.step((Step::Confirm, &both.old_pem), datacenter)?,
+            ) else {
+                return Ok(None);
+            };
+            // The report has a line for each member.
+            let body = error.to_string();
+            let names = Vec::from_iter(
+                body.lines()
+                    .filter_map(|line| Some(line.strip_prefix("  ")?.split_once(": ")?.0)),
+            )
+            .join(", ");
+            match error {
+                RotationError::Failed(_) if names.is_empty() => {
+                    Err(ApiError::Refused { code: 500, body })
+                }
+                _ => Ok(Some(if names.is_empty() { body } else { names })),
+            }
+        };
+        let names = retries
+            .retry("the private keys", is_transient, ask)
+            .unwrap_or_else(|error| Some(error.to_string()));
+        Some(format!("  {datacenter}: {}", names?.escape_debug()))
+    };
+    all.iter().filter_map(of).collect()
 }
 
 /// Rotates the authority; see the module.
@@ -317,10 +463,11 @@ pub(super) fn rotate(
         domain.trim_end_matches('.'),
         addresses.collect(),
     );
+    forget_if_overtaken(&ca, &key)?;
     // A repeated command must not forget the theft.
-    let theft_mark = key.with_extension("stolen");
+    let theft_mark = state_file(&key, "stolen");
     if input.bool("key-stolen") && !theft_mark.exists() {
-        if key.with_extension("rotation").exists() {
+        if state_file(&key, "rotation").exists() {
             eprintln!(
                 "Warning: this rotation began without -key-stolen, so its key may have been sent \
                  already. When it is done, rotate once more with that flag."
@@ -346,7 +493,9 @@ pub(super) fn rotate(
     };
 
     // The list comes from this agent's own configuration, so no datacenter can ask for the key.
-    let standbys = agent["DebugConfig"]["ACLStandbyDatacenters"].as_array();
+    let standbys = ["CAKeyRecipients", "ACLStandbyDatacenters"]
+        .iter()
+        .find_map(|key| agent["DebugConfig"][key].as_array());
     let is_standby = |name: &str| {
         standbys
             .into_iter()
@@ -369,24 +518,21 @@ pub(super) fn rotate(
         retries,
         datacenters,
         &both,
-        Step::Trust,
+        (Step::Trust, &both.old_pem),
         "trust the new CA, too",
     ) != Outcome::Done
     {
         return missing();
     }
     // This command's copy of the file, if no agent uses it.
-    change(&ca, |text| {
-        succession::add(
-            text,
-            &both.old.der().into(),
-            &both.new.der().into(),
-            both.new.cert_pem(),
-        )
-    })?;
+    change(
+        &ca,
+        &both.old_pem,
+        &format!("{}\n{}", both.old_pem, both.new.cert_pem()),
+    )?;
     api.reload_certificates();
 
-    let secrets = sealed(&both.old_key, both.new.key_pem())
+    let secrets = sealed(&both, input.value("key").is_some())
         .ok_or_else(|| settings(&both.file, "holds no private key that can be replaced"))?;
     let failed = retries.everywhere(&holders, &|holder| {
         let nodes = request_rotation(api, "secrets", holder, secrets.clone())?;
@@ -397,11 +543,15 @@ pub(super) fn rotate(
     if !failed.is_empty() {
         return Ok(false);
     }
-    let old = both.old_key.trim();
-    change(&key, |text| {
-        text.contains(old)
-            .then(|| text.replace(old, both.new.key_pem().trim()))
-    })?;
+    let given = key;
+    let key = both.save_key(&given)?;
+    if key != given {
+        print_out(&format!(
+            "{} stays as it is. The new CA key is in {}\n",
+            given.display(),
+            key.display()
+        ));
+    }
 
     print_out("==> Renewing all certificates...\n");
     match everywhere(
@@ -409,7 +559,7 @@ pub(super) fn rotate(
         retries,
         datacenters,
         &both,
-        Step::Renew,
+        (Step::Renew, &both.old_pem),
         "have certificates of the new CA",
     ) {
         Outcome::Done => {}
@@ -431,23 +581,29 @@ pub(super) fn rotate(
         }
     }
 
+    let kept = with_old_keys(api, retries, datacenters, &both);
     print_out("==> Retiring the old CA...\n");
-    if everywhere(
-        api,
-        retries,
-        datacenters,
-        &both,
-        Step::Retire,
-        "trust the new CA alone",
-    ) != Outcome::Done
-    {
-        return missing();
+    for old in both.outgoing(&ca)? {
+        let done = if old == both.old_pem {
+            "trust the new CA alone"
+        } else {
+            "no longer trust the CA of an unfinished rotation"
+        };
+        if everywhere(api, retries, datacenters, &both, (Step::Retire, &old), done) != Outcome::Done
+        {
+            return missing();
+        }
+        change(&ca, &old, both.new.cert_pem())?;
     }
-    change(&ca, |text| succession::remove(text, &both.old.der().into()))?;
-    if is_stolen {
-        std::fs::remove_file(&theft_mark).map_err(|e| settings(&theft_mark, e))?;
+    if !kept.is_empty() {
+        eprintln!(
+            "Warning: these nodes have kept their private keys, or have not confirmed new ones, so a \
+             stolen key may still work:\n{}\nUpgrade them and the gateways with the CA key to 0.6.0, \
+             give each certificate a key of its own, and rotate again.",
+            kept.join("\n")
+        );
     }
-    std::fs::remove_file(&both.file).map_err(|e| settings(&both.file, e))?;
+    remove_state(&given)?;
 
     print_out(&format!(
         "The new CA is in {} and {}. Copy the first to other machines that use the command line \
@@ -470,11 +626,12 @@ mod tests {
         std::fs::create_dir_all(&dir).unwrap();
         let file = dir.join("ca.pem");
         let link = dir.join("link.pem");
-        std::fs::write(&file, "old").unwrap();
+        let [old, new] = [b"old", b"new"].map(|der| succession::pem(der));
+        std::fs::write(&file, &old).unwrap();
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o644)).unwrap();
         symlink(&file, &link).unwrap();
-        change(&link, |text| Some(format!("{text} and new"))).unwrap();
-        assert_eq!(std::fs::read_to_string(&file).unwrap(), "old and new");
+        change(&link, &old, &new).unwrap();
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), new);
         assert_eq!(
             std::fs::metadata(&file).unwrap().permissions().mode() & 0o777,
             0o644

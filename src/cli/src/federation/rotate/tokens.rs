@@ -200,14 +200,21 @@ fn update_token_file(input: &Input, successors: &Successors) -> Result<(), ApiEr
     let fail = |e: std::io::Error| {
         ApiError::Settings(format!("{} has the old token: {e}", path.display()))
     };
-    let there = match std::fs::read_to_string(path) {
+    let there = match causeway_certs::in_force::read_new_pem(path) {
         // Without a file there is nothing to replace.
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         there => there.map_err(fail)?,
     };
     match successors.secrets.get(there.trim()) {
-        Some(new) => super::super::rewrite(path, &format!("{new}\n"))
-            .map_err(|e| ApiError::Settings(e.to_string())),
+        Some(new) => super::super::rewrite(path, &format!("{new}\n")).or_else(|e| {
+            match causeway_certs::in_force::read(path) {
+                // The node has the successor of a read-only file.
+                Ok(current) if current.trim() == new => Ok(()),
+                _ => Err(ApiError::Settings(format!(
+                    "{e}. On a server with read-only files, set CAUSEWAY_DATA_DIR"
+                ))),
+            }
+        }),
         None => Ok(()),
     }
 }
