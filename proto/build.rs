@@ -17,6 +17,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let secret = [
         ".causeway.signing.v1.Authority",
         ".causeway.acl.v1.BootstrapRequest",
+        ".causeway.acl.v1.CreateTokenReply",
+        ".causeway.acl.v1.JoinReply",
+        ".causeway.acl.v1.JoinRequest",
         ".causeway.acl.v1.LoginRequest",
         ".causeway.moving.v1.Source",
     ];

@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [upgrades, consul, clients, kubernetes, timeouts, pairs, seeds, mutations, advisories]
+        part: [upgrades, consul, clients, kubernetes, timeouts, automation, pairs, seeds, mutations, advisories]
     runs-on: ubuntu-latest
     timeout-minutes: 300
     container:

@@ -5,12 +5,13 @@
 //! |---|---|---|
 //! | gRPC within a datacenter | [`rpc_server`] | [`rpc_client`] |
 //! | an agent that requests its certificate | [`rpc_server_with`] | [`signing_client`] |
+//! | a machine that joins | [`rpc_server_with`] | [`greeting_client`], then [`signing_client`] |
 //! | links between gateways | [`wan_server`] | [`wan_client`] |
 //! | a datacenter that joins | [`join::wan_server`] | [`join::client`] |
 //! | HTTPS | [`https_server`] | [`https_client`], [`https_client_from_pem`], [`https_client_unverified`] |
 //! | DNS over TLS, HTTPS and QUIC | [`dns_server`] | [`dns_client`] |
 //!
-//! The first four use TLS 1.3 only; HTTPS and DNS also accept TLS 1.2. [`verifier`] checks the
+//! The listeners of the first five use TLS 1.3 only; HTTPS and DNS also accept TLS 1.2. [`verifier`] checks the
 //! certificates of peers.
 //!
 //! The configurations read the [`Material`] at each handshake, so reloaded files apply to the next
@@ -324,11 +325,21 @@ pub fn https_client_from_pem(
 /// For health checks with `tls_skip_verify`, and `CONSUL_HTTP_SSL_VERIFY=false`: encrypted, without
 /// authenticating the peer. Presents no certificate.
 pub fn https_client_unverified() -> Result<Arc<ClientConfig>, LoadError> {
+    unverified_client(HTTPS_ALPN)
+}
+
+/// For the first call of a machine that joins, whose response proves itself
+/// ([`causeway_proto::machines`]).
+pub fn greeting_client() -> Result<Arc<ClientConfig>, LoadError> {
+    unverified_client(SIGN_ALPN)
+}
+
+fn unverified_client(protocol: &[u8]) -> Result<Arc<ClientConfig>, LoadError> {
     let mut config = client_builder(TLS13_AND_TLS12)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier::NoVerification))
         .with_no_client_auth();
-    config.alpn_protocols = vec![HTTPS_ALPN.to_vec()];
+    config.alpn_protocols = vec![protocol.to_vec()];
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))
 }

@@ -1,4 +1,4 @@
-//! Access control: tokens, exports, logins and agents' certificates.
+//! Access control: tokens, exports, logins, joining machines and agents' certificates.
 
 pub mod acl;
 pub mod bridge;
@@ -6,6 +6,7 @@ pub mod exports;
 pub(crate) mod frame;
 mod journal;
 pub mod login;
+pub mod machines;
 pub mod names;
 pub(crate) mod neighbour;
 pub mod signing;

@@ -17,6 +17,7 @@ pub(crate) mod health;
 pub(crate) mod keyring;
 mod kv;
 mod locks;
+mod machines;
 mod moving;
 mod operator;
 mod promotion;
@@ -37,6 +38,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_proto::acl::acl_server::AclServer;
+use causeway_proto::acl::machines_server::MachinesServer;
 use causeway_proto::catalog::catalog_server::CatalogServer;
 use causeway_proto::channel::{Channel, MAX_MESSAGE_BYTES};
 use causeway_proto::command::{self, Outcome};
@@ -65,6 +67,7 @@ use tonic::{Request, Response, Status};
 use crate::access::acl::Acls;
 use crate::access::exports::Policy;
 use crate::access::exports::enforcer::Exports;
+use crate::access::machines::SecretsSource;
 use crate::moving::Mover;
 use crate::primary::Primary;
 use crate::replicate::keys::ReplicatedPrefixes;
@@ -213,6 +216,8 @@ pub struct Handlers<L> {
     pub acls: Option<Acls>,
     /// The role of the primary datacenter; `None`: these handlers are not part of a federation.
     pub primary: Option<Arc<Primary>>,
+    /// What joining machines need from this process.
+    pub(crate) agent_secrets: SecretsSource,
     /// The move from Consul.
     pub(crate) mover: Arc<Mover>,
     /// The snapshot that an agent is sending.
@@ -261,6 +266,7 @@ impl<L: Log> Handlers<L> {
             autopilot: store::autopilot::defaults(),
             acls: None,
             primary: None,
+            agent_secrets: Arc::default(),
             mover: Arc::default(),
             upload: Arc::default(),
             drains: drain::Drains::default(),
@@ -442,7 +448,7 @@ impl<L> std::ops::Deref for Service<L> {
     }
 }
 
-/// The services Acl, Catalog, Config, Coordinates, Health, Kv, Operator, Queries, Sessions,
+/// The services Acl, Catalog, Config, Coordinates, Health, Kv, Machines, Operator, Queries, Sessions,
 /// Snapshots, Txn and Views.
 pub fn services<L: Log>(handlers: Arc<Handlers<L>>) -> Services {
     let service = Service(handlers);
@@ -460,6 +466,7 @@ pub fn services<L: Log>(handlers: Arc<Handlers<L>>) -> Services {
         .with(limited!(CoordinatesServer))
         .with(limited!(HealthServer))
         .with(limited!(KvServer))
+        .with(limited!(MachinesServer))
         .with(limited!(OperatorServer))
         .with(limited!(QueriesServer))
         .with(limited!(SessionsServer))

@@ -36,6 +36,7 @@ use self::settings::Agent;
 pub use self::settings::{Dependencies, ServerConfig};
 use self::status::StatusService;
 use crate::access::exports::enforcer::Exports;
+use crate::access::machines::{ReadSecrets, SecretsSource, entrance};
 use crate::access::signing::{self, ProofCheck};
 use crate::consensus::network::{Addresses, Channels, MAX_MESSAGE};
 use crate::consensus::past::Past;
@@ -99,6 +100,7 @@ pub struct Server {
     copies: ReplicatedPrefixes,
     /// Datacenter, domain and validity of the certificates that it issues to agents.
     signs: Option<(String, String, Duration)>,
+    agent_secrets: SecretsSource,
     stop: CancellationToken,
     tasks: JoinSet<()>,
 }
@@ -311,6 +313,8 @@ impl Server {
 
         let mut tasks = JoinSet::new();
         tasks.spawn(leader.run(stop.child_token()));
+        let agent_secrets = handlers.agent_secrets.clone();
+        tasks.spawn(handlers.clone().keep_machines());
         tasks.spawn(handlers.keep_drains());
         let channel = router.clone().channel();
         Ok(Self {
@@ -324,6 +328,7 @@ impl Server {
             exports,
             copies,
             signs,
+            agent_secrets,
             stop,
             tasks,
         })
@@ -339,17 +344,19 @@ impl Server {
         self.in_process.clone()
     }
 
-    /// The service that issues certificates to agents that prove to know a gossip key, if enabled.
-    /// The channel serves nothing else.
-    pub fn signing(&self, proven: ProofCheck) -> Option<Channel> {
+    /// The channel for callers without a certificate, if the server issues those. Agents that prove to
+    /// know a gossip key get one there, and machines join. It serves nothing else.
+    pub fn signing(&self, proven: ProofCheck, secrets: ReadSecrets) -> Option<Channel> {
         let (datacenter, domain, lifetime) = self.signs.as_ref()?;
-        Some(signing::signer::channel(
+        self.agent_secrets.get_or_init(|| secrets);
+        let signer = signing::signer::channel(
             self.node.store.clone(),
             datacenter,
             domain,
             *lifetime,
             proven,
-        ))
+        );
+        Some(entrance::channel(self.channel(), signer))
     }
 
     /// Trust anchors for agents' certificates, also for those that another server of this

@@ -18,6 +18,8 @@
 //!   [`member`] the gossip tags, [`findings`] the parts of the health verdict,
 //!   [`kinds`] the kinds of config entries, [`registration`] the fields that older servers drop,
 //!   and [`vivaldi`] the network coordinates.
+//! * **Joining.** [`join_token`] has the text of join tokens, and [`machines`] the proofs with which
+//!   a machine joins.
 //! * **Consul.** [`consul`] is the interface through which servers use Consul during a move.
 //! * **Background jobs.** Every role reports the state of its jobs to the registry in [`jobs`].
 //! * **Audit log.** Every role reports writes, refusals and connections to [`audit`].
@@ -31,7 +33,9 @@ pub mod drain;
 pub mod findings;
 pub mod imports;
 pub mod jobs;
+pub mod join_token;
 pub mod kinds;
+pub mod machines;
 pub mod member;
 pub mod name;
 pub mod registration;
@@ -162,6 +166,29 @@ impl std::fmt::Debug for acl::LoginRequest {
         f.debug_struct("LoginRequest")
             .field("auth_method", &self.auth_method)
             .finish_non_exhaustive()
+    }
+}
+
+impl std::fmt::Debug for acl::JoinRequest {
+    /// Never shows the secrets.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("JoinRequest")
+            .field("node", &self.node)
+            .finish_non_exhaustive()
+    }
+}
+
+impl std::fmt::Debug for acl::JoinReply {
+    /// Never shows the gossip key.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("JoinReply").finish_non_exhaustive()
+    }
+}
+
+impl std::fmt::Debug for acl::CreateTokenReply {
+    /// Never shows the token.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("CreateTokenReply").finish_non_exhaustive()
     }
 }
 

@@ -124,6 +124,13 @@ impl Member {
         self.status == MemberStatus::Alive
     }
 
+    /// Whether it is neither a server nor a gateway, and has said that it goes.
+    pub fn is_client_that_left(&self) -> bool {
+        matches!(self.status, MemberStatus::Leaving | MemberStatus::Left)
+            && !self.is_server()
+            && self.gateway_addr().is_none()
+    }
+
     /// Whether it runs release 0.1.0, which does not support key rotation.
     pub fn is_first_release(&self) -> bool {
         self.tag(tag::BUILD).ends_with(":causeway-0.1.0")

@@ -75,7 +75,7 @@ pub(crate) fn issue(
 }
 
 /// Calls the RPC port of a server with this certificate.
-fn call<T: Send>(
+pub(crate) fn call<T: Send>(
     server: &Machine,
     certificate: &Files,
     work: impl AsyncFnOnce(Channel) -> T + Send,

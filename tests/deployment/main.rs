@@ -18,6 +18,7 @@ mod gateways;
 mod health;
 mod import;
 mod large_federation;
+mod machines;
 mod manual;
 mod membership;
 mod monitoring;

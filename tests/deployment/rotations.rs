@@ -5,6 +5,7 @@ use std::fs;
 use causeway_certs::in_force;
 use causeway_testkit::deployment::{Deployment, Machine, Options, copy_directory};
 use causeway_testkit::harness::{self, TEST_TIMEOUT, wait};
+use causeway_testkit::manual::code_block;
 use serde_json::json;
 
 use crate::ageing::await_words;
@@ -187,9 +188,18 @@ fn nothing_in_a_stolen_directory_is_accepted_after_the_runbook() {
     // This also brings back the key that was replaced by hand.
     standby.run_playbook();
     restart(&deployment);
-    rotate(hub, "gossip");
-    rotate(hub, "tokens");
+    let join_token = "causeway federation token create -node '*' >join-token";
+    standby.shell(&format!("{join_token}; causeway federation join -node sleeper -out sleeper -join-token-file join-token")).unwrap();
+    hub.shell(&code_block("after-theft")).unwrap();
     assert_eq!(accepted(), [""; 0]);
+    for name in ["sleeper", "new"] {
+        let refusal = standby
+            .shell(&format!(
+                "causeway federation join -node {name} -out {name} -join-token-file join-token"
+            ))
+            .unwrap_err();
+        assert!(refusal.contains("used or revoked"), "{refusal}");
+    }
     let assert_one_ca = || {
         let files = deployment.machines.iter().map(|machine| {
             fs::read_to_string(machine.config_dir.join("consul-agent-ca.pem")).unwrap()

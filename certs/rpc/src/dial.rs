@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use causeway_certs::material::Material;
+use causeway_certs::material::{LoadError, Material};
 use causeway_certs::tls_config;
 use causeway_proto::channel::Channel;
 use causeway_proto::peer::{Identity, Role};
@@ -126,6 +126,23 @@ impl Dialer {
             .then(|| self.new_channel_with(addr, Role::Server, false, tls_config::signing_client))
     }
 
+    /// A channel to the same service that does not verify the server, so it must carry no secret.
+    pub fn greeting_channel(&self, addr: SocketAddr) -> Result<Channel, LoadError> {
+        let tls = Tls {
+            connector: tls_config::greeting_client()?.into(),
+            name: addr.ip().into(),
+            material: None,
+            presents_certificate: false,
+        };
+        Ok(pool::channel(Target {
+            addr,
+            name: format!("server.{}.{}", self.0.datacenter, self.0.domain),
+            tls: Some(tls),
+            timeouts: self.0.timeouts,
+            runtime: self.0.runtime.clone(),
+        }))
+    }
+
     fn new_channel(&self, addr: SocketAddr, role: Role) -> Channel {
         self.new_channel_with(addr, role, true, tls_config::rpc_client)
     }
@@ -151,7 +168,7 @@ impl Dialer {
                     Some(Tls {
                         connector,
                         name,
-                        material: material.clone(),
+                        material: Some(material.clone()),
                         presents_certificate,
                     })
                 }
@@ -190,8 +207,8 @@ struct Target {
 struct Tls {
     connector: TlsConnector,
     name: ServerName<'static>,
-    /// Reports a later revocation of the peer's certificate.
-    material: Arc<Material>,
+    /// Reports a later revocation of the peer's certificate; `None`: that is not verified.
+    material: Option<Arc<Material>>,
     /// Whether to present our certificate; `false` for the signing service.
     presents_certificate: bool,
 }

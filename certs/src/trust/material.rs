@@ -14,7 +14,6 @@ use causeway_proto::peer::{Identity, Role};
 pub use loader::{read_authorities, save_or_keep, system_bundles};
 pub(crate) use parse::Current;
 use rustls_pki_types::{CertificateDer, TrustAnchor, UnixTime};
-use x509_parser::prelude::FromDer;
 
 use super::agents::{AgentRoots, Agents};
 use super::expiry::Validity;
@@ -343,6 +342,11 @@ impl Material {
     /// The certificates of the trusted authorities.
     pub fn authorities(&self) -> Vec<CertificateDer<'static>> {
         self.current.load().authorities.clone()
+    }
+
+    /// Those certificates and the revocation lists as PEM, without a key that their files may hold.
+    pub fn authorities_pem(&self) -> String {
+        self.current.load().authorities_pem.clone()
     }
 
     /// The files in use.

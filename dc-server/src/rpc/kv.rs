@@ -39,6 +39,11 @@ pub(super) fn check(limits: &Limits, key: &str, value: &[u8]) -> Result<(), Stat
     Ok(())
 }
 
+/// Whether a key of the federation is closed to gateways too, which could otherwise admit machines.
+fn is_of_servers(key: &str) -> bool {
+    key.starts_with(crate::access::machines::PREFIX)
+}
+
 /// Copies entries into a response, if they fit.
 fn copy_entries(prefix: &str, entries: &[Arc<Entry>], room: usize) -> Result<ListReply, Status> {
     // Includes the tag and length of each entry.
@@ -70,7 +75,7 @@ impl<L: Log> Handlers<L> {
         check(&self.limits, &request.key, &request.value)?;
         if !is_reserved_key(&request.key) {
             self.may_write(&request.key, verb == Verb::DeleteTree)?;
-        } else if !matches!(verb, Verb::Cas | Verb::DeleteCas) {
+        } else if !matches!(verb, Verb::Cas | Verb::DeleteCas) || is_of_servers(&request.key) {
             // Gateways use no other verb. The router has refused callers that cannot be one.
             return Err(Reason::Denied.status(ReservedKey(request.key).to_string()));
         }
@@ -128,6 +133,9 @@ impl<L: Log> Kv for Service<L> {
             }
         }
         let key = &request.get_ref().key;
+        if is_of_servers(key) {
+            return Err(Reason::Denied.status(ReservedKey(key.clone()).to_string()));
+        }
         self.read_beside(
             &request,
             &[Topic::Key(key.as_str().into())],
@@ -172,7 +180,9 @@ impl<L: Log> Kv for Service<L> {
                 &|state| state.prefix_parent(prefix),
                 |state| {
                     let (entries, index) = if is_reserved_key(prefix) {
-                        state.federation_list(prefix)
+                        let (mut entries, index) = state.federation_list(prefix);
+                        entries.retain(|entry| !is_of_servers(&entry.key));
+                        (entries, index)
                     } else {
                         state.kv_list(prefix)
                     };

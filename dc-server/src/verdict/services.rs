@@ -17,6 +17,7 @@ use futures::stream::FuturesUnordered;
 use super::QUESTION_TIMEOUT;
 use crate::gateways::client::client;
 use crate::primary::Parts;
+use crate::store::SERF_CHECK;
 use crate::store::{Instance, State};
 
 /// Findings on checks that a report lists. One more stands for the rest.
@@ -72,6 +73,16 @@ pub(super) async fn findings(parts: &Parts, state: &State) -> (Vec<Finding>, Vec
                 services.entry(&service.name).or_insert(check);
             }
         }
+        let is_dead = state.node(node).is_some_and(|row| {
+            row.checks()
+                .any(|it| it.id == SERF_CHECK && it.status == CRITICAL)
+        });
+        let advice = match is_dead {
+            true => format!(
+                "Start its agent. If the machine is gone for good, retire it with `causeway force-leave -prune {node}` in {own}"
+            ),
+            false => SEE_CHECKS.to_owned(),
+        };
         let finding = Finding::new(
             Kind::Node,
             Severity::Warning,
@@ -81,7 +92,7 @@ pub(super) async fn findings(parts: &Parts, state: &State) -> (Vec<Finding>, Vec
         .since(check.status_time_ms)
         .costs(
             "Lookups avoid its instances while one of its checks is critical",
-            SEE_CHECKS,
+            advice,
         );
         findings.push(Finding {
             node: node.to_owned(),

@@ -127,6 +127,22 @@ pub const TABLE: &[(&str, Need)] = &[
     ("/causeway.acl.v1.Acl/Replication", Need::Open),
     ("/causeway.acl.v1.Acl/Resolve", Need::Open),
     ("/causeway.acl.v1.Acl/Set", Need::Acl(Access::Write)),
+    // Whoever may write ACLs could create the same tokens by hand.
+    (
+        "/causeway.acl.v1.Machines/CreateToken",
+        Need::Acl(Access::Write),
+    ),
+    // The first reveals only the CAs. The second is authorised by a join token or a machine key.
+    ("/causeway.acl.v1.Machines/Greet", Need::Open),
+    ("/causeway.acl.v1.Machines/Join", Need::Open),
+    (
+        "/causeway.acl.v1.Machines/ListTokens",
+        Need::Acl(Access::Read),
+    ),
+    (
+        "/causeway.acl.v1.Machines/RevokeTokens",
+        Need::Acl(Access::Write),
+    ),
     (
         "/causeway.catalog.v1.Catalog/Changes",
         Need::Sees(ReplyFilter::Changes),

@@ -45,6 +45,10 @@ pub const LIST_DATACENTERS: &str = "/causeway.federation.v1.Directory/Sites";
 pub const EXAMINE: &str = "/causeway.federation.v1.Directory/Examine";
 /// Renews a certificate; served by the gateways of every datacenter.
 pub const RENEW: &str = "/causeway.federation.v1.Directory/Renew";
+/// The first call of a machine that joins, which has no certificate.
+pub const GREET: &str = "/causeway.acl.v1.Machines/Greet";
+/// Its second call.
+pub const JOIN: &str = "/causeway.acl.v1.Machines/Join";
 /// Starts or ends a drain. As a `stale` call, it needs no leader.
 pub const SET_DRAIN: &str = "/causeway.operator.v1.Operator/SetDrain";
 
@@ -68,6 +72,11 @@ pub const TABLE: &[Method] = &[
     row("/causeway.acl.v1.Acl/Replication", Kind::Read, true),
     row("/causeway.acl.v1.Acl/Resolve", Kind::Read, true),
     row("/causeway.acl.v1.Acl/Set", Kind::Write, true),
+    row("/causeway.acl.v1.Machines/CreateToken", Kind::Write, false),
+    row(GREET, Kind::Read, false),
+    row(JOIN, Kind::Write, false),
+    row("/causeway.acl.v1.Machines/ListTokens", Kind::Read, false),
+    row("/causeway.acl.v1.Machines/RevokeTokens", Kind::Write, true),
     row("/causeway.catalog.v1.Catalog/Changes", Kind::Read, true),
     row(
         "/causeway.catalog.v1.Catalog/Datacenters",

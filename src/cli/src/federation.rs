@@ -8,6 +8,7 @@ pub(crate) mod drain;
 pub(crate) mod exports;
 pub(crate) mod join;
 pub mod links;
+mod machine_tokens;
 pub(crate) mod primary;
 pub(crate) mod quorum;
 pub(crate) mod rotate;
@@ -31,18 +32,36 @@ use super::args::printable::{cell, printable};
 use super::args::{Command, FORMAT, Input, Rest, columns, fail, flag, print_out};
 use super::client::{self, ApiError, document};
 
-/// `federation token create`.
+/// `federation token`.
 pub static TOKEN: Command = Command {
     name: "federation token",
-    operands: "create",
+    operands: "create | list | revoke ID",
     rest: Rest::Flags,
-    about: "Create a join token for a new datacenter (`federation token create`); run it on a \
-            gateway",
-    more: "The token can be used once: run `causeway federation join TOKEN` in the new \
-           datacenter. The gateway needs the CA key\n(\"gateway.ca_key_file\"). With access \
+    about: "Create a join token for a machine or a new datacenter, or list and revoke those for machines",
+    more: "Redeem the token with `causeway federation join`. With -node, it adds machines to this datacenter, and the caller needs acl:write.\nA token for one name \
+           works once, and one for a pattern until it expires.\nWith -datacenter, it adds a datacenter and works once. Run the command on a gateway that has the CA key\n(\"gateway.ca_key_file\"). With access \
            control, the caller needs operator:write and acl:write.",
     flags: &[
-        flag("datacenter", "name", "Name of the new datacenter."),
+        flag(
+            "node",
+            "name",
+            "Name of the machine, or a pattern with one *, such as 'web-*'.",
+        ),
+        flag(
+            "service",
+            "name",
+            "With -node: a service that the machine may register; repeatable.",
+        ),
+        flag(
+            "all",
+            "",
+            "For revoke: revoke all join tokens for machines in all datacenters, and delete the ACL tokens of joined machines that are not running.",
+        ),
+        flag(
+            "datacenter",
+            "name",
+            "Name of the new datacenter. For revoke: the datacenter that has the token.",
+        ),
         flag(
             "gateway",
             "",
@@ -61,13 +80,13 @@ pub static TOKEN: Command = Command {
         flag(
             "expires",
             "duration",
-            "Validity of the token, at most 168h. Default: 15m.",
+            "Validity of the token: at most 168h, or 8784h with -node. Default: 15m.",
         ),
         flag(
             "address",
             "host:port",
-            "Address for the new datacenter to connect to; repeatable. Default: those that the \
-             gateway advertises.",
+            "Address to connect to for joining; repeatable. Default: those that the \
+             gateway advertises, or with -node those of the servers.",
         ),
         FORMAT,
     ],
@@ -192,16 +211,25 @@ fn print_json(value: &Value) -> ExitCode {
 }
 
 fn token(input: &Input) -> ExitCode {
+    if let Some(code) = machine_tokens::run(input) {
+        return code;
+    }
     let named = match input.operands.as_slice() {
         [word] if word == "create" => input.value("datacenter"),
         // Accepts `-renew dc3`.
         [word, name] if word == "create" && input.value("datacenter").is_none() => {
             Some(name.as_str())
         }
-        _ => return fail("Usage: causeway federation token create --datacenter NAME [options]"),
+        _ => {
+            return fail(
+                "Usage: causeway federation token create --datacenter NAME | create -node NAME | list | revoke ID",
+            );
+        }
     };
     let Some(datacenter) = named else {
-        return fail("Missing --datacenter: the name of the datacenter that the token is for");
+        return fail(
+            "Missing --datacenter: the name of the datacenter that the token is for. For a machine, pass -node",
+        );
     };
     let datacenter = match causeway_proto::name::own_datacenter(datacenter) {
         Ok(name) => name,

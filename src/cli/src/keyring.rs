@@ -1,6 +1,6 @@
 //! `keyring`: manages gossip keys. Texts, layout and exit codes are Consul's.
 
-mod rotate;
+pub(crate) mod rotate;
 
 use std::process::ExitCode;
 

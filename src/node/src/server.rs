@@ -12,6 +12,7 @@ use causeway_proto::channel::Channel;
 use causeway_proto::operator::Autopilot;
 use causeway_server::access::acl::Settings;
 use causeway_server::access::login::remote_keys as login;
+use causeway_server::access::machines::AgentSecrets;
 use causeway_server::access::signing::ProofCheck;
 use causeway_server::server::{Dependencies, Server, ServerConfig};
 use futures::FutureExt as _;
@@ -94,6 +95,15 @@ pub(super) async fn start(
             .get()
             .is_some_and(|gossip| gossip.proves(message, proof))
     });
+    let (gossip, material) = (neighbors.gossip.clone(), materials.rpc.clone());
+    let domain = plan.domain.clone();
+    let secrets = Box::new(move || {
+        Some(AgentSecrets {
+            domain: domain.clone(),
+            authorities: material.as_ref()?.authorities_pem(),
+            gossip_key: gossip.get()?.primary_key(),
+        })
+    });
     let channel = shared.limits.wrap(server.channel());
     let listen = (plan.rpc_port, "RPC (ports.server)");
     shared
@@ -101,7 +111,7 @@ pub(super) async fn start(
             listen,
             shared.materials.rpc.as_ref(),
             channel,
-            server.signing(proven),
+            server.signing(proven, secrets),
         )
         .await?;
     Ok(Some(RunningServer {

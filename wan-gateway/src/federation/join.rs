@@ -14,14 +14,13 @@ mod attempt_limit;
 pub(crate) mod service;
 #[cfg(test)]
 mod simulation;
-pub mod token;
 pub mod token_record;
 mod wire;
 
 use std::time::Duration;
 
+pub use causeway_proto::join_token::{self as token, Purpose, Token};
 pub use service::redeem::{Keys, redeem, redeem_through};
-pub use token::{Purpose, Token};
 pub use wire::{Kind, Refusal};
 
 use crate::config::Access;

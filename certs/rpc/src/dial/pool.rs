@@ -328,10 +328,11 @@ impl Connector {
             .tls
             .as_ref()
             .filter(|tls| tls.presents_certificate)
+            && let Some(material) = &tls.material
         {
-            let until = tls.material.first_certificate_deadline(Instant::now());
+            let until = material.first_certificate_deadline(Instant::now());
             // On a timeout connect without one: the peer may not require it.
-            let _ = tokio::time::timeout_at(until.into(), tls.material.first_certificate()).await;
+            let _ = tokio::time::timeout_at(until.into(), material.first_certificate()).await;
         }
         let result = tokio::time::timeout(self.target.timeouts.connect, self.handshakes()).await?;
         Ok(result.map(Arc::new))
@@ -362,8 +363,10 @@ impl Connector {
                         handshake_hint(&e),
                     ))
                 })?;
-                let revoked = tls
-                    .material
+                let Some(material) = &tls.material else {
+                    return self.http2(Box::new(stream), std::future::pending()).await;
+                };
+                let revoked = material
                     .wait_until_revoked(stream.get_ref().1.peer_certificates().unwrap_or_default());
                 let cut = async move {
                     revoked.await;

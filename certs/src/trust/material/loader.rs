@@ -216,8 +216,38 @@ impl Material {
         Self::new(files, domain, false)
     }
 
+    /// Trusts the authorities in a text, and has no certificate. It cannot be reloaded.
+    pub fn trusting(pem: &str, domain: &str) -> Result<Arc<Self>, LoadError> {
+        let raw = FileContents {
+            ca: vec![("the servers' CA file".into(), pem.into())],
+            cert: None,
+            key: None,
+            ledger: in_force::Ledger::default(),
+        };
+        let current = parse::parse(&raw, domain, true, SystemTime::now())?;
+        Self::with(
+            Files {
+                ca: Vec::new(),
+                cert: None,
+                key: None,
+            },
+            domain,
+            true,
+            current,
+        )
+    }
+
     fn new(files: Files, domain: &str, own_is_trusted: bool) -> Result<Arc<Self>, LoadError> {
         let current = load(&files, domain, own_is_trusted)?;
+        Self::with(files, domain, own_is_trusted, current)
+    }
+
+    fn with(
+        files: Files,
+        domain: &str,
+        own_is_trusted: bool,
+        current: Current,
+    ) -> Result<Arc<Self>, LoadError> {
         Ok(Arc::new(Self {
             files: ArcSwap::from_pointee(files),
             domain: domain.to_owned(),

@@ -16,7 +16,7 @@ use x509_parser::time::ASN1Time;
 
 use super::pinned::Pinned;
 use crate::error::LoadError;
-use crate::in_force::Ledger;
+use crate::in_force::{Ledger, secrets};
 use crate::issue::encoding::{CERTIFICATE, to_pem, with_public_key};
 use crate::trust::revocation::RevokedCertificates;
 use crate::verify::names_issuer;
@@ -39,6 +39,8 @@ pub(crate) struct Current {
     pub(crate) served: Option<Arc<CertifiedKey>>,
     /// The certificates of the trusted authorities.
     pub(crate) authorities: Vec<CertificateDer<'static>>,
+    /// The public blocks of their files, for machines that join. Empty without a certificate.
+    pub(crate) authorities_pem: String,
     /// Trusted authorities.
     pub(crate) roots: Arc<RootCertStore>,
     /// The certificates in the files of authorities.
@@ -154,6 +156,7 @@ pub(super) fn parse(
         roots,
         served: None,
         authorities: trusted,
+        authorities_pem: String::new(),
         pinned,
         client_verifier,
         revoked,
@@ -274,6 +277,19 @@ fn add_own_certificate(
     (current.not_before, current.not_after) = validity;
     if let Some(end) = authority_end(&raw.ca, &certified.cert) {
         current.authorities_end = end;
+    }
+    for (_, pem) in &raw.ca {
+        let text = String::from_utf8_lossy(pem);
+        let is_public = |block: &&str| {
+            ["-----BEGIN CERTIFICATE-----", "-----BEGIN X509 CRL-----"]
+                .iter()
+                .any(|start| block.starts_with(start))
+        };
+        current.authorities_pem.extend(
+            secrets(&text)
+                .filter(is_public)
+                .flat_map(|block| [block, "\n"]),
+        );
     }
     let mut served = certified.clone();
     let is_missing = |der: &&CertificateDer<'_>| {

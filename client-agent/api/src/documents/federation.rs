@@ -112,6 +112,36 @@ pub struct JoinToken {
     pub addresses: Vec<String>,
 }
 
+/// A join token in `/v1/federation/machine-tokens`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct MachineToken {
+    /// The ID by which it is revoked.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// The token for `causeway federation join`, which only its creator gets.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub token: String,
+    /// The name of the machine, or a pattern with one `*`.
+    pub node: String,
+    /// The services that the machine may register.
+    pub services: Vec<String>,
+    /// The time of its creation, in Unix seconds.
+    pub created: u64,
+    /// The time at which it expires, in Unix seconds.
+    pub expires: u64,
+}
+
+/// The response of a deletion there.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Revocation {
+    /// The number of revoked join tokens.
+    pub revoked: u32,
+    /// The joined machines whose ACL tokens were deleted.
+    pub machines: Vec<String>,
+}
+
 /// The response of `/v1/federation/remove` and `/v1/federation/readmit`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

@@ -246,6 +246,9 @@ pub struct Keyring {
     /// Not in Consul: members that are down or have left, and miss a change.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
     pub away: Vec<String>,
+    /// Not in Consul: the clients among them that have left, for which no rotation waits.
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
+    pub left_clients: Vec<String>,
 }
 
 /// The response of `/v1/operator/rotate`, once all members or servers have completed a rotation.
@@ -256,6 +259,9 @@ pub struct Rotation {
     pub datacenter: String,
     /// The number of those members or servers.
     pub num_nodes: u32,
+    /// The clients that have left, and miss the change.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub skipped: Vec<String>,
 }
 
 fn is_zero(index: &u64) -> bool {

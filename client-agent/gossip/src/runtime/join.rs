@@ -258,7 +258,7 @@ impl RetryJoin {
             if joined.has_other_key && joined.others == 0 {
                 tracing::warn!(
                     "the members have another gossip key. If this node's files are from before a rotation, \
-                     copy the current ones from a server (current-config in its data directory, if that \
+                     repeat `causeway federation join` and restart. If it did not join that way, copy the current ones from a server (current-config in its data directory, if that \
                      exists), delete serf/local.keyring in this node's data directory, and restart"
                 );
             }

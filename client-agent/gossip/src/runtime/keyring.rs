@@ -278,6 +278,17 @@ impl Gossip {
         self.link().envelope.ring().proof(message)
     }
 
+    /// The key that encrypts, in base64; empty without encryption.
+    pub fn primary_key(&self) -> String {
+        self.link()
+            .envelope
+            .ring()
+            .keys()
+            .first()
+            .map(Key::base64)
+            .unwrap_or_default()
+    }
+
     /// Verifies such a proof. Always true without encryption.
     pub fn proves(&self, message: &[u8], proof: &[u8]) -> bool {
         self.link().envelope.ring().proves(message, proof)
@@ -353,6 +364,14 @@ impl Gossip {
             error: report.error.unwrap_or_default(),
             by_hand: report.by_hand,
             away: Vec::new(),
+            left_clients: self
+                .link()
+                .members
+                .borrow()
+                .iter()
+                .filter(|m| m.is_client_that_left())
+                .map(|m| m.name.clone())
+                .collect(),
         }
     }
 

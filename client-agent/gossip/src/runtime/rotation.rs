@@ -53,9 +53,8 @@ fn is_private_key(text: &str) -> bool {
 }
 
 impl Gossip {
-    /// Refuses a change while members are away, since they could not return after it. Gossip cannot
-    /// reliably distinguish members that were forced out from those that left and are about to
-    /// return, so both count while they are listed.
+    /// Refuses a change while members are away, since they could not return after it. A client that has
+    /// left does not count, or no fleet whose machines come and go could ever rotate.
     pub(super) fn check_all_alive(
         &self,
         concerned: impl Fn(&Member) -> bool,
@@ -76,7 +75,7 @@ impl Gossip {
         };
         let away: BTreeMap<_, _> = members
             .iter()
-            .filter(|m| !m.is_alive())
+            .filter(|m| !m.is_alive() && !m.is_client_that_left())
             .map(|m| (m.name.clone(), reason(m)))
             .collect();
         if away.is_empty() {

@@ -729,9 +729,9 @@ async fn a_call_that_comes_twice_rotates_once() {
     assert_ne!(gossip.keyring(KeyringOperation::List, 0).await.keys, keys);
 }
 
-/// A stopped agent returns with the old key and the old CA. Both stay until it is back or pruned.
+/// A stopped server returns with the old key and the old CA. Both stay until it is back or pruned.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_left_blocks_a_rotation_until_it_is_pruned() {
+async fn a_server_that_left_blocks_a_rotation_until_it_is_pruned() {
     let stays = Node::start(Config {
         keys: vec![Key::new(&[7; 32]).unwrap()],
         ..config("stays")
@@ -753,8 +753,10 @@ async fn a_member_that_left_blocks_a_rotation_until_it_is_pruned() {
             ..config(name)
         })
         .await;
+        away.gossip
+            .set_tag(causeway_proto::member::tag::ROLE, "consul");
         assert_eq!(away.join(&stays).await, Ok(1));
-        stays.sees(name, MemberStatus::Alive).await;
+        stays.sees_that(name, |member| member.is_server()).await;
         if !is_killed {
             timeout(TEST_TIMEOUT, away.gossip.leave()).await.unwrap();
         }

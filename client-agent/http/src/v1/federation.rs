@@ -3,6 +3,7 @@
 mod admission;
 mod connections;
 mod findings;
+pub(crate) mod machine_tokens;
 mod renewal;
 mod single_points;
 

@@ -76,7 +76,7 @@ enum Rule {
     Ruling(Op),
     /// Control over the gossip keys, depending on the operation.
     Keyring,
-    /// Replacement of secrets by new ones. Reveals none, and needs a token with the permission.
+    /// Replacement or revocation of secrets. Reveals none, and needs a token with the permission.
     Rotation,
     /// Drains, which one operator orders in every datacenter. They need a token with the permission,
     /// or without tokens the method family.
@@ -160,6 +160,7 @@ fn rule(path: &str) -> Option<(Family, Rule)> {
         (Family::Acl, "Acl/Delete" | "Acl/Login" | "Acl/Logout" | "Acl/Set") => {
             Rule::Acl(Op::Write)
         }
+        (Family::Acl, "Machines/RevokeTokens") => Rule::Rotation,
         (Family::Catalog, "Catalog/Register" | "Catalog/Deregister") => Rule::Catalog(Op::Write),
         (Family::Catalog, "Catalog/Changes") => Rule::Filtered(Filter::Journal),
         (Family::Catalog, "Catalog/Inventory") => Rule::Filtered(Filter::Inventory),

@@ -271,6 +271,11 @@ fn rows() -> Vec<(&'static str, bytes::Bytes, &'static str)> {
             "ppppppppp",
         ),
         (
+            "acl.v1.Machines/RevokeTokens",
+            body(&acl::RevokeTokensRequest::default()),
+            "ddddddddd",
+        ),
+        (
             "acl.v1.Acl/Set",
             body(&acl::SetRequest::default()),
             "pdddddddd",

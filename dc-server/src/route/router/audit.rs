@@ -2,12 +2,14 @@
 //! refusals, and the writes that propose no command.
 
 use bytes::Bytes;
+use causeway_proto::acl::{CreateTokenRequest, JoinRequest, RevokeTokensRequest};
 use causeway_proto::audit::{self, Event, Outcome, Pending, Record};
 use causeway_proto::channel::Response;
 use causeway_proto::command::command::Command;
 use causeway_proto::event::FireRequest;
 use causeway_proto::journal::Author;
 use causeway_proto::keyring::{OperateRequest, Verb};
+use causeway_proto::machines::token_id;
 use causeway_proto::meta::{Meta, direct_caller};
 use causeway_proto::method::{Kind, Method};
 use causeway_proto::rejection::Reason;
@@ -122,6 +124,7 @@ impl Router {
     fn written_without_command(&self, method: &str, body: &Bytes) -> Option<Vec<String>> {
         let state = self.store.state();
         let objects = |command| describe(&command, &state).map(|(_, objects)| objects);
+        let object = |kind: &str, name: &str| format!("{kind} {name:.128}");
         match method {
             "Operator/RemovePeer"
             | "Operator/TransferLeader"
@@ -133,6 +136,29 @@ impl Router {
             "Events/Fire" => {
                 let event = message::<FireRequest>(body).ok()?.event?;
                 Some(vec![format!("event {}", event.name)])
+            }
+            // Their commands do not name the join token.
+            "Machines/CreateToken" => Some(vec![object(
+                "node",
+                &message::<CreateTokenRequest>(body).ok()?.node,
+            )]),
+            "Machines/RevokeTokens" => {
+                let request: RevokeTokensRequest = message(body).ok()?;
+                Some(vec![object(
+                    "join-token",
+                    if request.all { "*" } else { &request.id },
+                )])
+            }
+            "Machines/Join" => {
+                let request: JoinRequest = message(body).ok()?;
+                let token = (!request.token_secret.is_empty())
+                    .then(|| object("join-token", &token_id(&request.token_secret)));
+                Some(
+                    [object("node", &request.node)]
+                        .into_iter()
+                        .chain(token)
+                        .collect(),
+                )
             }
             // During a move, Consul applies the following writes.
             _ if !state.is_moving() => None,

@@ -1,6 +1,7 @@
-//! `federation join`: redeems a join token for certificates, and writes the directory of a new
-//! datacenter or gateway, or replaces old certificates.
+//! `federation join`: redeems a join token, and writes the directory of a new datacenter, gateway or
+//! client agent, or replaces old certificates.
 
+mod client;
 mod datacenter;
 mod gateway;
 mod renewal;
@@ -23,10 +24,11 @@ use crate::args::{Command, Input, Rest, flag, print_out};
 /// The command.
 pub static JOIN: Command = Command {
     name: "federation join",
-    operands: "TOKEN",
+    operands: "[TOKEN]",
     rest: Rest::Flags,
-    about: "Join a federation as a new datacenter: create its keys, certificates and configuration",
-    more: "Needs no running agent. Tries UDP, TCP and the HTTP proxy, and takes what answers \
+    about: "Join a federation as a machine or a new datacenter: create its keys, certificates and configuration",
+    more: "Needs no running agent. With a token of `federation token create -node`, DIR becomes the directory of a client agent. Repeating the\ncommand there changes nothing, \
+           or repairs the directory after a missed rotation.\n\nFor a new datacenter, it tries UDP, TCP and the HTTP proxy, and takes what answers \
            first. DIR/NAME is the directory of this datacenter,\nas `federation create` makes it: \
            `causeway agent -config-dir DIR/NAME` starts a server and gateway, `. DIR/NAME/env` \
            sets the\naddress, certificate and token for the command line, and DIR/NAME/agent is \
@@ -35,6 +37,16 @@ pub static JOIN: Command = Command {
            token of\n`federation token create -gateway`, DIR/NAME is the directory of another \
            gateway; with one of -renew, new certificates replace those\nin DIR/NAME.",
     flags: &[
+        flag(
+            "join-token-file",
+            "path",
+            "File with the token, which keeps it out of the list of processes. \"-\" is standard input.",
+        ),
+        flag(
+            "node",
+            "name",
+            "For a machine: its node name. Default: node_name in DIR, the name in the token, or the first part of the host name.",
+        ),
         flag(
             "out",
             "dir",
@@ -55,7 +67,7 @@ pub static JOIN: Command = Command {
             "servers",
             "addresses",
             "Machines of this datacenter that run a server, separated by commas; copy DIR/NAME to \
-             each. Default: this machine.",
+             each. Default: this machine. For a machine: the servers to ask instead of those in the token.",
         ),
         flag(
             "settings",
@@ -126,13 +138,12 @@ struct Machine<'a> {
 }
 
 impl<'a> Machine<'a> {
-    fn read(input: &'a Input) -> Result<Self, FederationError> {
-        let [text] = input.operands.as_slice() else {
+    fn read(input: &'a Input, token: Token) -> Result<Self, FederationError> {
+        if input.value("node").is_some() {
             return Err(FederationError::Usage(
-                "give one token: causeway federation join TOKEN".to_owned(),
+                "-node needs a token of `causeway federation token create -node`".to_owned(),
             ));
-        };
-        let token = Token::parse(text).map_err(JoinError::from)?;
+        }
         let name = input
             .value("datacenter")
             .unwrap_or(&token.datacenter)
@@ -311,14 +322,36 @@ fn through(proxy: Option<&str>) -> Result<Option<Proxy>, FederationError> {
     }
 }
 
+fn read_token(input: &Input) -> Result<Token, FederationError> {
+    let text = match (input.operands.as_slice(), input.value("join-token-file")) {
+        ([text], None) => text.clone(),
+        ([], Some("-")) => {
+            std::io::read_to_string(std::io::stdin()).map_err(disk("standard input".as_ref()))?
+        }
+        ([], Some(path)) => causeway_certs::in_force::read(path).map_err(disk(path.as_ref()))?,
+        _ => {
+            return Err(FederationError::Usage(
+                "give one token: causeway federation join TOKEN, or -join-token-file FILE"
+                    .to_owned(),
+            ));
+        }
+    };
+    Ok(Token::parse(&text).map_err(JoinError::from)?)
+}
+
 /// Joins, and returns the instructions to print.
 pub(crate) fn joined(input: &Input) -> Result<String, FederationError> {
-    let machine = Machine::read(input)?;
-    let (done, granted) = match machine.token.purpose() {
-        Purpose::Datacenter => datacenter::join(&machine)?,
-        Purpose::Gateway => gateway::join(&machine, input.value("settings").map(Path::new))?,
-        Purpose::Renewal => renewal::join(&machine)?,
+    let token = read_token(input)?;
+    let join: fn(&Machine<'_>, &Input) -> _ = match token.purpose() {
+        Purpose::Machine => return client::join(input, &token),
+        Purpose::Datacenter => |machine, _| datacenter::join(machine),
+        Purpose::Gateway => {
+            |machine, input| gateway::join(machine, input.value("settings").map(Path::new))
+        }
+        Purpose::Renewal => |machine, _| renewal::join(machine),
     };
+    let machine = Machine::read(input, token)?;
+    let (done, granted) = join(&machine, input)?;
     forget_keys(&machine.out.join(PENDING));
     let now = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)

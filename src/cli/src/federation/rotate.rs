@@ -15,6 +15,7 @@ use retries::{Retries, is_transient};
 use crate::args::{Command, Input, Rest, fail, flag, print_out};
 use crate::client;
 use crate::client::{Api, ApiError, escape};
+use crate::keyring::rotate::warn_of_left_clients;
 
 /// Default time for retrying a failed step, in nanoseconds.
 const TIMEOUT: i64 = 300 * 1_000_000_000;
@@ -194,6 +195,7 @@ fn request_rotation(
         escape(datacenter, false)
     );
     let rotation: Rotation = api.request("PUT", &path, body)?.document()?;
+    warn_of_left_clients(datacenter, &rotation.skipped);
     Ok(rotation.num_nodes.to_string())
 }
 

@@ -87,16 +87,38 @@ fn reason(error: ApiError) -> String {
     }
 }
 
-/// Members that have the old key only: those that are down and, as the list of keys has them, those
-/// that left and may come back. Servers of release 0.1.0 leave them out of the list.
+/// Members that have the old key only: those that are down and, as the list of keys has them, servers
+/// and gateways that left and may come back. Servers of release 0.1.0 leave them out of the list.
 fn away(pool: &Keyring, critical: &[Check]) -> BTreeSet<String> {
     let down = critical
         .iter()
         .filter(|check| check.check_id == "serfHealth");
     down.map(|check| &check.node)
-        .chain(&pool.away)
+        .chain(
+            pool.away
+                .iter()
+                .filter(|name| !pool.left_clients.contains(name)),
+        )
         .cloned()
         .collect()
+}
+
+/// Names the clients that miss a rotation, once for each datacenter.
+pub(crate) fn warn_of_left_clients(datacenter: &str, clients: &[String]) {
+    const SHOWN: usize = 20;
+    static WARNED: parking_lot::Mutex<BTreeSet<String>> = parking_lot::Mutex::new(BTreeSet::new());
+
+    if clients.is_empty() || !WARNED.lock().insert(datacenter.to_owned()) {
+        return;
+    }
+    let mut names = clients[..clients.len().min(SHOWN)].join(", ");
+    if clients.len() > SHOWN {
+        names += &format!(" and {} more", clients.len() - SHOWN);
+    }
+    eprintln!(
+        "{datacenter}: these machines have left, and need `causeway federation join` or new files to return: {}",
+        crate::args::printable::printable(&names)
+    );
 }
 
 /// Reads the first keyring of a list.
@@ -125,7 +147,10 @@ fn rotate(api: &Api, datacenter: &str, new: &str) -> Result<u32, String> {
             Step::Install => ("POST", new.to_owned()),
             Step::Use => ("PUT", new.to_owned()),
             Step::Remove(old) => ("DELETE", old),
-            Step::Done => return Ok(pool.num_nodes),
+            Step::Done => {
+                warn_of_left_clients(datacenter, &pool.left_clients);
+                return Ok(pool.num_nodes);
+            }
         };
         if method != "POST" {
             let critical = format!("/v1/health/state/critical?dc={}", escape(datacenter, false));

@@ -169,7 +169,7 @@ options! {
     AUTO_ENCRYPT_DNS_SAN = "auto_encrypt.dns_san", List, "", None, Used, "Additional DNS names in the certificate of this agent, for HTTPS; outside `domain`.";
     AUTO_ENCRYPT_IP_SAN = "auto_encrypt.ip_san", List, "", None, Used, "Additional IP addresses in the certificate of this agent.";
     AUTO_ENCRYPT_CERTIFICATE_TTL = "auto_encrypt.certificate_ttl", Duration, "72h", None, Used, "Validity of certificates that servers issue to agents (10s to 8760h); agents renew them after two thirds of it.";
-    AUTO_CONFIG = "auto_config", Raw, "", None, Used, "Configuration pushed to agents that join; refused when enabled, since agents would run without it. Use files.";
+    AUTO_CONFIG = "auto_config", Raw, "", None, Used, "Configuration pushed to agents that join; refused when enabled, since agents would run without it. Use `causeway federation join`.";
     ENABLE_AGENT_TLS_FOR_CHECKS = "enable_agent_tls_for_checks", Flag, "false", None, Reloadable, "Use the certificate of the agent as client certificate in TLS checks, and verify `server_name` unless a check names another.";
     DOMAIN = "domain", Text, "consul", Some("domain"), Used, "DNS domain to answer for.";
     ALT_DOMAIN = "alt_domain", Text, "", Some("alt-domain"), Used, "Additional DNS domain to answer for.";

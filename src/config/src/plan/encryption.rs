@@ -52,8 +52,8 @@ pub(super) fn encryption(
     let s = check.0;
     // First, since it would have provided other settings, such as certificates.
     if s.raw(&t::AUTO_CONFIG).any(|(v, _)| is_enabled(v)) {
-        let text = "is enabled: Causeway hands no configuration to agents, and this one would run \
-                    without it; write it into files";
+        let text = "is enabled, but Causeway does not support it. Remove it, and get an agent's configuration with \
+                    `causeway federation token create -node NAME` and `causeway federation join`";
         return Err(s.error(&t::AUTO_CONFIG, text));
     }
 

@@ -37,8 +37,8 @@ impl Sources {
         self.read()
     }
 
-    /// Reads all sources and creates the plan.
-    pub fn read(&self) -> Result<Plan, ConfigError> {
+    /// Reads all sources, which need not be enough for a plan.
+    pub fn settings(&self) -> Result<Settings, ConfigError> {
         let mut settings = Settings::default();
         for path in &self.paths {
             settings.read(path, self.format)?;
@@ -51,6 +51,12 @@ impl Sources {
                 settings.set_flag(def, value)?;
             }
         }
+        Ok(settings)
+    }
+
+    /// Reads all sources and creates the plan.
+    pub fn read(&self) -> Result<Plan, ConfigError> {
+        let mut settings = self.settings()?;
         if self.partial && !settings.is_set(&table::DATA_DIR) {
             settings.warn(
                 "key \"data_dir\" is not set: an agent needs it, here or as -data-dir".to_owned(),

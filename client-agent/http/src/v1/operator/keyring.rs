@@ -193,6 +193,7 @@ pub(crate) async fn keyring(call: &Call<'_>) -> Result<Reply, Failure> {
             num_nodes: reply.nodes,
             error: reply.error.clone(),
             away: reply.away.clone(),
+            left_clients: reply.left_clients.clone(),
         })
         .collect();
     call.json(&pools)

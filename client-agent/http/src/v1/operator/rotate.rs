@@ -124,6 +124,12 @@ pub(crate) async fn rotate(call: &Call<'_>) -> Result<Reply, Failure> {
     call.json(&Rotation {
         datacenter: reply.datacenter,
         num_nodes: reply.nodes,
+        // Clients do not have the other secrets.
+        skipped: if call.rest == "secrets" {
+            Vec::new()
+        } else {
+            reply.left_clients
+        },
     })
 }
 

@@ -114,6 +114,8 @@ fn few_methods_need_nothing() {
             "Acl/Own",
             "Acl/Replication",
             "Acl/Resolve",
+            "Machines/Greet",
+            "Machines/Join",
             "Catalog/Datacenters",
             "Catalog/Summary",
             "Coordinates/Datacenters",

@@ -24,21 +24,23 @@ pub enum Purpose {
     Gateway = 1,
     /// Renew certificates for machines of an existing datacenter.
     Renewal = 2,
+    /// Add a machine with a client agent ([`crate::machines`]).
+    Machine = 3,
 }
 
 /// Content of a join token.
 #[derive(Clone, PartialEq, Eq, Message)]
 #[prost(skip_debug)]
 pub struct Token {
-    /// Gateways to ask, as `host:port`.
+    /// Gateways to ask, or servers for a machine, as `host:port`.
     #[prost(string, repeated, tag = "1")]
     pub addresses: Vec<String>,
-    /// Fingerprint of the authority ([`causeway_certs::tls_config::join::fingerprint`]).
+    /// SHA-256 of the authority's certificate. A machine's token outlives the authority, and has none.
     #[prost(bytes = "vec", tag = "2")]
     pub pin: Vec<u8>,
-    /// One-time secret of 32 bytes.
+    /// Secret of 32 bytes.
     #[prost(bytes = "vec", tag = "3")]
-    pub(crate) secret: Vec<u8>,
+    pub secret: Vec<u8>,
     /// Datacenter that may use the token.
     #[prost(string, tag = "4")]
     pub datacenter: String,
@@ -51,9 +53,12 @@ pub struct Token {
     /// Expiry, in Unix seconds. For display only: the issuer's own record decides.
     #[prost(uint64, tag = "7")]
     pub expires: u64,
-    /// How `join` uses the certificates, which are the same for each purpose. See [`Purpose`].
+    /// What `join` does with it. See [`Purpose`].
     #[prost(enumeration = "Purpose", tag = "8")]
     pub purpose: i32,
+    /// For a machine: its name, or a pattern with one `*`.
+    #[prost(string, tag = "9")]
+    pub node: String,
 }
 
 impl std::fmt::Debug for Token {
@@ -106,12 +111,12 @@ impl Token {
     }
 
     /// Its secret.
-    pub(crate) fn secret(&self) -> &[u8] {
+    pub fn secret(&self) -> &[u8] {
         &self.secret
     }
 
     /// The authority's fingerprint.
-    pub(crate) fn pin(&self) -> Result<[u8; 32], TokenError> {
+    pub fn pin(&self) -> Result<[u8; 32], TokenError> {
         <[u8; 32]>::try_from(self.pin.as_slice()).map_err(|_| TokenError::Altered)
     }
 
@@ -149,12 +154,12 @@ impl Token {
         }
 
         let is_complete = token.secret.len() == 32
-            && token.pin.len() == 32
+            && (token.pin.len() == 32 || token.purpose() == Purpose::Machine)
             && (1..=MAX_ADDRESSES).contains(&token.addresses.len())
-            && causeway_proto::name::own_datacenter(&token.datacenter)
+            && crate::name::own_datacenter(&token.datacenter)
                 .is_ok_and(|name| name == token.datacenter)
-            && causeway_proto::name::datacenter(&token.issuer).is_ok()
-            && causeway_proto::name::is_dns(&token.domain);
+            && crate::name::datacenter(&token.issuer).is_ok()
+            && crate::name::is_dns(&token.domain);
         if is_complete {
             Ok(token)
         } else {

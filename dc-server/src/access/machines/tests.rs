@@ -1,0 +1,192 @@
+use causeway_proto::catalog::{Check, DeregisterRequest, Node, RegisterRequest, Service};
+use causeway_proto::command;
+
+use super::*;
+use crate::store::Store;
+
+const NOW: u64 = 1_800_000_000_000;
+const SECRET: [u8; 32] = [1; 32];
+
+struct Datacenter(Store);
+
+impl Datacenter {
+    fn with_token(node: &str) -> Self {
+        let this = Self(Store::of("dc1"));
+        let record = MachineToken {
+            id: proofs::token_id(&SECRET),
+            hash: proofs::token_hash(&SECRET).into(),
+            node: node.into(),
+            services: vec!["web".into()],
+            created_ms: NOW,
+            expires_ms: NOW + DAY_MS,
+        };
+        this.apply([create(&this.0.state(), &record).unwrap()]);
+        this
+    }
+
+    fn apply(&self, commands: impl IntoIterator<Item = Command>) {
+        for command in commands {
+            let command = command::Command {
+                call: None,
+                command: Some(command),
+            };
+            assert_eq!(
+                self.0
+                    .apply(self.0.state().index() + 1, &command)
+                    .outcome
+                    .error,
+                ""
+            );
+        }
+    }
+
+    /// Joins with the key that consists of `new`, or with that of `held`.
+    fn join(&self, node: &str, held: u8, new: u8, now_ms: u64) -> Result<Token, String> {
+        let key = |byte| {
+            if byte == 0 {
+                Vec::new()
+            } else {
+                vec![byte; 32]
+            }
+        };
+        let request = JoinRequest {
+            node: node.into(),
+            token_secret: SECRET.into(),
+            machine_key: key(held),
+            new_machine_key: key(new),
+        };
+        let admission = join(&self.0.state(), &[], &request, now_ms)
+            .map_err(|status| status.message().to_owned())?;
+        self.apply(admission.commands);
+        Ok(admission.token)
+    }
+
+    fn register(&self, node: &str, serf: Option<&str>, service: Option<&str>) {
+        let check = |status: &str| Check {
+            node: node.into(),
+            id: SERF_CHECK.into(),
+            name: "serf".into(),
+            status: status.into(),
+            ..Check::default()
+        };
+        self.apply([Command::Register(RegisterRequest {
+            node: Some(Node {
+                name: node.into(),
+                address: "10.0.0.1".into(),
+                ..Node::default()
+            }),
+            service: service.map(|name| Service {
+                id: name.into(),
+                name: name.into(),
+                ..Service::default()
+            }),
+            checks: Vec::from_iter(serf.map(check)),
+            skip_node_update: false,
+        })]);
+    }
+
+    /// The expiry of a machine's ACL token after the upkeep.
+    fn expiry(&self, node: &str, now_ms: u64) -> u64 {
+        self.apply(upkeep(&self.0.state(), now_ms));
+        token_of(&self.0.state(), node).unwrap().expiration_time_ms
+    }
+}
+
+#[test]
+fn a_join_token_takes_no_name_outside_its_pattern_of_a_live_node_or_of_a_server() {
+    let datacenter = Datacenter::with_token("web-*");
+    datacenter.register("WEB-live", Some("passing"), None);
+    datacenter.register("web-external", None, None);
+    datacenter.register("web-server", Some("critical"), Some("consul"));
+    datacenter.register("web-dead", Some("critical"), None);
+    for (node, now_ms, refusal) in [
+        ("db-1", NOW, "is for \"web-*\""),
+        ("web-*", NOW, "does not fit"),
+        ("web-live", NOW, "a live node"),
+        ("web-external", NOW, "a live node"),
+        ("web-server", NOW, "a server"),
+        ("web-1", NOW + DAY_MS, "has expired"),
+    ] {
+        let result = datacenter.join(node, 0, 2, now_ms);
+        assert!(
+            result.as_ref().is_err_and(|text| text.contains(refusal)),
+            "{node}: {result:?}"
+        );
+    }
+    let token = datacenter.join("web-dead", 0, 2, NOW).unwrap();
+    assert!(token.local && token.policies.is_empty());
+    assert_eq!(
+        (
+            &*token.node_identities[0].node_name,
+            &*token.service_identities[0].service_name
+        ),
+        ("web-dead", "web")
+    );
+    // A machine's key is valid for its own name alone.
+    assert!(datacenter.join("web-live", 2, 3, NOW).is_err());
+}
+
+#[test]
+fn a_token_for_one_name_survives_a_failed_attempt_and_works_once() {
+    for is_confirmed in [true, false] {
+        let datacenter = Datacenter::with_token("web-1");
+        let lost = datacenter.join("web-1", 0, 2, NOW).unwrap();
+        datacenter.register("web-1", Some("critical"), None);
+        assert_eq!(
+            [NOW, NOW].map(|now_ms| datacenter.expiry("web-1", now_ms)),
+            [0, 0]
+        );
+        datacenter.join("web-1", 0, 3, NOW).unwrap();
+        assert!(
+            datacenter
+                .0
+                .state()
+                .acl_by_secret(&lost.secret_id)
+                .is_none()
+        );
+        assert!(
+            datacenter
+                .join("web-1", 2, 0, NOW)
+                .unwrap_err()
+                .contains("another machine")
+        );
+        if is_confirmed {
+            datacenter.join("web-1", 3, 0, NOW).unwrap();
+        } else {
+            datacenter.register("web-1", Some("passing"), None);
+            assert_eq!(datacenter.expiry("web-1", NOW), 0);
+        }
+        assert!(
+            datacenter
+                .join("web-1", 0, 4, NOW)
+                .unwrap_err()
+                .contains("was used")
+        );
+
+        let index = datacenter.0.state().index();
+        datacenter.join("web-1", 3, 0, NOW).unwrap();
+        assert_eq!(datacenter.0.state().index(), index);
+    }
+}
+
+#[test]
+fn the_acl_token_of_a_machine_expires_only_while_it_is_gone() {
+    let datacenter = Datacenter::with_token("*");
+    datacenter.join("web-1", 0, 2, NOW).unwrap();
+    assert_eq!(datacenter.expiry("web-1", NOW + 5), NOW + GRACE_MS);
+    datacenter.register("web-1", Some("passing"), None);
+    assert_eq!(datacenter.expiry("web-1", NOW + DAY_MS), 0);
+    assert_eq!(records(&datacenter.0.state()).count(), 0);
+
+    datacenter.apply([Command::Deregister(DeregisterRequest {
+        node: "web-1".into(),
+        ..DeregisterRequest::default()
+    })]);
+    let end = NOW + 2 * DAY_MS + GRACE_MS;
+    assert_eq!(
+        [2, 3].map(|days| datacenter.expiry("web-1", NOW + days * DAY_MS)),
+        [end, end]
+    );
+    datacenter.register("web-1", Some("passing"), None);
+    assert_eq!(datacenter.expiry("web-1", end), end);
+}

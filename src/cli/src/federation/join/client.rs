@@ -1,0 +1,302 @@
+//! Joins as a machine with a client agent, or repairs the directory of one that has joined.
+
+mod calls;
+mod files;
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use causeway_certs::in_force;
+use causeway_config::options::{Settings, table as t};
+use causeway_config::plan::sources::Sources;
+use causeway_config::plan::{Plan, host_name};
+use causeway_gateway::Access;
+use causeway_proto::join_token::Token;
+use causeway_proto::machines;
+use serde_json::{Value, json};
+
+use self::calls::{Grant, Servers};
+use super::super::directory::{Datacenter, Secrets};
+use super::super::{FederationError, disk};
+use crate::args::Input;
+
+/// The file with the secret by which a machine that has joined is recognised.
+const KEY_FILE: &str = "machine-key";
+const CONFIG_FILE: &str = "agent.json";
+
+fn refuse<T>(text: String) -> Result<T, FederationError> {
+    Err(FederationError::Usage(text))
+}
+
+/// The text of a file as the agent reads it; `None`: there is no such file.
+fn read(path: &Path) -> Result<Option<String>, FederationError> {
+    match in_force::read(path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        other => other.map(Some).map_err(disk(path)),
+    }
+}
+
+/// Checks that the directory is free for this datacenter, and returns the name of the machine.
+fn node_name(
+    input: &Input,
+    token: &Token,
+    out: &Path,
+    there: &Settings,
+) -> Result<String, FederationError> {
+    let out = out.display();
+    if there.bool(&t::SERVER) || there.is_set(&t::GATEWAY_CERT_FILE) {
+        return refuse(format!(
+            "{out} has the configuration of a server or a gateway, and the token is for a client agent: choose another directory with -out"
+        ));
+    }
+    if let Some(other) = there.optional_string(&t::DATACENTER).filter(|name| {
+        there.is_set(&t::DATACENTER) && !name.eq_ignore_ascii_case(&token.datacenter)
+    }) {
+        return refuse(format!(
+            "{out} has the configuration of the datacenter {other}, and the token is for {}: use another token or directory",
+            token.datacenter
+        ));
+    }
+    Ok(
+        match (input.value("node"), there.optional_string(&t::NODE_NAME)) {
+            (Some(named), Some(configured)) if named != configured => {
+                return refuse(format!(
+                    "{out} has the node_name {configured:?}: leave out -node, or change that and empty the data directory"
+                ));
+            }
+            (Some(named), _) => named.to_owned(),
+            (None, Some(configured)) => configured,
+            (None, None) if !machines::is_pattern(&token.node) => token.node.clone(),
+            // The identity in an ACL token has neither dots nor capitals.
+            (None, None) => host_name()
+                .split('.')
+                .next()
+                .unwrap_or_default()
+                .to_lowercase(),
+        },
+    )
+}
+
+/// The content of `agent.json`. An existing one keeps all but its secrets, and servers that are all gone.
+fn config(
+    existing: Option<&Value>,
+    there: &Settings,
+    datacenter: &Datacenter,
+    node: &str,
+    grant: &Grant,
+    addresses: &[String],
+) -> Value {
+    let reply = &grant.reply;
+    let mut config = datacenter.agent(&Secrets {
+        gossip: reply.gossip_key.clone(),
+        tokens: None,
+    });
+    // A default must not override another file of the directory.
+    for (key, def) in [
+        ("data_dir", &t::DATA_DIR),
+        ("verify_incoming", &t::VERIFY_INCOMING),
+        ("telemetry", &t::TELEMETRY_PROMETHEUS_RETENTION_TIME),
+    ] {
+        if let Some(all) = config.as_object_mut().filter(|_| there.is_set(def)) {
+            all.remove(key);
+        }
+    }
+    for (key, value) in existing.and_then(Value::as_object).into_iter().flatten() {
+        config[key] = value.clone();
+    }
+    config["node_name"] = node.into();
+    config["encrypt"] = reply.gossip_key.clone().into();
+    for purpose in ["agent", "config_file_service_registration"] {
+        config["acl"]["tokens"][purpose] = machines::acl_secret(&grant.machine_key).into();
+    }
+
+    let is_gone = |entry: &Value| {
+        entry.as_str().is_some_and(|text| {
+            text.parse::<SocketAddr>().is_ok() && !reply.servers.iter().any(|server| server == text)
+        })
+    };
+    if config["retry_join"]
+        .as_array()
+        .is_some_and(|all| all.iter().all(is_gone))
+    {
+        // A name outlives the servers that it leads to now.
+        let port = reply
+            .servers
+            .first()
+            .and_then(|server| server.rsplit_once(':'));
+        let names = addresses
+            .iter()
+            .filter(|address| address.parse::<SocketAddr>().is_err());
+        let names = names
+            .filter_map(|address| Some(format!("{}:{}", address.rsplit_once(':')?.0, port?.1)));
+        config["retry_join"] = json!(Vec::from_iter(names.chain(reply.servers.iter().cloned())));
+    }
+    config
+}
+
+/// The agent prefers its keyring file to `encrypt`, so one without the current key must go.
+fn outdated_keyring(
+    plan: Option<&Plan>,
+    gossip_key: &str,
+) -> Result<Option<PathBuf>, FederationError> {
+    let Some(path) = plan
+        .and_then(|plan| plan.data_dir.as_ref())
+        .map(|data| data.join("serf/local.keyring"))
+    else {
+        return Ok(None);
+    };
+    match std::fs::read_to_string(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        keys => Ok((!keys.map_err(disk(&path))?.contains(gossip_key)).then_some(path)),
+    }
+}
+
+/// Joins, and returns what to print.
+pub(super) fn join(input: &Input, token: &Token) -> Result<String, FederationError> {
+    if let Some((flag, _)) = input
+        .all_flags()
+        .find(|(name, _)| !["out", "join-token-file", "node", "servers"].contains(name))
+    {
+        return refuse(format!("-{flag} does not apply to a token for machines"));
+    }
+    let name = &token.datacenter;
+    let out = input
+        .value("out")
+        .map_or_else(|| format!("federation-{name}").into(), PathBuf::from);
+    let out = std::path::absolute(&out).map_err(disk(&out))?;
+    if out.is_file() {
+        return refuse(format!("-out {}: name a directory", out.display()));
+    }
+    let sources = Sources {
+        paths: Vec::from_iter(out.is_dir().then(|| out.clone())),
+        partial: true,
+        ..Sources::default()
+    };
+    let there = sources
+        .settings()
+        .map_err(|error| FederationError::Usage(error.to_string()))?;
+    let node = node_name(input, token, &out, &there)?;
+    // Without a plan, no agent has run with these files.
+    let plan = sources.read_as_node().ok();
+    let existing = read(&out.join(CONFIG_FILE))?.map(|text| serde_json::from_str::<Value>(&text));
+    let existing = existing
+        .transpose()
+        .map_err(|error| disk(&out.join(CONFIG_FILE))(error.into()))?;
+    if existing
+        .as_ref()
+        .is_some_and(|config| config["acl"].is_array() || config["acl"]["tokens"].is_array())
+    {
+        return refuse(format!(
+            "{CONFIG_FILE} has acl or its tokens as a list: write them as objects"
+        ));
+    }
+    let held = read(&out.join(KEY_FILE))?
+        .and_then(|text| STANDARD.decode(text.trim()).ok())
+        .unwrap_or_default();
+
+    let mut datacenter = Datacenter {
+        name: name.clone(),
+        domain: token.domain.clone(),
+        ..Datacenter::default()
+    };
+    let trusted = read(&out.join(datacenter.ca()))?.unwrap_or_default();
+
+    let servers = Servers::new(token, input.value("servers"), &node)?;
+    let grant = servers.join(&held, &trusted)?;
+
+    let default_policy = if grant.reply.default_allow {
+        "allow"
+    } else {
+        "deny"
+    }
+    .to_owned();
+    datacenter.access = Some(Access {
+        primary: String::new(),
+        default_policy,
+    });
+    let config = config(
+        existing.as_ref(),
+        &there,
+        &datacenter,
+        &node,
+        &grant,
+        &servers.addresses,
+    );
+    let blocks = |text: &str| {
+        std::collections::BTreeSet::from_iter(in_force::secrets(text).map(in_force::fingerprint))
+    };
+    let mut changes = Vec::new();
+    if blocks(&trusted) != blocks(&grant.authorities) {
+        changes.push((out.join(datacenter.ca()), Some(grant.authorities.clone())));
+    }
+    if held != grant.machine_key {
+        changes.push((
+            out.join(KEY_FILE),
+            Some(STANDARD.encode(&grant.machine_key) + "\n"),
+        ));
+    }
+    if existing.as_ref() != Some(&config) {
+        changes.push((out.join(CONFIG_FILE), Some(format!("{config:#}\n"))));
+    }
+    changes
+        .extend(outdated_keyring(plan.as_ref(), &grant.reply.gossip_key)?.map(|path| (path, None)));
+    let must_confirm = held != grant.machine_key && !machines::is_pattern(&token.node);
+    files::change(&out, &changes, || {
+        if must_confirm {
+            servers.confirm(&grant)
+        } else {
+            Ok(())
+        }
+    })?;
+    warn_of_other_files(&sources, &config);
+
+    let services = match grant.reply.services.as_slice() {
+        [] => "no service".to_owned(),
+        all => all.join(", "),
+    };
+    Ok(match (&existing, changes.is_empty()) {
+        (None, _) => format!(
+            "{node} has joined {name}, and may register {services}. Start the service, or run:\n\n  causeway agent -config-dir {}\n",
+            out.display()
+        ),
+        (Some(_), true) if grant.reply.added_services => {
+            format!("{node} may now register {services}.\n")
+        }
+        (Some(_), true) => format!(
+            "{node} has joined {name} already, and may register {services}. Nothing has changed.\n"
+        ),
+        (Some(_), false) => {
+            let paths = Vec::from_iter(changes.iter().map(|(path, _)| path.display().to_string()));
+            format!(
+                "{node} has the current settings of {name}, and may register {services}. Restart its agent, because these files have changed:\n  {}\n",
+                paths.join("\n  ")
+            )
+        }
+    })
+}
+
+/// The agent reads all files of the directory, and a later one wins.
+fn warn_of_other_files(sources: &Sources, config: &Value) {
+    let Ok(settings) = sources.settings() else {
+        return;
+    };
+    for (key, def, value) in [
+        ("encrypt", &t::ENCRYPT, &config["encrypt"]),
+        (
+            "acl.tokens.agent",
+            &t::ACL_TOKENS_AGENT,
+            &config["acl"]["tokens"]["agent"],
+        ),
+    ] {
+        if settings
+            .optional_string(def)
+            .is_some_and(|found| *value != found)
+        {
+            eprintln!(
+                "Warning: another file of the directory overrides {key} of {CONFIG_FILE}: remove that key there."
+            );
+        }
+    }
+}
