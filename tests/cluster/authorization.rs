@@ -91,6 +91,7 @@ fn sample(pattern: &str) -> (String, &'static str) {
         "/v1/operator/keyring" => r#"{"Key":"MTIzNDU2Nzg5MDEyMzQ1Ng=="}"#,
         "/v1/operator/autopilot/configuration" => r#"{"CleanupDeadServers":true}"#,
         "/v1/operator/drain" => r#"{"Datacenter":"dc2","Duration":"1h"}"#,
+        "/v1/federation/machine-tokens" => r#"{"Node":"web-1"}"#,
         "/v1/operator/move" => r#"{"Action":"abort"}"#,
         "/v1/internal/acl/authorize" => {
             r#"[{"Resource":"key","Segment":"top/secret","Access":"read"}]"#
@@ -99,6 +100,7 @@ fn sample(pattern: &str) -> (String, &'static str) {
     };
     let more = match pattern {
         "/v1/agent/maintenance" | "/v1/agent/service/maintenance/" => "?enable=true",
+        "/v1/federation/machine-tokens" => "?all",
         "/v1/operator/raft/peer" => "?id=11111111-1111-1111-1111-111111111111",
         _ => "",
     };
