@@ -709,6 +709,7 @@ async fn another_datacenter_gets_what_it_was_given_alone_and_under_load() {
     let event = answer_as_of(
         1,
         &view::ViewEvent {
+            filtered: false,
             index: 1,
             reset: true,
             complete: true,

@@ -209,6 +209,7 @@ impl ViewsService for Fake {
             };
             let change = Some(self.change(&dc, request.kind(), &request.key));
             let last = ViewEvent {
+                filtered: false,
                 index: 1,
                 reset: true,
                 complete: true,
@@ -237,7 +238,7 @@ impl ViewsService for Fake {
                     biased;
                     _ = breaks.changed() => return,
                     () = sender.closed() => return,
-                    _ = version.changed() => ViewEvent {
+                    _ = version.changed() => ViewEvent { filtered: false,
                         index: *version.borrow_and_update(),
                         reset: true,
                         complete: true,

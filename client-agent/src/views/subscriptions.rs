@@ -731,6 +731,7 @@ impl Inner {
         LiveValue {
             value: Arc::new(T::default()),
             index,
+            filtered: false,
             up: true,
             behind: false,
             confirmed_at: None,
@@ -746,6 +747,7 @@ fn absent_service(names: &LiveValue<NamesView>) -> LiveValue<ServiceView> {
     LiveValue {
         value: Arc::new(ServiceView::default()),
         index: names.index,
+        filtered: false,
         up: names.up,
         behind: names.behind,
         confirmed_at: names.confirmed_at,

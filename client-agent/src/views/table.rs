@@ -58,6 +58,8 @@ pub struct LiveValue<T> {
     pub value: Arc<T>,
     /// The topic's index at the server of the stream.
     pub index: u64,
+    /// Whether ACLs have hidden a part of the content.
+    pub filtered: bool,
     /// Whether the stream is up.
     pub up: bool,
     /// Whether the stream is up but silent.
@@ -151,6 +153,7 @@ impl<T> Slot<T> {
             state: ArcSwap::from_pointee(State {
                 value: None,
                 index: 0,
+                filtered: false,
                 up: false,
                 behind: false,
                 confirmed_at: None,
@@ -190,6 +193,7 @@ impl<T> Slot<T> {
         let state = self.state.load();
         let State {
             index,
+            filtered,
             up,
             behind,
             confirmed_at,
@@ -201,6 +205,7 @@ impl<T> Slot<T> {
         Some(LiveValue {
             value,
             index,
+            filtered,
             up,
             behind,
             confirmed_at,
@@ -399,6 +404,7 @@ mod tests {
             slot.publish(State {
                 value: Some(1.into()),
                 index: 1,
+                filtered: false,
                 up,
                 behind: false,
                 confirmed_at: heard,
@@ -420,6 +426,7 @@ mod tests {
         let view = |up| State {
             value: Some(1.into()),
             index: 1,
+            filtered: false,
             up,
             behind: false,
             confirmed_at: Some(at(1)),

@@ -110,6 +110,8 @@ pub struct State<T> {
     pub value: Option<Stored<T>>,
     /// The topic's index at the server of the stream.
     pub index: u64,
+    /// Whether ACLs have hidden a part of the content.
+    pub filtered: bool,
     /// Whether the stream is up.
     pub up: bool,
     /// Whether the stream is up but silent.
@@ -124,6 +126,7 @@ impl<T> Clone for State<T> {
     fn clone(&self) -> Self {
         let Self {
             index,
+            filtered,
             up,
             behind,
             confirmed_at: heard,
@@ -133,6 +136,7 @@ impl<T> Clone for State<T> {
         Self {
             value: self.value.clone(),
             index,
+            filtered,
             up,
             behind,
             confirmed_at: heard,
@@ -160,6 +164,9 @@ pub struct Machine<C> {
     /// The snapshot that is arriving.
     partial_snapshot: Option<C>,
     index: u64,
+    /// Whether ACLs have hidden a part of the content, and of the snapshot that is arriving.
+    filtered: bool,
+    snapshot_filtered: bool,
     up: bool,
     behind: bool,
     confirmed_at: Option<Instant>,
@@ -201,6 +208,8 @@ impl<C: Content> Machine<C> {
             content: None,
             partial_snapshot: None,
             index: 0,
+            filtered: false,
+            snapshot_filtered: false,
             up: false,
             behind: false,
             confirmed_at: None,
@@ -286,7 +295,9 @@ impl<C: Content> Machine<C> {
         self.last_event = Some(now);
         if event.reset {
             self.partial_snapshot = Some(C::default());
+            self.snapshot_filtered = false;
         }
+        self.snapshot_filtered |= event.filtered;
 
         let target = match (&mut self.partial_snapshot, &mut self.content) {
             (Some(partial_snapshot), _) => partial_snapshot,
@@ -322,6 +333,7 @@ impl<C: Content> Machine<C> {
 
             self.content = whole;
             self.index = event.index;
+            self.filtered = self.snapshot_filtered;
             self.up = true;
             self.behind = !age.is_zero() || self.lags_since.is_some();
             self.confirmed_at = self.lags_since.or(now.checked_sub(age));
@@ -330,7 +342,11 @@ impl<C: Content> Machine<C> {
             return Ok(Effect::Publish);
         }
 
-        self.index = self.index.max(event.index);
+        // The changes of a restore have a lower index, by which blocking queries notice it.
+        if changed || event.index > self.index {
+            self.index = event.index;
+        }
+        self.filtered |= event.filtered;
         // A server that catches up sends changes of long ago. Only a heartbeat says that it is
         // current again.
         if let Some(then) = self.lags_since {
@@ -424,6 +440,7 @@ impl<C: Content> Machine<C> {
         State {
             value: self.content.as_ref().map(C::value),
             index: self.index,
+            filtered: self.filtered,
             up: self.up,
             behind: self.behind,
             confirmed_at: self.confirmed_at,

@@ -193,6 +193,7 @@ impl SubjectState {
         // A reader must not take a part of the change for the state at the new index.
         let count = changes.len();
         let event = |(change, number)| ViewEvent {
+            filtered: false,
             index: if number == count {
                 self.index
             } else {
@@ -287,6 +288,7 @@ impl Iterator for Snapshot {
         self.after = place;
         let complete = matches!(self.after, Cursor::End);
         Some(ViewEvent {
+            filtered: false,
             index: self.state.index,
             reset,
             complete,
@@ -343,6 +345,7 @@ fn name_chunks(upsert: impl IntoIterator<Item = String>, remove: Vec<String>) ->
 pub fn heartbeat(index: u64, last_contact: std::time::Duration) -> ViewEvent {
     let last_contact_ms = u64::try_from(last_contact.as_millis()).unwrap_or(u64::MAX);
     ViewEvent {
+        filtered: false,
         index,
         reset: false,
         complete: false,

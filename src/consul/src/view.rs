@@ -94,6 +94,7 @@ fn health_chunks(instances: impl Iterator<Item = ServiceHealth>) -> Vec<Change> 
 fn events(index: u64, changes: Vec<Change>) -> VecDeque<ViewEvent> {
     let last = changes.len().saturating_sub(1);
     let event = |(at, change)| ViewEvent {
+        filtered: false,
         index,
         reset: at == 0,
         complete: at == last,
@@ -181,7 +182,7 @@ impl Follower {
                     let last_contact = self.staleness(Instant::now());
                     let last_contact_ms = u64::try_from(last_contact.as_millis()).unwrap_or(u64::MAX);
                     let change = Some(Change::Heartbeat(Heartbeat { last_contact_ms, ..Default::default() }));
-                    return Ok(ViewEvent { index: self.index, reset: false, complete: false, change });
+                    return Ok(ViewEvent { filtered: false, index: self.index, reset: false, complete: false, change });
                 }
             }
         }

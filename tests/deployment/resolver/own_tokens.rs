@@ -344,6 +344,36 @@ fn a_watch_without_passing_notices_a_restore_between_its_queries(stage: &Stage) 
     server.run(&["federation", "drain", "-undo", "dc1"]);
 }
 
+fn a_watch_on_a_view_notices_a_restore_that_no_change_follows(stage: &Stage) {
+    let (server, token) = (stage.deployment.server("dc2"), &stage.dns.secret);
+    let file = server.home.join("before.snap").display().to_string();
+    let register = |port: u16| {
+        let instance = json!({"Node": "kept", "Address": "192.0.2.1", "Service": {"Service": "kept", "Port": port}});
+        stage.write("dc2", "/v1/catalog/register", &instance);
+    };
+    let mut index = 1;
+    let mut await_port = |port: u16| {
+        wait(&format!("the port {port}"), TEST_TIMEOUT, || {
+            let answer = stage.get(
+                &format!("health/service/kept?dc=dc2&stale&index={index}&wait=5s"),
+                token,
+            );
+            let list = answer.json()?;
+            // Like consul-template, this ignores a response with the same index.
+            let is_new = std::mem::replace(&mut index, answer.index()) != index;
+            (is_new && list[0]["Service"]["Port"] == port)
+                .then_some(())
+                .ok_or(list.to_string())
+        });
+    };
+    register(1);
+    server.run(&["snapshot", "save", &file]);
+    register(2);
+    await_port(2);
+    server.run(&["snapshot", "restore", &file]);
+    await_port(1);
+}
+
 fn a_removed_service_does_not_come_back_after_a_restart_in_an_outage(stage: &Stage) {
     let token = &stage.dns.secret;
     let count = |query: &str| {
@@ -378,9 +408,10 @@ fn an_answer_from_memory_follows_revocations_restores_and_removals() {
         a_revocation_ends_cached_reads_and_blocking_queries,
         a_query_that_is_due_at_once_sees_the_write_before_it,
         a_watch_without_passing_notices_a_restore_between_its_queries,
+        a_watch_on_a_view_notices_a_restore_that_no_change_follows,
         a_removed_service_does_not_come_back_after_a_restart_in_an_outage,
     ];
     // The steps share only the deployment, so each reports its own failure.
     let passed = steps.map(|step| catch_unwind(AssertUnwindSafe(|| step(&stage))).is_ok());
-    assert_eq!(passed, [true; 4]);
+    assert_eq!(passed, [true; 5]);
 }

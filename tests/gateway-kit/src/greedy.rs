@@ -212,6 +212,7 @@ fn prepare(peer: &Peer, limit: &str) {
             let event = answer_as_of(
                 1,
                 &ViewEvent {
+                    filtered: false,
                     index: 1,
                     reset: true,
                     complete: true,

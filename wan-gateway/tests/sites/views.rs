@@ -70,6 +70,7 @@ impl Views for Names {
                 };
                 let now = *count.borrow_and_update();
                 let event = |reset, change| ViewEvent {
+                    filtered: false,
                     index: now as u64,
                     reset,
                     complete: true,

@@ -101,13 +101,14 @@ impl Digests {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Content {
     index: u64,
+    filtered: bool,
     kind: Option<Kind>,
     items: BTreeMap<Bytes, Bytes>,
     bytes: usize,
 }
 
 impl Content {
-    /// The highest index of its events.
+    /// The index of its last change, or a higher one of a heartbeat.
     pub fn index(&self) -> u64 {
         self.index
     }
@@ -132,12 +133,15 @@ impl Content {
     /// Applies a change, or a part of a snapshot. After an error, the content must not be used.
     pub fn apply(&mut self, event: Event) -> Result<(), EventError> {
         self.index = self.index.max(event.index);
+        self.filtered |= event.filtered;
         let (kind, items) = match event.change {
             Some(Change::Instances(items)) => (Kind::Instances, items),
             Some(Change::Names(items)) => (Kind::Names, items),
             Some(Change::Node(items)) => (Kind::Node, items),
             Some(Change::Heartbeat(_)) | None => return Ok(()),
         };
+        // The changes of a restore have a lower index.
+        self.index = event.index;
         if *self.kind.get_or_insert(kind) != kind {
             return Err(EventError::Malformed);
         }
@@ -232,6 +236,7 @@ impl Content {
                     Kind::Names => Change::Names(items),
                     Kind::Node => Change::Node(items),
                 }),
+                filtered: self.filtered,
                 kept: if reset { kept.clone() } else { Vec::new() },
             };
             Some(event.to_bytes())

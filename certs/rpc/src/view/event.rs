@@ -57,6 +57,8 @@ pub struct Event {
     /// With `reset`: one byte for each bucket of the subscriber's copy, which is 1 if it stays.
     #[prost(bytes = "vec", tag = "8")]
     pub(super) kept: Vec<u8>,
+    #[prost(bool, tag = "9")]
+    pub(super) filtered: bool,
 }
 
 #[derive(Clone, PartialEq, Oneof)]
@@ -102,7 +104,7 @@ fn count_fields(mut message: &[u8], depth: usize) -> Option<usize> {
 }
 
 impl Event {
-    /// A heartbeat of a source whose data is this old. Readers keep their highest index, so it has
+    /// A heartbeat of a source whose data is this old. It never lowers a reader's index, so it has
     /// none.
     pub fn heartbeat(lag: Duration) -> Self {
         Self::heartbeat_of(HeartbeatKind::Once, lag)

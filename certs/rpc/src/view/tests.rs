@@ -188,3 +188,21 @@ fn bad_events_are_refused() {
     let unpadded = &padded[..padded.len() / 2];
     assert_eq!(Event::from_bytes(unpadded), Err(EventError::Large));
 }
+
+#[test]
+fn a_copy_passes_on_the_index_of_a_restore_and_the_mark_of_acls() {
+    let mut content = Content::default();
+    for (index, filtered) in [(9, true), (5, false)] {
+        let change = instances(vec![instance("a", 1)], vec![]);
+        content
+            .apply(Event {
+                index,
+                filtered,
+                ..change
+            })
+            .unwrap();
+    }
+    let snapshot = content.snapshot(&Digests::default()).next().unwrap();
+    let event = ViewEvent::decode(&snapshot[PREFIX_BYTES..]).unwrap();
+    assert_eq!((event.index, event.filtered), (5, true));
+}

@@ -257,6 +257,8 @@ impl Reader {
                 && (is_local || self.is_listed(views, client, sought, deadline).await)
             {
                 let found = read(shared, sought, deadline, inputs).await.ok();
+                // The servers may apply narrower permissions of the agent before it learns of them.
+                let found = found.filter(|found| !found.live.filtered);
                 // The agent's rule may be for another spelling than the registered one.
                 let has_all = is_local && agent.at(None).can_read_all(Kind::Service);
                 if let Some(found) = found.filter(|found| has_all || !found.is_empty()) {

@@ -221,6 +221,7 @@ impl SavedFile {
         }: Reader,
     ) {
         let event = ViewEvent {
+            filtered: false,
             index,
             reset: true,
             complete: true,

@@ -25,6 +25,7 @@ fn instance(node: &str, id: &str, port: i32) -> ServiceHealth {
 }
 fn event(index: u64, reset: bool, complete: bool, change: Change) -> ViewEvent {
     ViewEvent {
+        filtered: false,
         index,
         reset,
         complete,
@@ -46,6 +47,27 @@ fn ports(m: &Machine<ServiceContent>) -> Vec<i32> {
         .iter()
         .map(|i| i.service.as_ref().unwrap().port)
         .collect()
+}
+
+#[test]
+fn a_view_knows_that_it_is_filtered_until_a_whole_snapshot_replaces_it() {
+    let (now, mut machine) = (Instant::now(), Machine::<ServiceContent>::new());
+    for (reset, complete, filtered, expected) in [
+        (true, true, false, false),
+        (false, true, true, true),
+        (false, true, false, true),
+        (true, false, false, true),
+        (false, true, false, false),
+        (true, false, true, false),
+        (false, true, false, true),
+    ] {
+        let event = ViewEvent {
+            filtered,
+            ..event(1, reset, complete, upsert("a", 1))
+        };
+        machine.handle(now, event).unwrap();
+        assert_eq!(machine.state().filtered, expected);
+    }
 }
 
 #[test]

@@ -765,7 +765,8 @@ impl VisibleInstances {
                         }
                         seen
                     };
-                    retain(&mut change.upsert, &mut is_visible) | left
+                    event.filtered = retain(&mut change.upsert, &mut is_visible);
+                    event.filtered | left
                 }
                 Some(Change::Names(names)) => {
                     let left = retain(&mut names.upsert, |name| service(name));

@@ -86,6 +86,7 @@ fn answers_lose_what_is_not_exported() {
         remove: texts(&["old"]),
     };
     let event = ViewEvent {
+        filtered: false,
         index: 3,
         reset: true,
         complete: true,

@@ -51,6 +51,7 @@ impl Events {
     /// Returns once the gateway has read the event.
     async fn send(&self, reset: bool, complete: bool, change: Change) {
         let event = ViewEvent {
+            filtered: false,
             index: 1,
             reset,
             complete,
