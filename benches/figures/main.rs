@@ -2,7 +2,7 @@
 //! alternating rounds.
 //!
 //! `CONSUL_BIN=/path/to/consul cargo bench --bench figures [-- ROW ...]`; rows: dns http cold
-//! failover start memory elsewhere floods. Requires dnsperf and wrk; Knot is included if it is
+//! failover start memory filter elsewhere floods. Requires dnsperf and wrk; Knot is included if it is
 //! installed. `ROUNDS=5` sets the number of rounds, of which medians are printed, and
 //! `CONNECTIONS=10000` the number of idle connections for `floods`, which needs `ulimit -n 20000`.
 #![allow(clippy::disallowed_methods, reason = "a benchmark touches the world")]
@@ -141,6 +141,10 @@ fn main() {
                 mb(subject.leader("dc1").pid()),
             );
         }
+    }
+
+    if on("filter") {
+        reads::filtered(&mut table, &subjects, rounds);
     }
 
     if on("failover") {

@@ -5,6 +5,7 @@ use std::process::Command;
 use causeway_testkit::bare::Bare;
 use causeway_testkit::table::Table;
 use causeway_testkit::usage;
+use serde_json::json;
 
 use crate::subject::Subject;
 
@@ -30,6 +31,40 @@ fn cost(pids: &[u32], port: u16, path: &str, connections: usize) -> f64 {
         .lines()
         .find_map(|l| l.trim().strip_prefix("Requests/sec:")?.trim().parse().ok());
     rate.unwrap_or_else(|| panic!("{text}")) * f64::from(SECONDS) / cpu
+}
+
+/// The cost of selecting one of 5,000 checks through an agent.
+pub fn filtered(table: &mut Table, subjects: &[Subject], rounds: usize) {
+    for subject in subjects {
+        for node in 0..100 {
+            let checks = (0..50).map(|id| json!({"CheckID": format!("c{node}x{id}"), "Name": "alive", "Status": "passing"}));
+            let body = json!({"Node": format!("checked-{node}"), "Address": "192.0.2.1", "Checks": Vec::from_iter(checks)});
+            subject
+                .leader("dc1")
+                .put("/v1/catalog/register", &body.to_string())
+                .ok()
+                .unwrap();
+        }
+    }
+    for subject in subjects.iter().cycle().take(rounds * subjects.len()) {
+        let agent = subject.agent("dc1");
+        let mut pids = subject.server_pids("dc1");
+        pids.push(agent.pid());
+        // Equal reads at the same time would share a call.
+        let figure = cost(
+            &pids,
+            agent.http,
+            "/v1/health/state/any?filter=CheckID==c7x7",
+            1,
+        );
+        table.add(
+            "one of 5,000 checks by a filter, through an agent",
+            UNIT,
+            true,
+            subject.kind(),
+            figure,
+        );
+    }
 }
 
 /// Rows 6 and 6b. The first subject's response to a key read is that of the bare server.

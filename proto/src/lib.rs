@@ -13,7 +13,7 @@
 //!   has the errors, and [`peer`] the identity of the caller. [`tunnel`] has the paths and headers
 //!   with which the tunnel carries connections between datacenters.
 //! * **Shared rules.** [`access`] has the ACL rules and tokens, [`name`] the valid names,
-//!   [`selector`] the conditions on the instances of a service,
+//!   [`selector`] the conditions on the instances of a service, [`rows`] the fields that servers filter by,
 //!   [`imports`] the datacenters that may answer for a service, [`drain`] those to avoid,
 //!   [`member`] the gossip tags, [`findings`] the parts of the health verdict,
 //!   [`kinds`] the kinds of config entries, [`registration`] the fields that older servers drop,
@@ -39,6 +39,7 @@ pub mod machines;
 pub mod member;
 pub mod name;
 pub mod registration;
+pub mod rows;
 pub mod selector;
 mod tally;
 pub mod tunnel;

@@ -17,6 +17,7 @@ mod exports;
 mod failover;
 mod failure_detection;
 mod federation;
+mod filters;
 mod firewalls;
 mod flood;
 mod identity;

@@ -2,6 +2,7 @@
 //! and which secrets are shown.
 
 mod entry_points;
+mod filters;
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};

@@ -98,3 +98,6 @@ pub const SERVICE_NODE: Shape = Fields(&[
     ("ServicePort", Int),
     ("ServiceEnableTagOverride", Bool),
 ]);
+
+#[cfg(test)]
+mod tests;

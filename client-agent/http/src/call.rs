@@ -351,6 +351,20 @@ impl Call<'_> {
         Ok(options)
     }
 
+    /// The request's filter, with which servers leave out most rows that the agent would drop.
+    pub(crate) fn filter_text(&self) -> Option<Box<str>> {
+        Some(self.params.get("filter"))
+            .filter(|text| !text.is_empty())
+            .map(Into::into)
+    }
+
+    /// Options of a read whose response has the same rows as the server's.
+    pub(crate) fn list_options(&self) -> Result<Options, Failure> {
+        let mut options = self.options()?;
+        options.meta.filter = self.filter_text();
+        Ok(options)
+    }
+
     /// The name in the path, or Consul's refusal if it is missing.
     pub(crate) fn named(&self, missing: &str) -> Result<&str, Failure> {
         if self.rest.is_empty() {

@@ -6,6 +6,7 @@
 //! * `admission` takes slots, and limits the bytes of requests and of unread responses.
 //! * `reserved` keeps agents and other datacenters away from the keys of the federation's state.
 //! * `authorize` applies `exports` and ACLs, proves leadership and calls the local services.
+//! * `filter` leaves out the rows that the caller does not want.
 //! * `audit` names the author of a call, and records refusals.
 //! * `forward` sends a call to the leader or through a gateway.
 //! * `call` has the data of a call, and classifies the result of an attempt.
@@ -24,6 +25,7 @@ mod audit;
 mod authorize;
 mod body;
 mod call;
+mod filter;
 mod forward;
 mod replica;
 mod reserved;

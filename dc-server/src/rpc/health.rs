@@ -10,6 +10,7 @@ use causeway_proto::health::{
 };
 use causeway_proto::meta::{Meta, Omit};
 use causeway_proto::rejection::Reason;
+use causeway_util::filter::Filter;
 use tonic::{Request, Response, Status};
 
 use super::{Log, Service};
@@ -18,13 +19,18 @@ use crate::store::{CheckStatus, State, Topic};
 /// A service with fewer instances costs less to send than to follow in a view.
 const MIN_OMITTED_INSTANCES: usize = 5;
 
-fn reply((checks, index): (Vec<Arc<Check>>, u64)) -> (ChecksReply, u64) {
-    (
+/// Copies the checks into a response. The router applies the caller's filter, but leaving rows out
+/// here saves encoding and decoding them.
+fn reply<Q>(request: &Request<Q>, found: Response<Vec<Arc<Check>>>) -> Response<ChecksReply> {
+    let text = Meta::read(request.metadata().as_ref()).filter;
+    let filter = text.and_then(|text| Filter::parse(&text).ok());
+    found.map(|checks| {
+        let all = checks.iter().map(|check| &**check);
+        let wanted = all.filter(|check| filter.as_ref().is_none_or(|it| it.may_match(*check)));
         ChecksReply {
-            checks: checks.iter().map(|check| Check::clone(check)).collect(),
-        },
-        index,
-    )
+            checks: wanted.cloned().collect(),
+        }
+    })
 }
 
 /// Sorts checks by the distance of their nodes.
@@ -104,8 +110,8 @@ impl<L: Log> Health for Service<L> {
         }
         // The index is that of the table, as in Consul.
         let topics = self.store.state().node_topics(node, &[Topic::Checks]);
-        self.read(&request, &topics, |state| reply(state.node_checks(node)))
-            .await
+        let found = self.read(&request, &topics, |state| state.node_checks(node));
+        Ok(reply(&request, found.await?))
     }
 
     async fn service_checks(
@@ -120,14 +126,11 @@ impl<L: Log> Health for Service<L> {
         if service.is_empty() {
             return Err(Reason::Invalid.status("Missing service name"));
         }
-        self.read(&request, &[Topic::service(service)], |state| {
-            reply(sorted(
-                state,
-                near,
-                state.service_checks(service, node_meta),
-            ))
-        })
-        .await
+        let topics = [Topic::service(service)];
+        let found = self.read(&request, &topics, |state| {
+            sorted(state, near, state.service_checks(service, node_meta))
+        });
+        Ok(reply(&request, found.await?))
     }
 
     async fn checks_in_state(
@@ -146,13 +149,9 @@ impl<L: Log> Health for Service<L> {
         } else {
             topics.get(..)
         };
-        self.read(&request, topics.unwrap_or_default(), |state| {
-            reply(sorted(
-                state,
-                near,
-                state.checks_in_state(&status, node_meta),
-            ))
-        })
-        .await
+        let found = self.read(&request, topics.unwrap_or_default(), |state| {
+            sorted(state, near, state.checks_in_state(&status, node_meta))
+        });
+        Ok(reply(&request, found.await?))
     }
 }

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use causeway_util::percent;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::trace::{TRACEPARENT, Trace};
@@ -22,6 +23,10 @@ pub const INDEX: HeaderName = HeaderName::from_static("causeway-index");
 pub const AWAIT_HIGHER: HeaderName = HeaderName::from_static("causeway-await-higher");
 /// Blocking health query: see [`Omit`].
 pub const OMIT: HeaderName = HeaderName::from_static("causeway-omit");
+/// See [`Meta::filter`]; percent-encoded.
+pub const FILTER: HeaderName = HeaderName::from_static("causeway-filter");
+/// A longer filter is not sent, because all headers of a call must fit into 16 KiB.
+const MAX_FILTER_BYTES: usize = 8 * 1024;
 /// See [`Meta::is_background`].
 pub const BACKGROUND: HeaderName = HeaderName::from_static("causeway-background");
 /// Blocking query: maximum wait in milliseconds.
@@ -218,6 +223,9 @@ pub struct Meta {
     pub await_higher: bool,
     /// Blocking health query: whether the instances may be left out.
     pub omit: Omit,
+    /// Read of a list: the server may leave out the [rows](crate::rows) that do not match this
+    /// expression. Servers up to 0.5.0 ignore it.
+    pub filter: Option<Box<str>>,
     /// Blocking query: maximum wait; `None`: [`DEFAULT_WAIT`].
     pub wait: Option<Duration>,
     /// Whether the call belongs to replication. Gateways keep a link for it, but do not watch that
@@ -273,6 +281,8 @@ impl Meta {
             Omit::AtOnce => Some("now"),
         };
         put(OMIT, omit.map(str::to_owned));
+        let filter = self.filter.as_ref().map(|text| percent::encode(text, true));
+        put(FILTER, filter.filter(|text| text.len() <= MAX_FILTER_BYTES));
         put(WAIT, self.wait.map(|w| w.as_millis().to_string()));
         put(BACKGROUND, self.is_background.then(|| "1".to_owned()));
         put(HOPS, (self.hops > 0).then(|| self.hops.to_string()));
@@ -319,6 +329,9 @@ impl Meta {
                 Some("now") => Omit::AtOnce,
                 _ => Omit::Never,
             },
+            filter: text(&FILTER)
+                .and_then(|v| String::from_utf8(percent::decode(v, false)?).ok())
+                .map(Into::into),
             wait: text(&WAIT)
                 .and_then(|v| v.parse().ok())
                 .map(Duration::from_millis),
@@ -487,6 +500,7 @@ mod tests {
     #[test]
     fn meta_survives_headers() {
         let meta = Meta {
+            filter: Some("Meta[\"ä\"] == `+%\n`".into()),
             datacenter: Some("dc2".into()),
             token: Some("secret".into()),
             consistency: Consistency::Stale,

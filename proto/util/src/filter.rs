@@ -1,10 +1,13 @@
 //! Consul's filter language (`?filter=Node.Meta.env == "prod" and "web" in Service.Tags`): parsing,
 //! validation of selectors, and evaluation on rendered JSON. Errors are worded like go-bexpr's.
 
+mod row;
+
 use regex::Regex;
 use serde_json::Value;
 
 use self::Shape::{Bool, Fields, Int, List, Map, Text};
+pub use self::row::{Comparison, Row};
 use crate::boolean;
 use crate::pattern::Budget;
 

@@ -306,9 +306,13 @@ impl Read<'_> {
     }
 
     /// Call this after a server has answered, so that a later outage finds instances that are at
-    /// least as new.
+    /// least as new. A filtered read that must be current is not worth fetching all instances for.
     pub(crate) fn keep_for_outage(&self) {
-        if let Some(reader) = self.reader.filter(|_| self.options.remote()) {
+        let is_worthwhile = self.options.filter.is_none() || self.accepts_last_known();
+        if let Some(reader) = self
+            .reader
+            .filter(|_| self.options.remote() && is_worthwhile)
+        {
             reader.prefetch(self.sought(&self.names(), false));
         }
     }

@@ -189,7 +189,7 @@ pub(crate) async fn datacenters(call: &Call<'_>) -> Result<Reply, Failure> {
 }
 
 pub(crate) async fn nodes(call: &Call<'_>) -> Result<Reply, Failure> {
-    let mut options = call.options()?;
+    let mut options = call.list_options()?;
     let request = ListNodesRequest {
         node_meta: call.params.node_meta(),
         near: call.near(),
@@ -265,7 +265,7 @@ async fn list_found(read: &Read<'_>, found: &Found) -> Result<Reply, Failure> {
 }
 
 pub(crate) async fn service(call: &Call<'_>) -> Result<Reply, Failure> {
-    let mut options = call.options()?;
+    let mut options = call.list_options()?;
     let service = call.named("Missing service name")?.to_owned();
     let request = ServiceNodesRequest {
         service: service.clone(),

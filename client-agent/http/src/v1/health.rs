@@ -41,7 +41,7 @@ fn list(
 }
 
 pub(crate) async fn node(call: &Call<'_>) -> Result<Reply, Failure> {
-    let mut options = call.options()?;
+    let mut options = call.list_options()?;
     let request = NodeChecksRequest {
         node: call.named("Missing node name")?.to_owned(),
     };
@@ -50,7 +50,7 @@ pub(crate) async fn node(call: &Call<'_>) -> Result<Reply, Failure> {
 }
 
 pub(crate) async fn checks(call: &Call<'_>) -> Result<Reply, Failure> {
-    let mut options = call.options()?;
+    let mut options = call.list_options()?;
     let request = ServiceChecksRequest {
         service: call.named("Missing service name")?.to_owned(),
         node_meta: call.params.node_meta(),
@@ -61,7 +61,7 @@ pub(crate) async fn checks(call: &Call<'_>) -> Result<Reply, Failure> {
 }
 
 pub(crate) async fn state(call: &Call<'_>) -> Result<Reply, Failure> {
-    let mut options = call.options()?;
+    let mut options = call.list_options()?;
     let request = ChecksInStateRequest {
         state: call.named("Missing check state")?.to_owned(),
         node_meta: call.params.node_meta(),

@@ -14,9 +14,9 @@ use causeway_proto::rejection::Reason;
 use tokio::time::timeout_at;
 use tonic::Status;
 
-use super::Router;
 use super::body::hold_until_sent;
 use super::call::{Attempt, Call, classify, refusal, timed_out};
+use super::{Router, filter};
 use crate::access::acl::authorize::{AccessDecision, Need, ReplyFilter};
 use crate::access::acl::{self, Acls, Credential, Identity, confinement};
 use crate::access::exports::authorize;
@@ -140,13 +140,19 @@ impl Router {
         })
     }
 
-    /// Answers a call as far as `exports` and the token allow.
+    /// Answers a call as far as `exports` and the token allow, with the rows that it asks for.
     pub(super) async fn answer(&self, call: &Call, proof: Proof) -> Result<Attempt, Status> {
-        match &call.meta.from {
-            None if self.acls.is_none() => Box::pin(self.execute(call, proof, None)).await,
-            None => Box::pin(self.with_token(call, proof)).await,
-            Some(from) => Box::pin(self.with_exports(call, from, proof)).await,
-        }
+        let attempt = match &call.meta.from {
+            None if self.acls.is_none() => Box::pin(self.execute(call, proof, None)).await?,
+            None => Box::pin(self.with_token(call, proof)).await?,
+            Some(from) => Box::pin(self.with_exports(call, from, proof)).await?,
+        };
+        Ok(match (attempt, &call.meta.filter) {
+            (Attempt::Answer(response), Some(text)) if refusal(&response).is_none() => {
+                Attempt::Answer(Box::pin(filter::apply(call.method.path, text, response)).await?)
+            }
+            (attempt, _) => attempt,
+        })
     }
 
     /// Answers another datacenter's call, as far as `exports` allows.
@@ -169,6 +175,7 @@ impl Router {
                 body: admitted.body.clone(),
                 ..call.clone()
             };
+            inner.meta.filter = None;
             if call.meta.omit != Omit::Never && !exports_view(&rights, &call.body) {
                 inner.meta.omit = Omit::Never;
             }
@@ -287,10 +294,7 @@ impl Router {
                         None => call,
                     }
                 }
-                AccessDecision::Part(ReplyFilter::Inventory)
-                    if !(rights.can_read_all(causeway_proto::access::Kind::Node)
-                        && rights.can_read_all(causeway_proto::access::Kind::Service)) =>
-                {
+                AccessDecision::Part(ReplyFilter::Inventory) if !sees_catalog(rights) => {
                     itemized = Call {
                         body: authorize::itemized(&call.body)?,
                         ..call.clone()
@@ -308,6 +312,12 @@ impl Router {
                 }
                 _ => call,
             };
+            // A handler may filter early only if nothing is hidden from the caller.
+            let mut unfiltered = None;
+            if call.meta.filter.is_some() && !sees_catalog(rights) {
+                unfiltered.insert(Box::new(call.clone())).meta.filter = None;
+            }
+            let call = unfiltered.as_deref().unwrap_or(call);
 
             let attempt = if call.method.kind == Kind::Read && is_long(call.method, &call.meta) {
                 tokio::select! {
@@ -380,6 +390,10 @@ impl Router {
         }
         Ok(classify(call, response, true))
     }
+}
+
+fn sees_catalog(rights: &Authorizer) -> bool {
+    rights.can_read_all(access::Kind::Node) && rights.can_read_all(access::Kind::Service)
 }
 
 /// Whether nothing is filtered from the response to a health query. Only then may its caller take

@@ -33,9 +33,15 @@ impl LastAnswers {
         };
         let answers = || self.0.lock();
 
+        // A filtered read that must be current opens no view.
+        let has_view = || {
+            WITH_VIEWS.contains(&endpoint) && !(oldest.is_zero() && call.filter_text().is_some())
+        };
+
         // A token that this datacenter cannot resolve neither stores nor gets a response.
         match answer {
-            Ok(reply) if WITH_VIEWS.contains(&endpoint) => {
+            Ok(reply) if has_view() => {
+                answers().remove(&read);
                 saved::forget(call, &read);
                 Ok(reply)
             }

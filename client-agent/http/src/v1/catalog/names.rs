@@ -121,6 +121,7 @@ async fn by_instance(
         node: String::new(),
         counts: false,
     };
+    options.meta.filter = call.filter_text();
     let (reply, answer) = read!(call, options, CatalogClient<_>, inventory, request)?;
     let rendering = call.rendering(&options.meta);
     let mut found: BTreeMap<&String, BTreeSet<&String>> = BTreeMap::new();

@@ -67,6 +67,11 @@ impl Read<'_> {
     }
 
     async fn ask_server(&self, mut options: Options) -> Result<Found, Failure> {
+        // The agent may correct the health in a stale local list, and compares the lists of a
+        // failover with its views. Both need all instances.
+        if !self.is_chosen && (options.remote() || options.meta.consistency != Consistency::Stale) {
+            options.meta.filter = self.call.filter_text();
+        }
         let (mut reply, mut answer) = self.call_server(&mut options).await?;
         // The view of a service that does not exist has the index of all names.
         let older = view::for_leader_if_older(
