@@ -330,4 +330,5 @@ interface Finding {
   Advice: string;
   Since: string | null;
   Cause?: { Datacenter: string; Name: string } | null;
+  Application?: boolean;
 }

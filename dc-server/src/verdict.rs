@@ -10,6 +10,7 @@
     reason = "reads the clock, and remembers in a file that DNS was published"
 )]
 
+mod dates;
 mod hashes;
 mod links;
 mod lookups;
@@ -17,10 +18,10 @@ mod members;
 mod replicas;
 mod services;
 
-use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use causeway_proto::channel::{Channel, MAX_MESSAGE_BYTES};
 use causeway_proto::findings::Kind;
@@ -33,10 +34,10 @@ use causeway_proto::verdict::{
 use causeway_util::clock::unix_ms;
 use causeway_util::duration;
 use futures::future::{BoxFuture, join_all};
-use parking_lot::Mutex;
 use tokio::time::timeout;
 use tonic::{Code, Request, Response, Status};
 
+use self::dates::FirstSeen;
 use self::hashes::Comparison;
 use self::lookups::Lookups;
 use crate::consensus::{Consensus, Leadership};
@@ -44,6 +45,7 @@ use crate::leader::autopilot::monitor::Pilot;
 use crate::leader::peers::admission::{Obstacle, Outsider};
 use crate::primary::Primary;
 use crate::replicate::keys::ReplicatedPrefixes;
+use crate::store::State;
 
 /// Time for one question to a gateway, to the primary or to another datacenter.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -61,6 +63,8 @@ pub struct Process {
     pub findings: Box<dyn Fn() -> BoxFuture<'static, Vec<Finding>> + Send + Sync>,
     /// Whether it is a gateway with the key of the CA.
     pub has_ca_key: bool,
+    /// Its `bootstrap_expect` as of the last reload.
+    pub expected_servers: Arc<AtomicUsize>,
 }
 
 fn skewed_clock(name: &str, own: &str, skew_ms: u64) -> Option<Finding> {
@@ -109,26 +113,6 @@ fn peers(consensus: &Consensus) -> Vec<Peer> {
         .collect()
 }
 
-/// Dates the findings that have no time of their own by their first appearance.
-#[derive(Default)]
-struct FirstSeen(Mutex<BTreeMap<(String, String, i32), u64>>);
-
-impl FirstSeen {
-    fn date(&self, findings: &mut [Finding]) {
-        let mut seen = self.0.lock();
-        let before = std::mem::take(&mut *seen);
-        for finding in findings.iter_mut().filter(|it| it.since_ms == 0) {
-            let key = (
-                finding.name.clone(),
-                finding.subject.clone(),
-                finding.severity,
-            );
-            finding.since_ms = before.get(&key).copied().unwrap_or_else(now_ms);
-            seen.insert(key, finding.since_ms);
-        }
-    }
-}
-
 /// The service `Verdicts`.
 pub struct Inspector {
     node: String,
@@ -139,6 +123,7 @@ pub struct Inspector {
     lookups: Lookups,
     comparison: Comparison,
     process: OnceLock<Process>,
+    seen_in_upkeep: FirstSeen,
     seen_in_part: FirstSeen,
     seen_in_report: FirstSeen,
 }
@@ -161,28 +146,46 @@ impl Inspector {
             lookups: Lookups::new(node, data_dir),
             comparison: Comparison::default(),
             process: OnceLock::new(),
+            seen_in_upkeep: FirstSeen::default(),
             seen_in_part: FirstSeen::default(),
             seen_in_report: FirstSeen::default(),
         }
     }
 
     /// Includes the findings on this process from now on. Until it is dropped, it also compares the
-    /// servers' states and notes whether DNS is published.
+    /// servers' states, notes whether DNS is published, and dates new findings.
     pub async fn run(&self, process: Process) {
         self.process.get_or_init(|| process);
         let parts = &self.primary.parts;
+        let mut dated_at = Instant::now();
         loop {
             let is_asked = timeout(UPKEEP_INTERVAL, self.comparison.asked.notified())
                 .await
                 .is_ok();
-            if !is_asked {
-                self.lookups.finding(&self.primary).await;
+            if dated_at.elapsed() >= UPKEEP_INTERVAL {
+                dated_at = Instant::now();
+                Box::pin(self.date_findings()).await;
             }
             self.note_loss().await;
             self.comparison
                 .run_if_due(&self.node, &self.consensus, &parts.store, is_asked)
                 .await;
         }
+    }
+
+    /// Notes when the findings began that this server sees by itself. Otherwise the first question
+    /// would date them.
+    async fn date_findings(&self) {
+        let parts = &self.primary.parts;
+        let mut all = self.own_findings().await;
+        let members = parts.gateways.members.borrow().clone();
+        all.extend(members::reports(&members, |_| true));
+        all.extend(members::dead_gateways(&members));
+        all.extend(drains(&parts.store.state(), &parts.datacenter));
+        if self.consensus.live_leader().is_none() {
+            all.push(Finding::no_leader(&parts.datacenter));
+        }
+        self.seen_in_upkeep.date(&mut all, None, now_ms());
     }
 
     /// Stores that this datacenter started empty, since the evidence does not outlast a promotion.
@@ -229,7 +232,8 @@ impl Inspector {
         let members = parts.gateways.members.borrow().clone();
         let troubles = Box::pin(members::troubles(parts, &members, &datacenters, &links)).await;
         report.datacenters = datacenters;
-        report.is_standby = self.primary.standby().as_ref() == Some(&parts.datacenter);
+        report.standby = self.primary.standby().unwrap_or_default();
+        report.is_standby = report.standby == parts.datacenter;
 
         let mut outdated = None;
         for (name, answer) in others {
@@ -272,13 +276,11 @@ impl Inspector {
         }
 
         report.findings.extend(links.into_iter().chain(troubles));
-        // Several servers and gateways may have found the same.
-        let mut summaries = std::collections::BTreeSet::new();
-        report
-            .findings
-            .retain(|it| summaries.insert(it.summary.clone()));
+        report.findings.extend(members::dead_gateways(&members));
+        report.findings = dates::merge(report.findings);
         report.findings.sort_by_key(|it| it.severity().rank());
-        self.seen_in_report.date(&mut report.findings);
+        self.seen_in_report
+            .date(&mut report.findings, Some(&self.seen_in_upkeep), now_ms());
         if parts.acls.is_some() {
             report.primary = self.primary.record().datacenter;
         }
@@ -287,6 +289,21 @@ impl Inspector {
 
     /// This server's part of the report.
     async fn part(&self, request: ReportRequest) -> ReportReply {
+        let (part, own) =
+            tokio::join!(Box::pin(self.leaders_part()), Box::pin(self.own_findings()));
+        let mut part = part.unwrap_or_default();
+        part.time_ms = now_ms();
+        part.findings.splice(0..0, own);
+        if !request.checks {
+            part.checks.clear();
+        }
+        self.seen_in_part
+            .date(&mut part.findings, Some(&self.seen_in_upkeep), now_ms());
+        part
+    }
+
+    /// The findings that every server computes for itself.
+    async fn own_findings(&self) -> Vec<Finding> {
         let process = async {
             match self.process.get() {
                 Some(process) => timeout(QUESTION_TIMEOUT, (process.findings)())
@@ -313,23 +330,19 @@ impl Inspector {
                 None => vec![unhealthy_server(&self.node).because("it is still starting")],
             }
         };
-        let (part, process, lookups) = tokio::join!(
-            Box::pin(self.leaders_part()),
-            process,
-            Box::pin(self.lookups.finding(&self.primary))
-        );
-        let mut part = part.unwrap_or_default();
-        part.time_ms = now_ms();
+        let (process, lookups) =
+            tokio::join!(process, Box::pin(self.lookups.finding(&self.primary)));
+        let mut findings = Vec::from_iter(lookups.into_iter().chain(process));
         let has_ca_key = self.process.get().is_some_and(|it| it.has_ca_key);
-        part.findings
-            .extend(replicas::standby(&self.primary, has_ca_key));
-        part.findings
-            .splice(0..0, lookups.into_iter().chain(process));
-        if !request.checks {
-            part.checks.clear();
-        }
-        self.seen_in_part.date(&mut part.findings);
-        part
+        findings.extend(replicas::standby(&self.primary, has_ca_key));
+        findings.extend(self.process.get().and_then(|process| {
+            members::missing_servers(
+                &self.primary.parts.datacenter,
+                self.consensus.membership().voter_ids().count(),
+                process.expected_servers.load(Ordering::Relaxed),
+            )
+        }));
+        findings
     }
 
     /// The findings on the whole datacenter; `None`: this server cannot prove that it leads.
@@ -351,31 +364,7 @@ impl Inspector {
             findings.push(unhealthy_server(&server.name).since(server.stable_since_ms));
         }
         findings.extend(self.pilot.outsiders.lock().iter().map(outsider));
-        for drain in state.drains(now_ms()) {
-            let subject = match drain.service.as_str() {
-                "" => drain.datacenter.clone(),
-                service => format!("{service} in {}", drain.datacenter),
-            };
-            let left = duration::format(Duration::from_secs(drain.remaining_ms / 1000));
-            let finding = Finding::new(
-                Kind::Drain,
-                Severity::Planned,
-                &subject,
-                format!("{subject} is drained"),
-            )
-            .because(drain.reason)
-            .costs(
-                format!(
-                    "Lookups from {} avoid it for another {left}",
-                    parts.datacenter
-                ),
-                "When the work is done, end it with `causeway federation drain -undo`",
-            );
-            findings.push(Finding {
-                service: drain.service,
-                ..finding
-            });
-        }
+        findings.extend(drains(&state, &parts.datacenter));
         let (of_services, checks) = services::findings(parts, &state).await;
         findings.extend(of_services);
         Some(ReportReply {
@@ -385,6 +374,32 @@ impl Inspector {
             ..ReportReply::default()
         })
     }
+}
+
+fn drains(state: &State, own: &str) -> Vec<Finding> {
+    let findings = state.drains(now_ms()).into_iter().map(|drain| {
+        let subject = match drain.service.as_str() {
+            "" => drain.datacenter.clone(),
+            service => format!("{service} in {}", drain.datacenter),
+        };
+        let left = duration::format(Duration::from_secs(drain.remaining_ms / 1000));
+        let finding = Finding::new(
+            Kind::Drain,
+            Severity::Planned,
+            &subject,
+            format!("{subject} is drained"),
+        )
+        .because(drain.reason)
+        .costs(
+            format!("Lookups from {own} avoid it for another {left}"),
+            "When the work is done, end it with `causeway federation drain -undo`",
+        );
+        Finding {
+            service: drain.service,
+            ..finding
+        }
+    });
+    findings.collect()
 }
 
 fn outsider(server: &Outsider) -> Finding {

@@ -10,6 +10,14 @@ groups:
           severity: critical
         annotations:
           summary: 'Prometheus cannot scrape {{ $labels.instance }}.'
+      # A job whose certificates cannot be read has no targets, so none of them is down.
+      - alert: CausewayNoTargets
+        expr: 'absent(up{job=~"causeway.*"}) or (max by (job, dc) (max_over_time(up{job=~"causeway.*"}[1d])) unless max by (job, dc) (up))'
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'Prometheus has no targets for {{ or $labels.job "Causeway" }}, so the other alerts are silent. Check that it can read its certificate files.'
       - alert: CausewayNoLeader
         expr: 'max by (dc) (consul_server_isLeader) == 0'
         for: 1m
@@ -17,9 +25,10 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $labels.dc }} has no leader and accepts no writes.'
+      # Autopilot removes a dead server after 200 s. The finding "redundancy" then takes over.
       - alert: CausewayServerUnhealthy
         expr: 'consul_autopilot_healthy == 0'
-        for: 5m
+        for: 2m
         labels:
           severity: warning
         annotations:

@@ -1,5 +1,6 @@
 //! The reference company passes its judge after each fault. `SCALE` sets its size.
 
+mod ordinary_day;
 mod sick_machines;
 
 use std::io::{Read, Write};
@@ -196,7 +197,8 @@ fn traefik_follows_a_drain_of_500_services_with_its_own_token() {
     };
     expect(&company, "//192.0.2.");
     drain(&mut company, true);
-    expect(&company, "//198.18.0.");
+    // dc2 exports its services for connections, so each has a virtual address.
+    expect(&company, "//127.");
     drain(&mut company, false);
     expect(&company, "//192.0.2.");
 }

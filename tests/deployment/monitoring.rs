@@ -5,9 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::net::TcpStream;
 
-use causeway_testkit::deployment::{
-    Daemon, Deployment, Machine, Options, copy_directory, installed_in,
-};
+use causeway_testkit::deployment::{Daemon, Deployment, Machine, Options, installed_in};
 use causeway_testkit::harness::{TEST_TIMEOUT, free_port, http, wait};
 use causeway_testkit::manual::code_block;
 use causeway_util::percent;
@@ -23,14 +21,34 @@ struct Prometheus<'a> {
     machine: &'a Machine,
     port: u16,
     fired: BTreeSet<&'static str>,
-    _processes: [Daemon; 2],
+    process: Option<Daemon>,
+    _exporter: Daemon,
+}
+
+fn launch(machine: &Machine, program: &str, flags: &str) -> Daemon {
+    let mut command = machine.command(installed_in("monitoring/usr/bin", program));
+    command.args(flags.split(' '));
+    Daemon::start(machine, command, &format!("{program}.log"))
+}
+
+/// Runs the manual's script on the files of a client agent.
+fn copy_certificates(deployment: &Deployment) {
+    let (server, agent) = (deployment.server("dc1"), deployment.agent("dc1"));
+    let config = agent.config_dir.to_str().unwrap();
+    let script = code_block("prometheus-certificates")
+        .replace("/etc/prometheus/causeway", "prometheus")
+        .replace("/var/lib/causeway", &format!("{config}/data"))
+        .replace("/etc/causeway", config)
+        .replace("-o prometheus ", "");
+    server.shell(&script).unwrap();
 }
 
 impl<'a> Prometheus<'a> {
     fn start(deployment: &'a Deployment) -> Self {
         let machine = deployment.server("dc1");
         let files = machine.home.join("prometheus");
-        copy_directory(&machine.home.join("created/dc1"), &files);
+        fs::create_dir(&files).unwrap();
+        copy_certificates(deployment);
         let created = machine.shell(&code_block("prometheus-token")).unwrap();
         let token = created
             .lines()
@@ -58,31 +76,28 @@ impl<'a> Prometheus<'a> {
         );
         fs::write(files.join("prometheus.yml"), config).unwrap();
 
-        let start = |program: &str, flags: String| {
-            let mut command = machine.command(installed_in("monitoring/usr/bin", program));
-            command.args(flags.split(' '));
-            Daemon::start(machine, command, &format!("{program}.log"))
-        };
-        Self {
+        let flags = format!(
+            "--web.listen-address={exporter} --collector.disable-defaults --collector.textfile --collector.textfile.directory=backups"
+        );
+        let mut this = Self {
             machine,
             port,
             fired: BTreeSet::new(),
-            _processes: [
-                start(
-                    "prometheus",
-                    format!(
-                        "--web.listen-address={} --config.file=prometheus/prometheus.yml --storage.tsdb.path=prometheus/data",
-                        machine.local(port)
-                    ),
-                ),
-                start(
-                    "prometheus-node-exporter",
-                    format!(
-                        "--web.listen-address={exporter} --collector.disable-defaults --collector.textfile --collector.textfile.directory=backups"
-                    ),
-                ),
-            ],
-        }
+            process: None,
+            _exporter: launch(machine, "prometheus-node-exporter", &flags),
+        };
+        this.start_afresh();
+        this
+    }
+
+    fn start_afresh(&mut self) {
+        self.process = None;
+        self.machine.shell("rm -rf prometheus/data").unwrap();
+        let flags = format!(
+            "--web.listen-address={} --config.file=prometheus/prometheus.yml --storage.tsdb.path=prometheus/data",
+            self.machine.local(self.port)
+        );
+        self.process = Some(launch(self.machine, "prometheus", &flags));
     }
 
     /// Succeeds if the query returns a number.
@@ -164,6 +179,20 @@ fn the_dashboard_has_data_and_a_fault_fires_each_alert() {
     first.shell("mkdir backups; causeway snapshot save -retain 1 -metrics-file backups/causeway.prom backups").unwrap();
     let mut prometheus = Prometheus::start(&deployment);
     prometheus.await_data("sum(up) == 4");
+
+    // New connections need the certificates of the new CA.
+    first.run(&["federation", "rotate", "authority"]);
+    third.kill();
+    prometheus.await_data("sum(up) < 4");
+    third.start();
+    wait(
+        "all targets with the new certificates",
+        TEST_TIMEOUT,
+        || {
+            copy_certificates(&deployment);
+            prometheus.query("sum(up) == 4")
+        },
+    );
 
     let dashboard: Value = serde_json::from_str(DASHBOARD).unwrap();
     for panel in dashboard["panels"].as_array().unwrap() {
@@ -251,6 +280,11 @@ fn the_dashboard_has_data_and_a_fault_fires_each_alert() {
         second.kill();
         third.kill();
     });
+
+    first.shell("rm prometheus/*.pem").unwrap();
+    prometheus.start_afresh();
+    prometheus.await_data(r#"ALERTS{alertname="CausewayNoTargets", alertstate="firing"}"#);
+    prometheus.fired.insert("CausewayNoTargets");
 
     let all = RULES
         .lines()

@@ -12,9 +12,21 @@ use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
 
 /// The findings whose faults take long to set up, and which other tests pass to [`await_finding`]:
-/// those of `membership`, `health`, `quorum`, `recovery` and `outcomes`, and the one with an earlier release below.
-const CAUSED_ELSEWHERE: [&str; 9] = [
-    "agent", "clock", "disk", "standby", "name", "gateways", "quorum", "restore", "release",
+/// those of `membership`, `health`, `quorum`, `recovery`, `company` and `outcomes`, and the one with an earlier
+/// release below. `rotations` checks `retired` with the command alone.
+const CAUSED_ELSEWHERE: [&str; 12] = [
+    "address",
+    "agent",
+    "clock",
+    "disk",
+    "standby",
+    "name",
+    "gateways",
+    "quorum",
+    "redundancy",
+    "restore",
+    "release",
+    "retired",
 ];
 const READ_CATALOG: &str =
     r#"node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
@@ -278,7 +290,10 @@ fn every_finding_is_reported_by_all_tools_until_its_repair() {
             repair: &|| run(second, "rm -f dc1/typo.json"),
         },
         Row {
-            findings: &[(one, "certificate", "failure")],
+            findings: &[
+                (one, "certificate", "failure"),
+                (one, "authority", "warning"),
+            ],
             fault: &|| {
                 let script = "mkdir kept; cp dc1/consul-agent-ca.pem dc1/dc1-gateway-* kept
                     causeway tls ca create -days 20; causeway tls cert create -gateway -days 20

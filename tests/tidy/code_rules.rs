@@ -238,7 +238,7 @@ fn no_decision_reads_the_text_of_an_error() {
             continue;
         }
         let code: String = code(&text).split_whitespace().collect();
-        for text in ["message()", "message", "to_string()"] {
+        for text in ["message()", "message", "to_string()", "detail", "summary"] {
             for read in ["contains(", "starts_with(", "ends_with("] {
                 let word = format!("{text}.{read}");
                 assert!(

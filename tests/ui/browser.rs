@@ -4,6 +4,8 @@
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use causeway_testkit::harness::{TEST_TIMEOUT, free_port, http, wait};
 use serde_json::{Value, json};
 
@@ -216,6 +218,16 @@ impl Browser {
             "/goog/cdp/execute",
             &json!({"cmd": command, "params": params}),
         )
+    }
+
+    /// Saves the page as an image, if `SCREENSHOTS` names a directory.
+    pub fn screenshot(&self, name: &str) {
+        let Some(directory) = std::env::var_os("SCREENSHOTS") else {
+            return;
+        };
+        let image = self.devtools("Page.captureScreenshot", &json!({}));
+        let bytes = STANDARD.decode(image["data"].as_str().unwrap()).unwrap();
+        std::fs::write(Path::new(&directory).join(format!("{name}.png")), bytes).unwrap();
     }
 
     /// What the browser complained of since the last look.

@@ -257,3 +257,46 @@ fn one_service_is_drained_in_part(browser: &Browser, federation: &Federation) {
     browser.read("dc1 uses web in dc2 again");
     assert_eq!(drains(federation, "dc1"), json!([]));
 }
+
+#[test]
+#[ignore = "needs a browser"]
+fn every_page_says_that_its_data_is_not_current_without_a_leader() {
+    const BANNER: &str = "The servers of dc1 have no leader. Its data is not current";
+    let browser = Browser::start();
+    let mut federation = Federation::prepare_each("ui-leaderless", &[3, 1]);
+    federation.nodes.iter_mut().for_each(Node::start);
+    federation.settle();
+    let check = json!({"Name": "alive", "TTL": "1h", "Status": "critical"});
+    register(
+        federation.agent("dc1"),
+        &json!({"Name": "api", "Check": check}),
+    );
+    browser.go(&address(federation.agent("dc1"), ""));
+    browser.read("Causeway itself is healthy. api is down in dc1");
+
+    federation.node_mut("dc1-gateway").kill();
+    browser.read("The gateway dc1-gateway is down");
+    browser.see("[...document.querySelectorAll('h2')].slice(0, 2).map(it => it.textContent).join() === 'Causeway itself,Applications'");
+    browser.screenshot("findings");
+
+    browser.go(&address(federation.agent("dc1"), "dc1/services"));
+    browser.read("api");
+    for name in ["dc1-server-2", "dc1-server-3"] {
+        federation.node_mut(name).kill();
+    }
+    browser.read(BANNER);
+    browser.screenshot("leaderless");
+    for path in [
+        "",
+        "~datacenters",
+        "dc1/services/api",
+        "dc1/nodes",
+        "dc1/kv",
+        "dc1/acls",
+    ] {
+        browser.go(&address(federation.agent("dc1"), path));
+        browser.read(BANNER);
+    }
+    federation.node_mut("dc1-server-2").start();
+    browser.see("!document.body.innerText.includes('Its data is not current')");
+}

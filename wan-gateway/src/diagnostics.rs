@@ -4,3 +4,4 @@
 pub mod doctor;
 pub mod history;
 pub mod link_status;
+pub(crate) mod public_address;

@@ -10,6 +10,7 @@ pub(crate) mod dialler;
 pub(crate) mod fault;
 pub(crate) mod happy_eyeballs;
 pub(crate) mod network_request;
+pub(crate) mod path;
 pub(crate) mod pki;
 pub(crate) mod preface;
 pub(crate) mod proxy;

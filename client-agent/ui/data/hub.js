@@ -167,7 +167,7 @@ export class Hub {
     if (status >= 500 || status === 429) return this.#failed(key, read, status, text.trim());
     const index = Number(headers.get('X-Consul-Index')) || 0;
     const after = read.waits ? read.index : 0;
-    const behind = headers.get('X-Causeway-Reason') ? Number(headers.get('X-Consul-LastContact')) || 0 : undefined;
+    const behind = headers.get('X-Causeway-Reason') || headers.get('X-Consul-KnownLeader') === 'false' ? Number(headers.get('X-Consul-LastContact')) || 0 : undefined;
     // The last answer of a datacenter that is cut off comes at once, too.
     if (read.waits && index === read.index && now < read.due - 1000 && behind === undefined) read.hurries = true;
     // Copies in the agent's memory may learn a moment later that their datacenter is cut off.

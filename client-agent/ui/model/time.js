@@ -23,11 +23,3 @@ export function trip(us) {
   const ms = us / 1000;
   return `${ms < 10 ? ms.toFixed(1) : Math.round(ms)} ms`;
 }
-
-const GO = /** @type {{[unit: string]: number}} */ ({ h: 3_600_000, m: 60_000, s: 1000, ms: 1, µs: 0.001, ns: 0.000001 });
-
-/** A span that the API tells in Go's way, such as `1m2.5s`, as it is told everywhere else. @param {string} text */
-export function spanOf(text) {
-  const ms = [...text.matchAll(/([\d.]+)(ms|µs|ns|h|m|s)/g)].reduce((sum, [, value, unit]) => sum + Number(value) * GO[unit], 0);
-  return ms < 1000 ? trip(ms * 1000) : span(ms);
-}

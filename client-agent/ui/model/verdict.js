@@ -44,12 +44,16 @@ export const title = ({ Summary: text, Subject: name }) => (name && text.startsW
 export function sentence({ status, error, data }, all) {
   if (status !== 403 && (error || !data)) return { tone: 'bad', text: `The health is not known: ${error}.` };
   const findings = merged(data ?? []).filter((finding) => finding.Severity !== 'note');
-  const [worst] = findings;
+  const own = findings.filter((finding) => !finding.Application && finding.Severity !== 'planned');
+  // A fault of Causeway comes first.
+  const shown = own.some((finding) => finding.Severity !== 'unknown') ? own : findings;
+  const [worst] = shown;
   if (status === 403 || worst?.Name === 'hidden') return { tone: 'none', text: 'No failure is visible with your permissions.' };
   if (worst) {
-    const others = findings.filter((finding) => finding.Severity === worst.Severity).length - 1;
+    const others = shown.filter((finding) => finding.Severity === worst.Severity).length - 1;
     const more = others ? `, and ${count(others, 'more finding')}` : '';
-    return { tone: TONES[worst.Severity], text: worst.Severity === 'planned' ? `Nothing is failing. ${title(worst)} as planned${more}.` : `${title(worst)}${more}.` };
+    const itself = worst.Application && !own.length ? `Causeway itself is healthy${data.length < all.length ? ` in ${all[0].name}` : ''}. ` : '';
+    return { tone: TONES[worst.Severity], text: worst.Severity === 'planned' ? `Nothing is failing. ${title(worst)} as planned${more}.` : `${itself}${title(worst)}${more}.` };
   }
   if (data.length < all.length || merged(data).some((finding) => finding.Name === 'hidden')) return { tone: 'none', text: `Nothing is failing in ${all[0].name} or on its links.` };
   const passing = all.reduce((sum, dc) => sum + (dc.catalog?.passing ?? 0), 0);

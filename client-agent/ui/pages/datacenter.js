@@ -7,7 +7,7 @@ import { useRead } from '../data/live.js';
 import { request } from '../data/request.js';
 import { useMayWrite } from '../data/rights.js';
 import { Answers } from '../parts/answers.js';
-import { LinkChanges } from '../parts/changes.js';
+import { LinkChanges } from './datacenters.js';
 import { Act, Confirm, Elsewhere, quoted } from '../parts/dialog.js';
 import { Drains } from '../parts/drains.js';
 import { HOUR, Timeline, TimelineLegend, Trips } from '../parts/graphs.js';
@@ -18,7 +18,7 @@ import { go } from '../address.js';
 import { capital, linkLine, linkTone, STATES, tolerance, tone } from '../model/federation.js';
 import { links } from '../model/history.js';
 import { admitsHere } from '../model/nodes.js';
-import { span, spanOf, trip } from '../model/time.js';
+import { span, trip } from '../model/time.js';
 import { to } from '../route.js';
 import { html, useState } from '../ui.js';
 
@@ -166,4 +166,12 @@ function Exports({ exports }) {
     ];
     return html`<li key=${rule.To}><b>${rule.To}</b>: ${parts.filter(Boolean).join('; ') || 'nothing'}</li>`;
   })}</ul>`;
+}
+
+const GO = /** @type {{[unit: string]: number}} */ ({ h: 3_600_000, m: 60_000, s: 1000, ms: 1, µs: 0.001, ns: 0.000001 });
+
+/** A span that the API tells in Go's way, such as `1m2.5s`, as it is told everywhere else. @param {string} text */
+function spanOf(text) {
+  const ms = [...text.matchAll(/([\d.]+)(ms|µs|ns|h|m|s)/g)].reduce((sum, [, value, unit]) => sum + Number(value) * GO[unit], 0);
+  return ms < 1000 ? trip(ms * 1000) : span(ms);
 }

@@ -13,9 +13,9 @@ import { Timeline, TimelineLegend, Trips } from '../parts/graphs.js';
 import { FederationMap } from '../parts/map.js';
 import { Matrix } from '../parts/matrix.js';
 import { Table } from '../parts/table.js';
-import { LinkChanges } from '../parts/changes.js';
+import { LinkChange } from '../parts/changes.js';
 import { Copy, Instances } from '../parts/values.js';
-import { Link, Sign } from '../parts/words.js';
+import { Link, Sign, useFirst } from '../parts/words.js';
 import { drainLine } from '../model/drains.js';
 import { FEW, linkLine, linkTone, STATES, tone } from '../model/federation.js';
 import { byTone } from '../model/health.js';
@@ -143,4 +143,12 @@ function Join({ gateway, close }) {
             : html`<p>Only a gateway can create the join token. Run this command on <b>${gateway}</b>:</p>
                 <p><${Copy} text=${`causeway federation token create -datacenter ${quoted(name || 'NAME')}`} /></p>`}`}
   <//>`;
+}
+
+/** @param {{all: Told[], first: number, look?: (at: number) => void}} props `first`: how many are shown at first; `look` shows the map as it was then */
+export function LinkChanges({ all, first, look }) {
+  const [shown, more] = useFirst(all, first);
+  if (!all.length) return null;
+  return html`<section><h2>Link changes</h2>
+    <ul class="causes">${shown.map((change, i) => html`<${LinkChange} key=${`${change.at} ${change.dc} ${i}`} change=${change} look=${look} />`)}</ul>${more}</section>`;
 }

@@ -60,6 +60,7 @@ export function Now() {
     <div class="halves">
       <section>
         ${isLarge && html`<p class="note">The other datacenters were not asked for their findings. <code>causeway health</code> asks all of them.</p>`}
+        <${Findings} verdicts=${verdicts} skew=${answer?.skew} own />
         <${Findings} verdicts=${verdicts} skew=${answer?.skew} />
         ${links.length > 0 &&
         html`<h2>Links</h2>

@@ -37,7 +37,7 @@ export function Answers({ of, whose = [], what, empty, none, selected, children 
   return html`
     ${old.length > 2 && whose.length
       ? html`<p class="note warn">The data of ${list(old.map(({ name }) => name))} is up to <${Since} at=${Math.min(...old.map(({ asOf = 0 }) => asOf))} /> old.</p>`
-      : old.map(({ name, asOf, error }) => html`<p key=${name} class="note warn">${name ? `The data of ${name}` : 'This data'} is <${Since} at=${asOf} /> old: ${error ?? 'the datacenter is unreachable'}.</p>`)}
+      : old.map(({ name, asOf, error }) => html`<p key=${name} class="note warn">${name ? `The data of ${name}` : 'This data'} is <${Since} at=${asOf} /> old: ${error ?? 'the datacenter is unreachable or has no leader'}.</p>`)}
     ${filtered && html`<${Denied} what=${what} part=${!hidden} />`}
     ${hidden ? '' : empty ? html`<p class="note">${none ?? `There are no ${what}.`}</p>` : children}
   `;

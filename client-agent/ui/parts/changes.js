@@ -1,16 +1,8 @@
-/** Changes of links, the last first. */
+/** A change of a link. */
 
 import { to } from '../route.js';
 import { html } from '../ui.js';
-import { Link, Sign, Since, useFirst } from './words.js';
-
-/** @param {{all: Told[], first: number, look?: (at: number) => void}} props `first`: how many are shown at first; `look` shows the map as it was then */
-export function LinkChanges({ all, first, look }) {
-  const [shown, more] = useFirst(all, first);
-  if (!all.length) return null;
-  return html`<section><h2>Link changes</h2>
-    <ul class="causes">${shown.map((change, i) => html`<${LinkChange} key=${`${change.at} ${change.dc} ${i}`} change=${change} look=${look} />`)}</ul>${more}</section>`;
-}
+import { Link, Sign, Since } from './words.js';
 
 /** @param {{change: Told, look?: (at: number) => void}} props */
 export function LinkChange({ change: { dc, tone, text, output, at }, look }) {

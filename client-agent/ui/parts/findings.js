@@ -10,11 +10,11 @@ const withCode = (/** @type {string} */ text) => text.split('`').map((part, i) =
 /** @param {{all: string[]}} props */
 const Consequences = ({ all }) => all.length > 0 && html`<details><summary>${count(all.length, 'consequence')}</summary>${all.map((text) => html`<p class="dim">${text}</p>`)}</details>`;
 
-/** Drains have a list of their own. @param {{verdicts: Verdict[], skew?: number}} props */
-export function Findings({ verdicts, skew }) {
-  const [findings, more] = useFirst(merged(verdicts).filter((finding) => finding.Name !== 'drain'), 5);
+/** Drains have a list of their own. @param {{verdicts: Verdict[], skew?: number, own?: boolean}} props */
+export function Findings({ verdicts, skew, own = false }) {
+  const [findings, more] = useFirst(merged(verdicts).filter((one) => one.Name !== 'drain' && own === !one.Application), 5);
   if (!findings.length) return null;
-  return html`<h2>Findings</h2>
+  return html`<h2>${own ? 'Causeway itself' : 'Applications'}</h2>
     <ul class="causes">${findings.map((one) => html`<li key=${one.Summary}><${Sign} tone=${TONES[one.Severity]} word=${one.Severity} event=${one.Severity === 'note'} />
       <div><p><b>${title(one)}</b>${one.Detail && `: ${one.Detail}`}</p>
       ${one.Advice && html`<p>${one.Impact}. ${withCode(capital(one.Advice))}.</p>`}

@@ -1,9 +1,10 @@
-/** What is around every page: the menu, whose rights are used, and whether the agent answers. */
+/** What is around every page: the menu, whose rights are used, and whether the data is current. */
 
 import { go, open } from '../address.js';
 import { config } from '../config.js';
 import { useFederation } from '../data/federation.js';
 import { useOwnToken } from '../data/identity.js';
+import { useRead } from '../data/live.js';
 import { to } from '../route.js';
 import { html, useEffect, useState } from '../ui.js';
 import { Link, Since } from './words.js';
@@ -57,7 +58,16 @@ export function Frame({ route, children }) {
       <button type="button" class="who" onClick=${openSettings}><${Who} /></button>
     </header>
     ${answer?.status === 0 && html`<p class="note bad" role="alert">The agent does not answer${answer.asOf !== undefined && html`. The data on this page is <${Since} at=${answer.asOf} /> old`}.</p>`}
+    <${Leaderless} dc=${route.dc && route.dc !== 'any' ? route.dc : config.datacenter} />
     <main id="page" tabindex="-1">${children}</main>`;
+}
+
+/** A waiting read does not notice that the leader is gone. @param {{dc: string}} props */
+function Leaderless({ dc }) {
+  const answer = useRead(`/v1/status/leader?dc=${encodeURIComponent(dc)}`, { every: 3000 });
+  const isSilent = dc === config.datacenter && (answer?.status ?? 0) >= 500;
+  if (!isSilent && (answer?.error || answer?.data !== '')) return null;
+  return html`<p class="note bad" role="alert">The servers of ${dc} ${isSilent ? 'do not answer' : 'have no leader'}. Its data is not current.</p>`;
 }
 
 /** Whose rights are used. */

@@ -13,6 +13,7 @@ const EVERY = 600_000;
 const RISKS = {
   'single-ca-key': (dc) => `Only ${dc} has the CA key`,
   'single-hub': (dc) => `Some datacenters reach each other only through ${dc}`,
+  'standby-path': (dc) => `${dc} has no way to the standby`,
 };
 
 /** Doctor counts the gateways of our own datacenter only, so they are counted here. @param {{all: Datacenter[]}} props */

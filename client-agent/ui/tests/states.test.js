@@ -62,7 +62,7 @@ test('a service is red only if an instance fails and none is healthy, on every p
   assert.deepEqual([1, 2].map(unexplained), ['warn', 'bad']);
 });
 
-const verdicts = (...findings) => [{ Datacenter: 'dc1', Findings: findings.map(([Name, Severity, Subject, Summary]) => ({ Name, Severity, Subject, Summary })) }];
+const verdicts = (...findings) => [{ Datacenter: 'dc1', Findings: findings.map(([Name, Severity, Subject, Summary]) => ({ Name, Severity, Subject, Summary, Application: Name === 'service' })) }];
 
 test('a critical check has the colour of its finding, and is red without one', () => {
   const [cause] = causes('dc1', [failing('n1', 'a')]);
@@ -77,6 +77,10 @@ test('the headline is the worst finding, and is good only for a whole and curren
   assert.equal(said(verdicts(drained)), 'off: Nothing is failing. dc2 is drained as planned.');
   assert.equal(said(verdicts(drained, ['lookups', 'failure', 'dc1', 'no name resolves'], ['hold', 'failure', 'dc1', 'held'])), 'bad: No name resolves, and 1 more finding.');
   assert.equal(said(verdicts(drained, ['release', 'unknown', 'dc2', 'dc2 is old'])), 'none: dc2 is old.');
+  const down = ['service', 'failure', 'web', 'web is down'];
+  assert.equal(said(verdicts(down, drained)), 'bad: Causeway itself is healthy. web is down.');
+  assert.equal(said(verdicts(down, ['redundancy', 'warning', 'dc1', 'dc1 has 2 of 3 servers'])), 'warn: dc1 has 2 of 3 servers.');
+  assert.equal(said(verdicts(down, ['hidden', 'unknown', '', 'a part is hidden'])), 'bad: web is down.');
   assert.equal(said(verdicts(), { status: 0, error: 'no answer' }), 'bad: The health is not known: no answer.');
   assert.equal(said(undefined, { status: 403, error: 'denied' }), 'none: No failure is visible with your permissions.');
   assert.equal(said(verdicts(), {}, [{ name: 'dc1' }, {}]), 'none: Nothing is failing in dc1 or on its links.');

@@ -44,6 +44,7 @@ pub(super) async fn findings(primary: &Primary) -> (Vec<Finding>, Vec<String>) {
     let mut lost: BTreeMap<String, u64> = BTreeMap::new();
     let mut errors = BTreeMap::new();
     for mut reply in replies.into_iter().flatten() {
+        findings.append(&mut reply.findings);
         if !reply.certificate_notice.is_empty() {
             findings.push(Finding::certificate(
                 &reply.gateway,
@@ -101,12 +102,18 @@ pub(super) async fn findings(primary: &Primary) -> (Vec<Finding>, Vec<String>) {
         .source()
         .filter(|it| linked.is_empty() && lost.contains_key(it))
         .unwrap_or_default();
+    let expired = findings
+        .iter()
+        .find(|it| it.is(Kind::Address) && it.severity() == Severity::Failure);
+    let first =
+        expired.map(|it| format!("If it dials {}, renew that certificate first. ", it.subject));
     findings.extend(lost.iter().map(|(name, at)| {
         let error = errors.get(name).map_or("", String::as_str);
-        unreachable(primary, name, linked.is_empty() && lost.len() > 1)
-            .since(*at)
-            .because(error)
-            .rooted_in(&common)
+        let mut finding = unreachable(primary, name, linked.is_empty() && lost.len() > 1);
+        finding
+            .advice
+            .insert_str(0, first.as_deref().unwrap_or_default());
+        finding.since(*at).because(error).rooted_in(&common)
     }));
     (
         findings,

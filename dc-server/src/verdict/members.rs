@@ -38,12 +38,7 @@ pub(super) async fn troubles(
     let mut leaderless = leaderless.into_iter();
     sources.retain(|_| leaderless.next() != Some(true));
 
-    let reports = members.iter().filter_map(|member| {
-        let (outcome, reason) = Outcome::of(member)?;
-        let counts = outcome != Outcome::Stale || reason == own || sources.contains(reason);
-        counts.then(|| outcome.finding(&member.name, reason))
-    });
-    let mut findings = Vec::from_iter(reports);
+    let mut findings = reports(members, |source| source == own || sources.contains(source));
     if findings.len() >= MAX_REPORTERS {
         let summary = format!(
             "more agents may be affected in {own}, because only some report the same fault"
@@ -51,6 +46,53 @@ pub(super) async fn troubles(
         findings.push(Finding::new(Kind::Agent, Severity::Note, own, summary));
     }
     findings
+}
+
+/// `counts`: whether old views of a datacenter are the agent's fault.
+pub(super) fn reports(members: &[Member], counts: impl Fn(&str) -> bool) -> Vec<Finding> {
+    let findings = members.iter().filter_map(|member| {
+        let (outcome, reason) = Outcome::of(member)?;
+        (outcome != Outcome::Stale || counts(reason)).then(|| outcome.finding(&member.name, reason))
+    });
+    findings.collect()
+}
+
+/// The finding on a datacenter with fewer voters than expected. Autopilot removes a dead server, so
+/// the remaining ones look complete. A server that has not joined yet knows no voters.
+pub(super) fn missing_servers(own: &str, voters: usize, expected: usize) -> Option<Finding> {
+    (1..expected).contains(&voters).then(|| {
+        let impact = match (voters - 1) / 2 {
+            0 => "The next failure of a server stops all writes there",
+            _ => "It tolerates fewer failures of servers than planned",
+        };
+        let summary = format!("{own} has {voters} of {expected} servers");
+        Finding::new(Kind::Redundancy, Severity::Warning, own, summary).costs(
+            impact,
+            "Follow \"Replace a server\" in docs/operating.md. If fewer are intended, lower \
+             \"bootstrap_expect\" on every server, and run `causeway reload` there",
+        )
+    })
+}
+
+/// Findings on dead gateways that are not servers, which have findings of their own.
+pub(super) fn dead_gateways(members: &[Member]) -> impl Iterator<Item = Finding> {
+    let dead = members.iter().filter(|it| {
+        it.status == MemberStatus::Failed && it.gateway_addr().is_some() && !it.is_server()
+    });
+    dead.map(|Member { name, .. }| {
+        let summary = format!("the gateway {name} is down");
+        let finding = Finding::new(Kind::Redundancy, Severity::Warning, name, summary).costs(
+            "Its datacenter tolerates one gateway failure less",
+            format!(
+                "Start it. If it is gone for good, run `causeway force-leave -prune {name}` and \
+                 `causeway federation gateway remove {name}`"
+            ),
+        );
+        Finding {
+            node: name.clone(),
+            ..finding
+        }
+    })
 }
 
 /// Whether another datacenter says that it has no leader. Silence proves nothing, since a full line

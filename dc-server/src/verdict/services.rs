@@ -123,15 +123,24 @@ pub(super) async fn findings(parts: &Parts, state: &State) -> (Vec<Finding>, Vec
     findings.extend(roles);
     findings.extend(unwatched_quorums(own, state));
 
-    findings.sort_by_key(|it| it.severity().rank());
+    // Failing applications must not push Causeway's own faults out of the list.
+    findings.sort_by_key(|it| (it.is_application(), it.severity().rank()));
     let rest = findings.split_off(findings.len().min(MAX_FINDINGS));
     findings.extend(rest.first().map(|worst| {
         let summary = format!(
             "{} more services and nodes are affected in {own}",
             rest.len()
         );
-        Finding::new(Kind::Service, worst.severity(), own, summary)
-            .costs("They have fewer healthy instances, or none", SEE_CHECKS)
+        Finding::new(
+            worst
+                .kind()
+                .filter(|it| !it.is_application())
+                .unwrap_or(Kind::Service),
+            worst.severity(),
+            own,
+            summary,
+        )
+        .costs("They have fewer healthy instances, or none", SEE_CHECKS)
     }));
     (findings, checks)
 }

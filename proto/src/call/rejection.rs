@@ -286,6 +286,15 @@ pub const NO_PATH: &str = "No path to datacenter";
 /// Consul's error for a datacenter that is known and unreachable.
 pub const UNREACHABLE: &str = "Remote DC has no server currently reachable";
 
+/// Whether a known token lacks a permission. Servers of all releases mark an unknown token only by
+/// Consul's fixed text.
+pub fn lacks_permission(status: &Status) -> bool {
+    Reason::from_status(status) == Reason::Denied
+        && !is_not_exported(status)
+        && !is_acl_not_bootstrapped(status)
+        && status.message() != crate::access::NOT_FOUND
+}
+
 /// Error for another datacenter that exceeds a limit. `limit`: its name in metrics; `process`: a
 /// gateway, a server or an agent.
 pub fn limit_reached(datacenter: &str, limit: &str, process: &str) -> Status {

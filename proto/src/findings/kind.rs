@@ -31,6 +31,7 @@ macro_rules! kinds {
 
 kinds! {
     AclReplication = "acl-replication",
+    Address = "address",
     Agent = "agent",
     Authority = "authority",
     Certificate = "certificate",
@@ -51,6 +52,7 @@ kinds! {
     Primary = "primary",
     QueryReplication = "query-replication",
     Quorum = "quorum",
+    Redundancy = "redundancy",
     Release = "release",
     Restore = "restore",
     Retired = "retired",
@@ -75,11 +77,24 @@ kinds! {
     SingleCaKey = "single-ca-key",
     SingleGateway = "single-gateway",
     SingleHub = "single-hub",
+    StandbyPath = "standby-path",
     Tcp = "tcp",
     Udp = "udp",
 }
 
+impl Kind {
+    /// Whether it reports the health checks of users' programs and machines, and not Causeway itself.
+    pub fn is_application(self) -> bool {
+        matches!(self, Self::Node | Self::Role | Self::Service)
+    }
+}
+
 impl Finding {
+    /// See [`Kind::is_application`].
+    pub fn is_application(&self) -> bool {
+        self.kind().is_some_and(Kind::is_application)
+    }
+
     /// Its kind; `None`: only a later release knows it.
     pub fn kind(&self) -> Option<Kind> {
         Kind::named(&self.name)

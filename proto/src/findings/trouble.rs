@@ -79,7 +79,7 @@ impl Outcome {
             .costs(
                 "Lookups may return its dead instances, and miss its new ones",
                 "Its log names the registration or the server that fails. Correct the token, the \
-                 certificate or the firewall, and run `causeway reload` there",
+                 certificate or the firewall, and run `systemctl reload causeway` there",
             ),
             Self::Stale => agent(
                 Severity::Failure,

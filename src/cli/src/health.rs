@@ -5,12 +5,12 @@ use std::process::ExitCode;
 use std::time::SystemTime;
 
 use causeway_api::documents::verdict::{Finding, UNLISTED, Verdict};
-use causeway_proto::findings::{MAINTENANCE, STANDBY};
+use causeway_proto::findings::{Kind, MAINTENANCE, STANDBY};
 use causeway_util::{clock, time};
 use serde_json::json;
 
 use super::args::printable::cell;
-use super::args::{Command, FORMAT, Input, Rest, columns, fail, print_out};
+use super::args::{Command, FORMAT, Input, Rest, columns, fail, flag, print_out};
 use super::client::{self, ApiError};
 use super::federation::links::age;
 
@@ -26,7 +26,14 @@ pub static COMMAND: Command = Command {
            datacenter. With ACLs, the token needs operator:read, node:read and service:read in \
            every datacenter. The exit\ncode is 2 unless every datacenter is healthy. For a token \
            that sees only its own datacenter, that one and its links count.",
-    flags: &[FORMAT],
+    flags: &[
+        FORMAT,
+        flag(
+            "ignore-applications",
+            "",
+            "Let the exit code depend on Causeway alone, and not on the health checks of services and nodes.",
+        ),
+    ],
     http: true,
     run,
 };
@@ -36,7 +43,9 @@ const MAX_OUTPUT_CHARS: usize = 100;
 
 fn run(input: &Input) -> ExitCode {
     if !input.operands.is_empty() {
-        return fail("Usage: causeway health [-datacenter NAME] [-format json]");
+        return fail(
+            "Usage: causeway health [-datacenter NAME] [-format json] [-ignore-applications]",
+        );
     }
     if input.bool("stale") {
         return fail(
@@ -50,7 +59,7 @@ fn run(input: &Input) -> ExitCode {
         Some(other) => return fail(&format!("-format must be pretty or json, not {other:?}")),
     };
     client::run(input, "Error reading the health verdict", |api| {
-        let reports = match api.read::<Vec<Verdict>>("/v1/health/verdict?checks") {
+        let mut reports = match api.read::<Vec<Verdict>>("/v1/health/verdict?checks") {
             Err(ApiError::Refused { code: 403, body }) => vec![Verdict {
                 datacenter: input.value("datacenter").unwrap_or(UNLISTED).to_owned(),
                 state: "hidden".to_owned(),
@@ -65,6 +74,10 @@ fn run(input: &Input) -> ExitCode {
             }
             reports => reports?,
         };
+        // An agent of 0.5.0 or earlier does not say so.
+        for finding in reports.iter_mut().flat_map(|it| &mut it.findings) {
+            finding.application |= Kind::named(&finding.name).is_some_and(Kind::is_application);
+        }
         print_out(&if is_json {
             format!("{:#}\n", json!(reports))
         } else {
@@ -77,11 +90,25 @@ fn run(input: &Input) -> ExitCode {
                     .first()
                     .is_some_and(|worst| worst.severity == "note")
         };
+        let is_ignored =
+            |it| input.bool("ignore-applications") && has_only_failing_applications(it);
         let is_healthy = reports
             .iter()
-            .all(|it| it.state == "healthy" || is_out_of_scope(it));
+            .all(|it| it.state == "healthy" || is_out_of_scope(it) || is_ignored(it));
         Ok(ExitCode::from(if is_healthy { 0 } else { 2 }))
     })
+}
+
+/// The findings that make a datacenter other than healthy.
+fn faults(report: &Verdict) -> impl Iterator<Item = &Finding> {
+    let all = report.findings.iter();
+    all.filter(|it| !["note", "planned"].contains(&it.severity.as_str()))
+}
+
+fn has_only_failing_applications(report: &Verdict) -> bool {
+    report.state != "unavailable"
+        && faults(report).next().is_some()
+        && faults(report).all(|it| it.application)
 }
 
 fn duration(since: Option<&str>, now_ms: u64) -> String {
@@ -91,15 +118,16 @@ fn duration(since: Option<&str>, now_ms: u64) -> String {
         .unwrap_or_default()
 }
 
-/// Formats the checks, the findings and then the datacenters, because a terminal shows the end of a
-/// long text.
+fn row(cells: &[&str]) -> Vec<String> {
+    let cells = cells
+        .iter()
+        .map(|cell| if cell.is_empty() { "-" } else { cell });
+    cells.map(str::to_owned).collect()
+}
+
+/// Formats the checks, the findings on applications, those on Causeway, and then the datacenters,
+/// because a terminal shows the end of a long text.
 fn describe(reports: &[Verdict], now_ms: u64) -> String {
-    let row = |cells: &[&str]| -> Vec<String> {
-        cells
-            .iter()
-            .map(|cell| if cell.is_empty() { "-" } else { cell }.to_owned())
-            .collect()
-    };
     let mut checks = vec![row(&[
         "Datacenter",
         "Status",
@@ -110,7 +138,36 @@ fn describe(reports: &[Verdict], now_ms: u64) -> String {
         "Output",
     ])];
     let mut datacenters = vec![row(&["Datacenter", "State", "Details"])];
-    let mut findings = vec![row(&[
+    for report in reports {
+        checks.extend(report.checks.iter().map(|check| {
+            row(&[
+                &report.datacenter,
+                &check.status,
+                &duration(check.since.as_deref(), now_ms),
+                &check.node,
+                &check.service_name,
+                &check.check_id,
+                &shorten(&check.output),
+            ])
+        }));
+        datacenters.push(row(&[&report.datacenter, &report.state, &details(report)]));
+    }
+    let titled = |title: &str, application| {
+        let table = findings(reports, application, now_ms);
+        (table.lines().count() > 1).then(|| format!("{title}:\n{table}"))
+    };
+    let tables = [
+        (checks.len() > 1).then(|| columns(&checks)),
+        titled("Applications", true),
+        titled("Causeway itself", false),
+        (datacenters.len() > 1).then(|| columns(&datacenters)),
+    ];
+    Vec::from_iter(tables.into_iter().flatten()).join("\n")
+}
+
+/// The table of the findings on applications, or of the others.
+fn findings(reports: &[Verdict], application: bool, now_ms: u64) -> String {
+    let mut rows = vec![row(&[
         "Datacenter",
         "Severity",
         "For",
@@ -118,11 +175,12 @@ fn describe(reports: &[Verdict], now_ms: u64) -> String {
         "Details",
     ])];
     let mut explained = BTreeSet::new();
-    // The lines below each row of the findings.
+    // The lines below each row.
     let mut below = vec![Vec::new()];
     for report in reports {
-        for finding in report.findings.iter().filter(|it| it.cause.is_none()) {
-            findings.push(row(&[
+        let all = report.findings.iter();
+        for finding in all.filter(|it| it.cause.is_none() && it.application == application) {
+            rows.push(row(&[
                 &report.datacenter,
                 &finding.severity,
                 &duration(finding.since.as_deref(), now_ms),
@@ -136,55 +194,41 @@ fn describe(reports: &[Verdict], now_ms: u64) -> String {
             }
             below.push(lines);
         }
-        for check in &report.checks {
-            checks.push(row(&[
-                &report.datacenter,
-                &check.status,
-                &duration(check.since.as_deref(), now_ms),
-                &check.node,
-                &check.service_name,
-                &check.check_id,
-                &shorten(&check.output),
-            ]));
-        }
-        let counts = ["critical", "warning", MAINTENANCE, STANDBY]
-            .into_iter()
-            .filter_map(|status| {
-                let count = report
-                    .checks
-                    .iter()
-                    .filter(|check| check.status == status)
-                    .count();
-                (count > 0).then(|| format!("{count} {status}"))
-            });
-        let worst = report
-            .findings
-            .iter()
-            .filter(|it| !["note", "planned"].contains(&it.severity.as_str()))
-            .min_by_key(|it| it.cause.is_some());
-        let reason =
-            match worst.filter(|_| ["failing", "unavailable"].contains(&report.state.as_str())) {
-                Some(Finding {
-                    cause: Some(cause), ..
-                }) => Some(format!("because of {}", cause.datacenter)),
-                Some(finding) => Some(finding.summary.clone()),
-                None => report.incomplete.clone(),
-            };
-        let details: Vec<String> = counts.chain(reason).collect();
-        datacenters.push(row(&[
-            &report.datacenter,
-            &report.state,
-            &details.join(", "),
-        ]));
     }
-    let mut explained = String::new();
-    for (row, lines) in columns(&findings).lines().zip(below) {
-        explained.extend([row, "\n"]);
-        explained.extend(lines.iter().map(|line| format!("  {}\n", cell(line))));
+    let mut table = String::new();
+    for (row, lines) in columns(&rows).lines().zip(below) {
+        table.extend([row, "\n"]);
+        table.extend(lines.iter().map(|line| format!("  {}\n", cell(line))));
     }
-    let mut tables = vec![columns(&checks), explained, columns(&datacenters)];
-    tables.retain(|table| table.lines().count() > 1);
-    tables.join("\n")
+    table
+}
+
+/// The numbers of a datacenter's checks that do not pass, and the main reason for its state.
+fn details(report: &Verdict) -> String {
+    let counts = ["critical", "warning", MAINTENANCE, STANDBY]
+        .into_iter()
+        .filter_map(|status| {
+            let count = report
+                .checks
+                .iter()
+                .filter(|it| it.status == status)
+                .count();
+            (count > 0).then(|| format!("{count} {status}"))
+        });
+    let worst = faults(report).min_by_key(|it| (it.application, it.cause.is_some()));
+    let reason = match worst.filter(|_| ["failing", "unavailable"].contains(&report.state.as_str()))
+    {
+        Some(Finding {
+            cause: Some(cause), ..
+        }) => Some(format!("because of {}", cause.datacenter)),
+        Some(finding) => Some(finding.summary.clone()),
+        None => report.incomplete.clone(),
+    };
+    let details = Vec::from_iter(counts.chain(reason)).join(", ");
+    match has_only_failing_applications(report) {
+        true => format!("{details} (Causeway itself is healthy)"),
+        false => details,
+    }
 }
 
 /// Names the findings that this one explains, and their datacenters.
@@ -209,12 +253,16 @@ fn consequences(reports: &[Verdict], outage: &Finding) -> Option<String> {
                 .push(&report.datacenter);
         }
     }
-    let parts = Vec::from_iter(
-        places
-            .iter()
-            .map(|(names, at)| format!("{} in {}", names.join(", "), at.join(", "))),
-    );
-    (!parts.is_empty()).then(|| format!("It causes {}.", parts.join("; ")))
+    let parts =
+        Vec::from_iter(places.iter().map(|(names, at)| {
+            format!("findings named {} in {}", names.join(", "), at.join(", "))
+        }));
+    (!parts.is_empty()).then(|| {
+        format!(
+            "It also explains the {}, which -format json shows.",
+            parts.join("; the ")
+        )
+    })
 }
 
 fn shorten(output: &str) -> String {

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, SystemTime};
 
@@ -82,6 +83,7 @@ pub(super) struct Reloader {
     pub(super) calls: Option<Servers>,
     pub(super) meta: Arc<RwLock<BTreeMap<String, String>>>,
     pub(super) key_recipients: Arc<RwLock<Vec<String>>>,
+    pub(super) expected_servers: Arc<AtomicUsize>,
     /// Set after the start of the HTTP API, which watches query.
     pub(super) watches: OnceLock<Watches>,
     /// Serialises reloads.
@@ -239,7 +241,9 @@ impl Reloader {
         if let Some(watches) = self.watches.get() {
             watches::set(watches, &plan.watches);
         }
-        self.log_waiting(&plan);
+        self.expected_servers
+            .store(plan.bootstrap_expect, Ordering::Relaxed);
+        let restart = self.note_waiting(&plan);
         // Updates the notice on certificates.
         shared.to_do.send_modify(|_| ());
         self.reloaded.send_replace(());
@@ -248,11 +252,14 @@ impl Reloader {
             tracing::warn!(%warning, "check the configuration");
         }
         tracing::info!("configuration reloaded");
-        Ok(warning)
+        Ok(restart
+            .into_iter()
+            .chain(warning)
+            .reduce(|first, second| format!("{first}; {second}")))
     }
 
-    /// Logs changed keys that need a restart.
-    fn log_waiting(&self, new: &Plan) {
+    /// Logs the changed keys that need a restart, and returns a warning that names them.
+    fn note_waiting(&self, new: &Plan) -> Option<String> {
         let started = &self.shared.plan.settings;
         // Only used by the first start: later the keyring file has the key, and the servers the
         // tokens.
@@ -276,6 +283,8 @@ impl Reloader {
             tracing::warn!(keys = %keys.join(", "), "restart to apply changes of these keys");
         }
         *waiting = keys;
+        let names = waiting.join(", ");
+        (!names.is_empty()).then(|| format!("restart the agent to apply the changes of {names}"))
     }
 }
 

@@ -247,6 +247,7 @@ pub(super) async fn start(
         calls,
         meta: info.meta.clone(),
         key_recipients: info.key_recipients.clone(),
+        expected_servers: Arc::new(shared.plan.bootstrap_expect.into()),
         watches: OnceLock::new(),
         turn: tokio::sync::Mutex::default(),
         valid_files: Some(valid_files).into(),

@@ -34,6 +34,7 @@ pub(super) fn start(
     let gateway = reloader.shared.plan.gateway.as_ref();
     let process = Process {
         has_ca_key: gateway.is_some_and(|it| it.ca_key.is_some()),
+        expected_servers: reloader.expected_servers.clone(),
         findings: Box::new(move || {
             let (reloader, notice) = (weak.upgrade(), notice.clone());
             Box::pin(async move {

@@ -54,6 +54,7 @@ use crate::calls::{credentials, forward};
 use crate::config::Config;
 use crate::diagnostics::doctor::UnknownDatacenter;
 use crate::diagnostics::history::History;
+use crate::diagnostics::public_address::PublicAddresses;
 use crate::directory::Anomalies;
 use crate::federation::join::service::JoinService;
 use crate::federation::join::{CreateError, CreatedToken, Purpose, Secret};
@@ -88,6 +89,7 @@ pub struct Gateway {
     endpoint: Endpoint,
     local_addr: SocketAddr,
     advertised: Arc<ArcSwap<Vec<String>>>,
+    public_addresses: Arc<PublicAddresses>,
     commands: mpsc::Sender<Command>,
     tasks: Tasks,
     stop: CancellationToken,
@@ -159,6 +161,12 @@ impl Gateway {
                     .tasks
                     .spawn(Arc::clone(join).expire_unused(gateway.stop.clone()));
             }
+            let own = gateway.config.datacenter.clone();
+            let watch =
+                Arc::clone(&gateway.public_addresses).watch(own, Arc::clone(&gateway.advertised));
+            gateway
+                .tasks
+                .spawn(gateway.stop.clone().run_until_cancelled_owned(watch));
             Ok(gateway)
         })
     }
@@ -196,6 +204,7 @@ impl Gateway {
             statuses: self.statuses.clone(),
             history: self.history.clone(),
             gateway: config.node_name.clone(),
+            public_addresses: Arc::clone(&self.public_addresses),
             renewal: self.renewal.clone(),
             stored_roster: self.stored_roster.clone(),
             examiner: self.examiner(),
@@ -448,6 +457,7 @@ impl Gateway {
             // Fails when the gateway stops.
             let _ = self.commands.send(Command::AddressesChanged).await;
         }
+        self.public_addresses.check_now();
     }
 
     /// The addresses (`host:port`) that this gateway announces now. A change is followed by an

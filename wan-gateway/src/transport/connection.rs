@@ -20,6 +20,7 @@ use super::{
     BULK_PRIORITY, CloseCode, DisconnectReason, End, GOSSIP_PRIORITY, ReadError, SendError,
     TransportKind, quic, tcp,
 };
+use crate::transport::path::relayed_path;
 
 /// Code with which a stream is reset or stopped: the caller cancelled the call, or the callee
 /// cannot continue.
@@ -95,7 +96,7 @@ impl Transport {
     /// The connection's path, as in `GatewayStatus.path`.
     pub(crate) fn path(&self) -> String {
         match self.via() {
-            Some(via) => format!("relay via {via}"),
+            Some(via) => relayed_path(via),
             None => self.kind().as_str().to_owned(),
         }
     }

@@ -43,6 +43,8 @@ pub struct Finding {
     pub since: Option<String>,
     /// The finding that explains it; `None`: it needs a repair of its own.
     pub cause: Option<Cause>,
+    /// Whether it reports the health checks of users' programs and machines, and not Causeway itself.
+    pub application: bool,
 }
 
 /// Refers to the outage of a datacenter.

@@ -2,7 +2,7 @@
 
 use causeway_proto::access::DISABLED;
 use causeway_proto::rejection::{
-    NO_PATH, Reason, is_acl_disabled, is_not_exported, is_unavailable,
+    NO_PATH, Reason, is_acl_disabled, is_not_exported, is_unavailable, lacks_permission,
 };
 use http::StatusCode;
 use tonic::Status;
@@ -26,6 +26,8 @@ pub(crate) struct Failure {
     pub(crate) read: bool,
     /// Whether another datacenter does not export the requested data.
     pub(crate) not_exported: bool,
+    /// Whether the servers know the token, and it lacks a permission.
+    pub(crate) lacks_permission: bool,
 }
 
 impl Failure {
@@ -37,6 +39,7 @@ impl Failure {
             allow: None,
             read: false,
             not_exported: false,
+            lacks_permission: false,
         }
     }
 
@@ -104,6 +107,7 @@ impl Failure {
                 code(reason)
             },
             not_exported: is_not_exported(status),
+            lacks_permission: lacks_permission(status),
             ..Self::of(reason, text)
         }
     }

@@ -13,7 +13,7 @@ use crate::call::backend::Context;
 use crate::message::body::ResponseBody;
 use crate::message::reply::{INDEX, NOTICE, Reply, gzip};
 
-/// Smaller bodies are not compressed.
+/// Smaller bodies are not worth compressing for a response.
 const MIN_COMPRESS_BYTES: usize = 1024;
 /// Larger bodies are compressed on a separate thread.
 const MAX_INLINE_COMPRESS_BYTES: usize = 128 * 1024;
@@ -46,8 +46,12 @@ pub(super) async fn of(
             .get(header::CONTENT_TYPE)
             .is_some_and(|t| t == "application/x-gzip")
     };
+    // The files of the web interface are compressed in advance.
+    let ready = shared.as_ref().and_then(|cell| cell.get());
+    let is_worthwhile =
+        body.len() > MIN_COMPRESS_BYTES || ready.is_some_and(|it| it.len() < body.len());
     // If compression fails, as it does while the runtime shuts down, the body is sent uncompressed.
-    if body.len() > MIN_COMPRESS_BYTES
+    if is_worthwhile
         && !is_archive()
         && accepts_gzip(request)
         && let Ok(compressed) = compressed(&body, shared, context.large_reads.as_ref()).await

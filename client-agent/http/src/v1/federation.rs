@@ -287,7 +287,7 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
     // down.
     let federation = async {
         let Ok(known) = query_datacenters(call).await else {
-            return Vec::new();
+            return (Vec::new(), Vec::new());
         };
         let ((renewal, only_holder), others) = tokio::join!(
             Box::pin(renewal::finding(call, &known.gateways)),
@@ -297,15 +297,23 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
                 selected.as_deref()
             ))
         );
-        let notes = single_points::findings(own, &known.gateways, only_holder.as_deref());
-        [vec![renewal], notes, others].concat()
+        let members = call.ctx.members.members();
+        let notes = single_points::findings(own, &known.gateways, &members, only_holder.as_deref());
+        ([vec![renewal], notes, others].concat(), known.gateways)
     };
 
-    let (looked, here, federation) = tokio::join!(
+    let (looked, report, (mut federation, known)) = tokio::join!(
         look,
         Box::pin(findings::of(call, own, selected.as_deref())),
         Box::pin(federation)
     );
+    federation.extend(single_points::without_standby(
+        own,
+        &known,
+        &report.primary,
+        &report.standby,
+    ));
+    let here = report.findings;
     let is_explained = here.iter().any(|it| match it.kind() {
         // The servers would have forwarded the request to a gateway.
         Some(Kind::Servers | Kind::Gateways) => call.ctx.federation.is_none(),

@@ -4,12 +4,11 @@
 mod causes;
 mod checks_only;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use causeway_agent::acl::AclError;
 use causeway_api::documents::verdict::{self as document, FailingCheck, UNLISTED, Verdict};
-use causeway_proto::access::DENIED;
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::catalog::{Check, DatacentersRequest};
 use causeway_proto::findings::{Kind, MAINTENANCE, STANDBY};
@@ -35,7 +34,14 @@ const MAX_CONCURRENT_DATACENTERS: usize = 64;
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The report of a datacenter, or the reason why it gave none.
-type Answer = Result<ReportReply, Failure>;
+type Answer = Result<Report, Failure>;
+
+#[derive(Default)]
+pub(super) struct Report {
+    reply: ReportReply,
+    /// Whether ACLs have refused the verdict, so that the reply has only health checks.
+    is_denied: bool,
+}
 
 pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
     let request = ReportRequest {
@@ -52,11 +58,17 @@ pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
     {
         return Err(failure.clone());
     }
+    let denied = answers.iter().filter(|(_, answer)| {
+        answer
+            .as_ref()
+            .map_or_else(|it| it.lacks_permission, |it| it.is_denied)
+    });
+    let denied = BTreeSet::from_iter(denied.map(|(name, _)| name.clone()));
     let mut reports = BTreeMap::from_iter(answers.into_iter().map(|(name, answer)| {
         let report = or_finding(&name, answer);
         (name, report)
     }));
-    note_scope(&call.ctx.info.datacenter, &mut reports);
+    note_scope(&call.ctx.info.datacenter, &denied, &mut reports);
     let outages = Outages::of(&reports);
     let mut verdicts = Vec::from_iter(
         reports
@@ -68,13 +80,10 @@ pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
 }
 
 /// Recognises the token of one datacenter's operators, from which all others are hidden by design.
-fn note_scope(own: &str, reports: &mut BTreeMap<String, ReportReply>) {
-    let is_denied = |it: &Finding| {
-        it.is(Kind::Hidden) && it.detail.contains(DENIED) && !it.detail.contains("export")
-    };
+fn note_scope(own: &str, denied: &BTreeSet<String>, reports: &mut BTreeMap<String, ReportReply>) {
     let fits = |(name, report): (&String, &ReportReply)| match name == own {
         true => !report.findings.iter().any(|it| it.is(Kind::Hidden)),
-        false => !report.has_leader || report.findings.iter().any(is_denied),
+        false => !report.has_leader || denied.contains(name),
     };
     if reports.contains_key(own) && reports.iter().all(fits) {
         let note = Finding::new(
@@ -110,7 +119,10 @@ pub(super) async fn ask(call: &Call<'_>, name: &str, request: ReportRequest) -> 
                 let found = Box::pin(of_this_agent(call)).await;
                 report.findings.extend(found);
             }
-            return Ok(report);
+            return Ok(Report {
+                reply: report,
+                is_denied: false,
+            });
         }
         Err(status) => status,
     };
@@ -140,6 +152,7 @@ pub(super) async fn ask(call: &Call<'_>, name: &str, request: ReportRequest) -> 
         Reason::Denied => Finding::hidden(&failure.text),
         _ => return Err(failure),
     };
+    let is_denied = failure.lacks_permission;
     let report = Box::pin(checks_only::report(call, name, meta)).await?;
     let mut report = report.ok_or_else(|| match failure.code {
         StatusCode::FORBIDDEN => failure,
@@ -152,7 +165,10 @@ pub(super) async fn ask(call: &Call<'_>, name: &str, request: ReportRequest) -> 
     if !request.checks {
         report.checks.clear();
     }
-    Ok(report)
+    Ok(Report {
+        reply: report,
+        is_denied,
+    })
 }
 
 /// Checks the DNS token of a client agent, which the servers do not know.
@@ -170,7 +186,7 @@ async fn of_this_agent(call: &Call<'_>) -> Option<Finding> {
         .because("its DNS token does not exist")
         .costs(
             "DNS finds no service with this token",
-            "Set a valid token as \"acl.tokens.dns\", and run `causeway reload`",
+            "Set a valid token as \"acl.tokens.dns\", and run `systemctl reload causeway`",
         )
     })
 }
@@ -182,7 +198,7 @@ async fn of_all(call: &Call<'_>, request: ReportRequest) -> BTreeMap<String, Ans
     let mut answers = BTreeMap::new();
     let mut names = here
         .as_ref()
-        .map(|it| it.datacenters.clone())
+        .map(|it| it.reply.datacenters.clone())
         .unwrap_or_default();
     if names.is_empty() {
         // The catalog's list lacks the datacenters that were shut down or are long gone.
@@ -201,13 +217,11 @@ async fn of_all(call: &Call<'_>, request: ReportRequest) -> BTreeMap<String, Ans
     }
     for link in here
         .iter()
-        .flat_map(|it| &it.findings)
+        .flat_map(|it| &it.reply.findings)
         .filter(|it| it.is(Kind::Link))
     {
-        let report = ReportReply {
-            findings: vec![link.clone()],
-            ..ReportReply::default()
-        };
+        let mut report = Report::default();
+        report.reply.findings.push(link.clone());
         answers.insert(link.subject.clone(), Ok(report));
     }
     let (unreachable, names): (Vec<_>, Vec<_>) = names
@@ -215,7 +229,7 @@ async fn of_all(call: &Call<'_>, request: ReportRequest) -> BTreeMap<String, Ans
         .partition(|name| answers.contains_key(name));
     let primary = here
         .as_ref()
-        .map(|it| it.primary.clone())
+        .map(|it| it.reply.primary.clone())
         .unwrap_or_default();
     answers.insert(own.clone(), here);
 
@@ -236,15 +250,17 @@ async fn of_all(call: &Call<'_>, request: ReportRequest) -> BTreeMap<String, Ans
     let of_standbys = answers
         .values()
         .flatten()
-        .filter(|it| it.is_standby)
-        .flat_map(|it| &it.findings);
+        .filter(|it| it.reply.is_standby)
+        .flat_map(|it| &it.reply.findings);
     let repairs = BTreeMap::from_iter(
         of_standbys
             .filter(|it| it.is(Kind::Link))
             .map(|it| (it.subject.clone(), it.advice.clone())),
     );
     for (name, answer) in &mut answers {
-        let Ok(report) = answer else { continue };
+        let Ok(Report { reply: report, .. }) = answer else {
+            continue;
+        };
         for link in report.findings.iter_mut().filter(|it| it.is(Kind::Link)) {
             if let Some(advice) = repairs.get(&link.subject) {
                 link.advice.clone_from(advice);
@@ -288,7 +304,7 @@ async fn in_catalog(call: &Call<'_>) -> Result<Vec<String>, Failure> {
 
 /// Turns the lack of a report into a finding.
 pub(super) fn or_finding(name: &str, answer: Answer) -> ReportReply {
-    answer.unwrap_or_else(|failure| {
+    answer.map(|it| it.reply).unwrap_or_else(|failure| {
         let is_hidden = failure.code == StatusCode::FORBIDDEN;
         let finding = match name {
             UNLISTED if is_hidden => Finding {
@@ -365,6 +381,7 @@ fn date(unix_ms: u64) -> Option<String> {
 pub(super) fn finding(finding: Finding) -> document::Finding {
     document::Finding {
         severity: finding.severity().word().to_owned(),
+        application: finding.is_application(),
         name: finding.name,
         subject: finding.subject,
         summary: finding.summary,

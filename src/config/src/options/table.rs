@@ -38,7 +38,7 @@ options! {
     DATA_DIR = "data_dir", Text, "", Some("data-dir"), Used, "Directory for state. Required except with `-dev`.";
     SERVER = "server", Flag, "false", Some("server"), Used, "Run a server of the datacenter in this process.";
     BOOTSTRAP = "bootstrap", Flag, "false", Some("bootstrap"), Used, "Let this server found a cluster alone, unless the servers that it joins have one; the same as bootstrap_expect = 1.";
-    BOOTSTRAP_EXPECT = "bootstrap_expect", Number, "0", Some("bootstrap-expect"), Used, "Number of servers to wait for before the first election.";
+    BOOTSTRAP_EXPECT = "bootstrap_expect", Number, "0", Some("bootstrap-expect"), Reloadable, "Number of servers to wait for before the first election. Afterwards, `causeway health` warns while fewer servers vote, and a reload changes only that.";
     DEV_MODE = "dev_mode", Flag, "false", Some("dev"), Used, "Run a single server on this machine for trying things out; state is removed at the end.";
     PRIMARY_DATACENTER = "primary_datacenter", Text, "", Some("primary-datacenter"), Used, "Datacenter that owns tokens, policies and config entries. Writes are forwarded to it, the others replicate it. Set the same on every server; `federation promote` overrides it. Default: each datacenter has its own.";
     REPLICATE_PREPARED_QUERIES = "replicate_prepared_queries", Flag, "true", None, Used, "Replicate prepared queries from `primary_datacenter`, so that they can be executed here by name. A name that exists here is skipped. Change replicas at the primary.";

@@ -7,6 +7,7 @@ use causeway_proto::federation::v1::Candidate;
 use crate::directory::path::{MAX_FIRST_HOPS, Route};
 use crate::link::State;
 use crate::transport::TransportKind;
+use crate::transport::path::relayed_path;
 
 /// Paths shown for one datacenter.
 const MAX_CANDIDATES: usize = 24;
@@ -163,7 +164,7 @@ pub fn candidates(facts: &KnownPaths<'_>) -> Vec<Candidate> {
             (None, None) => "being dialled".to_owned(),
         };
         out.push(Candidate {
-            path: format!("relay via {}", route.via),
+            path: relayed_path(&route.via),
             via: route.via.clone(),
             rtt_us: us(route.cost),
             links: route.hops,
@@ -184,7 +185,7 @@ pub fn candidates(facts: &KnownPaths<'_>) -> Vec<Candidate> {
                 .any(|l| l.via.as_deref() == Some(*neighbour));
         if !known {
             out.push(Candidate {
-                path: format!("relay via {neighbour}"),
+                path: relayed_path(neighbour),
                 via: (*neighbour).to_owned(),
                 reason: format!("{neighbour} has no route to it, or relaying is off"),
                 ..Candidate::default()
@@ -206,7 +207,7 @@ mod tests {
     }
 
     fn seen(kind: TransportKind, via: Option<&str>, state: State, rtt: u64) -> LinkSummary {
-        let path = via.map_or_else(|| kind.as_str().to_owned(), |v| format!("relay via {v}"));
+        let path = via.map_or_else(|| kind.as_str().to_owned(), relayed_path);
         LinkSummary {
             kind,
             path,

@@ -8,6 +8,7 @@ use causeway_proto::verdict::Finding;
 use causeway_util::time;
 
 use crate::transport::happy_eyeballs::is_private;
+use crate::transport::path::first_relay;
 
 /// After a cut, the gateway briefly switches to standby links that are just as dead. The last
 /// working path is therefore the one that was in use for most of this time before the outage.
@@ -54,7 +55,7 @@ impl Outage {
 
     /// The first datacenter that relayed the link, unless the link was direct.
     pub(super) fn relay(&self) -> Option<&str> {
-        self.path.strip_prefix("relay via ")?.split(' ').next()
+        first_relay(&self.path)
     }
 
     /// Adds the outage to a failed `link` check. `addresses` are those of earlier direct links, and

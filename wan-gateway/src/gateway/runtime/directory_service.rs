@@ -29,6 +29,7 @@ use crate::diagnostics::doctor::probes::Doctor;
 use crate::diagnostics::doctor::scope::Omitted;
 use crate::diagnostics::doctor::{UnknownDatacenter, has_link};
 use crate::diagnostics::history::History;
+use crate::diagnostics::public_address::PublicAddresses;
 use crate::directory::{self, Anomalies};
 use crate::federation::membership::persistence::RemovedDatacenters;
 use crate::federation::renewal::Renewal;
@@ -176,6 +177,7 @@ pub(super) struct DirectoryService {
     pub(super) statuses: watch::Receiver<Arc<Vec<GatewayStatus>>>,
     pub(super) history: watch::Receiver<History>,
     pub(super) gateway: String,
+    pub(super) public_addresses: Arc<PublicAddresses>,
     pub(super) renewal: Renewal,
     pub(super) stored_roster: super::roster::StoredRoster,
     pub(super) examiner: Examiner,
@@ -324,6 +326,7 @@ impl Directory for DirectoryService {
             index,
             DirectoryReply {
                 lost_at_ms,
+                findings: self.public_addresses.findings(),
                 certificate_notice: notice.unwrap_or_default(),
                 gateways: statuses,
                 gateway: self.gateway.clone(),

@@ -233,6 +233,7 @@ impl Gateway {
             endpoint: common.endpoint,
             local_addr: common.local_addr,
             advertised: common.advertised,
+            public_addresses: Arc::default(),
             commands: common.commands,
             tasks: common.context.tasks,
             stop: common.context.stop,

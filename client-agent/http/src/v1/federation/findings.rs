@@ -2,7 +2,7 @@
 
 use causeway_proto::federation::{GatewayState, GatewayStatus};
 use causeway_proto::findings::Kind;
-use causeway_proto::verdict::{Finding, ReportRequest, Severity};
+use causeway_proto::verdict::{Finding, ReportReply, ReportRequest, Severity};
 use futures::future::join_all;
 
 use crate::call::Call;
@@ -11,19 +11,18 @@ use crate::v1::verdict;
 /// In a larger federation, asking all datacenters would open links.
 const MAX_ASKED_DATACENTERS: usize = 12;
 
-/// The findings of one datacenter. With `selected`, its links to all others are left out.
-pub(super) async fn of(call: &Call<'_>, name: &str, selected: Option<&str>) -> Vec<Finding> {
+/// The report of one datacenter. With `selected`, its links to all others are left out.
+pub(super) async fn of(call: &Call<'_>, name: &str, selected: Option<&str>) -> ReportReply {
     let answer = Box::pin(verdict::ask(call, name, ReportRequest::default())).await;
-    let mut findings = verdict::or_finding(name, answer).findings;
+    let mut report = verdict::or_finding(name, answer);
+    let mut findings = std::mem::take(&mut report.findings);
     findings.retain(|it| {
         !it.is(Kind::Link) || selected.is_none_or(|name| name.eq_ignore_ascii_case(&it.subject))
     });
     let checks = findings.into_iter().map(|finding| {
-        let severity = match (finding.severity(), finding.kind()) {
+        let severity = match (finding.severity(), finding.is_application()) {
             // The exit code of the doctor does not depend on users' programs.
-            (Severity::Failure, Some(Kind::Service | Kind::Role)) | (Severity::Unknown, _) => {
-                Severity::Warning
-            }
+            (Severity::Failure, true) | (Severity::Unknown, _) => Severity::Warning,
             (severity, _) => severity,
         };
         Finding {
@@ -32,7 +31,8 @@ pub(super) async fn of(call: &Call<'_>, name: &str, selected: Option<&str>) -> V
             ..finding.found_at(name)
         }
     });
-    checks.collect()
+    report.findings = checks.collect();
+    report
 }
 
 /// The findings of the selected datacenter, or of all others in a small federation.
@@ -55,7 +55,7 @@ pub(super) async fn of_others(
             asked.push(of(call, &record.datacenter, selected));
         }
     }
-    let mut findings = join_all(asked).await.concat();
+    let mut findings = Vec::from_iter(join_all(asked).await.into_iter().flat_map(|it| it.findings));
     // A datacenter's own token is enough for the doctor, although it shows nothing of the others.
     for finding in findings.iter_mut().filter(|it| it.is(Kind::Hidden)) {
         finding.set_severity(Severity::Unknown);

@@ -1,27 +1,24 @@
-//! Findings of `doctor` on single points of failure. Their verdict is `NOTE`: nothing is broken,
-//! and a small federation may accept them.
+//! Findings of `doctor` on single points of failure. Nothing is broken yet, and a small federation
+//! may accept them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use causeway_proto::federation::{GatewayRecord, GatewayState, GatewayStatus};
 use causeway_proto::findings::Kind;
+use causeway_proto::member::Member;
 use causeway_proto::verdict::{Finding, Severity};
 
 /// The direct links of each datacenter.
 type Links<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
-/// `only_holder`: the datacenter that alone has the CA key.
+/// `lan`: the members of this datacenter. `only_holder`: the datacenter that alone has the CA key.
 pub(super) fn findings(
     own: &str,
     known: &[GatewayStatus],
+    lan: &[Member],
     only_holder: Option<&str>,
 ) -> Vec<Finding> {
-    let members = known
-        .iter()
-        .filter(|status| status.local || status.state() != GatewayState::Left);
-    let members: Vec<&GatewayRecord> = members
-        .filter_map(|status| status.record.as_ref())
-        .collect();
+    let members = records(known, |state| state != GatewayState::Left);
     if members.len() < 2 {
         return Vec::new();
     }
@@ -54,9 +51,14 @@ pub(super) fn findings(
              reach (\"gateway.listen\", \"gateway.advertise\")",
         )
     }));
+    // The record lists a dead gateway until it is removed.
+    let living = lan
+        .iter()
+        .filter(|it| it.is_alive() && it.gateway_addr().is_some())
+        .count();
     let alone = members
         .iter()
-        .find(|record| record.datacenter == own && record.gateways.len() == 1);
+        .find(|record| record.datacenter == own && (record.gateways.len() == 1 || living == 1));
     notes.extend(alone.map(|_| {
         note(
             Kind::SingleGateway,
@@ -66,6 +68,40 @@ pub(super) fn findings(
         )
     }));
     notes
+}
+
+/// Warns of each datacenter that reaches the standby only through the primary.
+pub(super) fn without_standby(
+    own: &str,
+    known: &[GatewayStatus],
+    primary: &str,
+    standby: &str,
+) -> Vec<Finding> {
+    let links = links(&records(known, |state| state == GatewayState::Linked));
+    if !links.contains_key(primary) || !links.contains_key(standby) {
+        return Vec::new();
+    }
+    let reached = reached(&links, standby, primary);
+    let others = links.keys().filter(|name| !reached.contains(*name));
+    let findings = others.map(|name| {
+        let found = format!("{name} reaches the standby {standby} only through {primary}, and would be alone after its loss");
+        Finding::new(Kind::StandbyPath, Severity::Warning, name, found)
+            .advises(format!(
+                "give {standby} an address that {name} can dial, such as a wss:// one, and add it to \"gateway.peers\" in {name}"
+            ))
+            .found_at(own)
+    });
+    findings.collect()
+}
+
+/// The records of this datacenter, and of the others that are in a suitable state.
+fn records(known: &[GatewayStatus], suits: fn(GatewayState) -> bool) -> Vec<&GatewayRecord> {
+    let statuses = known
+        .iter()
+        .filter(|status| status.local || suits(status.state()));
+    statuses
+        .filter_map(|status| status.record.as_ref())
+        .collect()
 }
 
 /// Advertised addresses do not show who can be dialled, so the links that exist are used.
@@ -96,17 +132,30 @@ fn links<'a>(members: &[&'a GatewayRecord]) -> Links<'a> {
 
 /// Whether some neighbours of a datacenter have no path to each other without it.
 fn is_hub(links: &Links<'_>, hub: &str) -> bool {
-    let neighbours = |name: &str| links.get(name).into_iter().flatten().copied();
-    let mut reached = BTreeSet::from([hub]);
-    let mut pending: Vec<&str> = neighbours(hub).take(1).collect();
-    let mut missing: BTreeSet<&str> = neighbours(hub).filter(|name| *name != hub).collect();
-    while !missing.is_empty()
-        && let Some(name) = pending.pop()
-    {
+    let mut neighbours = links
+        .get(hub)
+        .into_iter()
+        .flatten()
+        .filter(|name| **name != hub);
+    // The only neighbour of a spoke needs no search.
+    let Some(first) = neighbours
+        .next()
+        .filter(|_| neighbours.clone().next().is_some())
+    else {
+        return false;
+    };
+    let reached = reached(links, first, hub);
+    neighbours.any(|name| !reached.contains(name))
+}
+
+/// The datacenter `lost`, and those that have a path to `start` without it.
+fn reached<'a>(links: &Links<'a>, start: &'a str, lost: &'a str) -> BTreeSet<&'a str> {
+    let mut reached = BTreeSet::from([lost]);
+    let mut pending = vec![start];
+    while let Some(name) = pending.pop() {
         if reached.insert(name) {
-            missing.remove(name);
-            pending.extend(neighbours(name));
+            pending.extend(links.get(name).into_iter().flatten());
         }
     }
-    !missing.is_empty()
+    reached
 }

@@ -21,6 +21,7 @@ use crate::gateway::control::status_pace::StatusPace;
 use crate::link::{ConnId, FederationSize, Links};
 use crate::transport::TransportKind;
 use crate::transport::fault::DialError;
+use crate::transport::path::relayed_path;
 
 /// What the status is built from.
 pub(super) struct StatusSources<'a> {
@@ -268,7 +269,7 @@ impl StatusPublisher {
             self.on_demand.insert(dc.to_owned(), route.via.clone());
             let (path, rtt) = match links.distance(dc).filter(|_| !links.is_wanted(dc)) {
                 Some(distance) => (distance.kind.as_str().to_owned(), distance.rtt),
-                None => (format!("relay via {}", route.via), route.cost),
+                None => (relayed_path(&route.via), route.cost),
             };
             view.up = true;
             view.rtt = rtt;
