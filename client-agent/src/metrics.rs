@@ -416,22 +416,38 @@ const MAX_FOLLOWERS: usize = 16;
 /// Number of intervals queued for a client before it is dropped.
 const FOLLOWER_QUEUE_CAPACITY: usize = 6;
 
+/// The values stay text until somebody asks for an interval. An agent has four series for each remote
+/// name, and parsing thousands of them would be most of its work at rest.
+#[derive(Clone)]
 struct State {
-    /// Start of the current interval in seconds since 1970.
-    began: u64,
-    /// Values at its start.
-    before: MetricsSnapshot,
-    /// The last completed interval and its start.
-    ended: Option<(Vec<Measurement>, u64)>,
+    /// The start of the current interval.
+    current: Reading,
+    /// The start of the last completed one.
+    previous: Option<Reading>,
+}
+
+#[derive(Clone)]
+struct Reading {
+    /// Seconds since 1970.
+    at: u64,
+    text: Arc<str>,
+}
+
+impl Reading {
+    fn new(now: u64, text: &str) -> Self {
+        Self {
+            at: now - now % INTERVAL_SECONDS,
+            text: text.into(),
+        }
+    }
 }
 
 impl Metrics {
     /// `now`: seconds since 1970.
     pub fn new(render: RenderMetrics, naming: MetricNames, now: u64) -> Self {
         let state = State {
-            began: now - now % INTERVAL_SECONDS,
-            before: MetricsSnapshot::default(),
-            ended: None,
+            current: Reading::new(now, ""),
+            previous: None,
         };
         Self {
             render,
@@ -450,28 +466,23 @@ impl Metrics {
         self.naming.store(Arc::new(naming));
     }
 
-    /// Completes an interval and returns its metrics. Call it every [`INTERVAL_SECONDS`] seconds.
-    pub fn tick(&self, now: u64) -> Vec<Measurement> {
-        let reading = MetricsSnapshot::of(&(self.render)());
+    /// Completes an interval. Call it every [`INTERVAL_SECONDS`] seconds.
+    pub fn tick(&self, now: u64) {
+        let reading = Reading::new(now, &(self.render)());
         let mut state = self.state();
-        let all = between(&state.before, &reading, &self.naming.load());
-        let began = state.began;
-        state.ended = Some((all.clone(), began));
-        state.before = reading;
-        state.began = now - now % INTERVAL_SECONDS;
+        state.previous = Some(std::mem::replace(&mut state.current, reading));
         drop(state);
-        self.notify_followers(&all, began);
-        all
+        self.notify_followers();
     }
 
-    /// Sends an interval to the followers. Slow ones are dropped.
-    fn notify_followers(&self, all: &[Measurement], began: u64) {
+    /// Sends the last interval to the followers. Slow ones are dropped.
+    fn notify_followers(&self) {
         let mut followers = self.followers.lock();
         followers.retain(|(_, follower)| !follower.is_closed());
         if followers.is_empty() {
             return;
         }
-        let shown = show(all.to_vec(), began);
+        let shown = self.shown();
         followers.retain(|(write, follower)| follower.try_send(write(&shown)).is_ok());
     }
 
@@ -487,23 +498,20 @@ impl Metrics {
         })
     }
 
-    /// The last completed interval, or the current one if it is the first.
-    pub fn shown(&self) -> impl Serialize + use<> {
-        let (ended, began) = {
-            let state = self.state();
-            (state.ended.clone(), state.began)
+    /// The last completed interval, or the current one if it is the first, with its start.
+    pub fn last_interval(&self) -> (Vec<Measurement>, u64) {
+        let State { current, previous } = self.state().clone();
+        let (start, end) = match previous {
+            Some(previous) => (previous, current.text),
+            None => (current, (self.render)().into()),
         };
-        let first = || {
-            (
-                between(
-                    &MetricsSnapshot::default(),
-                    &MetricsSnapshot::of(&(self.render)()),
-                    &self.naming.load(),
-                ),
-                began,
-            )
-        };
-        let (all, began) = ended.unwrap_or_else(first);
+        let (before, after) = (MetricsSnapshot::of(&start.text), MetricsSnapshot::of(&end));
+        (between(&before, &after, &self.naming.load()), start.at)
+    }
+
+    /// That interval in Consul's JSON format.
+    pub fn shown(&self) -> MetricsJson {
+        let (all, began) = self.last_interval();
         show(all, began)
     }
 
@@ -595,7 +603,7 @@ mod tests {
                 .as_array()
                 .is_some_and(|gauges| !gauges.is_empty())
         );
-        (0..=FOLLOWER_QUEUE_CAPACITY).for_each(|_| drop(metrics.tick(120)));
+        (0..=FOLLOWER_QUEUE_CAPACITY).for_each(|_| metrics.tick(120));
         assert!((0..FOLLOWER_QUEUE_CAPACITY).all(|_| lines.try_recv().is_ok()));
         assert_eq!(
             lines.try_recv(),
@@ -657,7 +665,12 @@ mod tests {
     fn an_unknown_value_is_shown_to_prometheus_only() {
         let text = "# TYPE known gauge\nknown 0\n\n# TYPE unknown gauge\nunknown NaN\n";
         let metrics = metrics(Arc::new(Mutex::new(text.to_owned())));
-        let names: Vec<String> = metrics.tick(0).into_iter().map(|m| m.name).collect();
+        let names: Vec<String> = metrics
+            .last_interval()
+            .0
+            .into_iter()
+            .map(|m| m.name)
+            .collect();
         assert_eq!(names, ["known"]);
         assert!(metrics.prometheus().contains("\nunknown NaN\n"));
     }
@@ -717,7 +730,8 @@ mod tests {
             shown.contains("dc.raft.apply") && !shown.contains("dc.http.GET"),
             "{shown}"
         );
-        let measured = metrics.tick(1_795_289_530);
+        metrics.tick(1_795_289_530);
+        let (measured, _) = metrics.last_interval();
         let apply = measured.iter().find(|m| m.name == "dc.raft.apply").unwrap();
         assert_eq!(
             (apply.kind, apply.count, apply.sum),

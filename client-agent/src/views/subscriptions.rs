@@ -116,6 +116,8 @@ struct Inner {
     failures: Mutex<ExpiringCache<ViewError>>,
     absences: Mutex<ExpiringCache<u64>>,
     outages: Outages,
+    /// See [`Views::ages`].
+    ages: Mutex<Vec<(String, Duration)>>,
     windows: Windows,
     observer: OnceLock<Arc<dyn Observer>>,
     /// Changes with what the observer sees.
@@ -219,6 +221,7 @@ impl Views {
             failures: Mutex::new(ExpiringCache::new(4096)),
             absences: Mutex::new(ExpiringCache::new(4096)),
             outages: Outages::default(),
+            ages: Mutex::default(),
             windows: Windows::default(),
             observer: agent.map_or_else(OnceLock::new, |agent| agent.observer.clone()),
             observations_version: agent.map_or_else(version, |it| it.observations_version.clone()),
@@ -836,13 +839,9 @@ impl Views {
         all.into_keys().collect()
     }
 
-    /// The age of the oldest view of each datacenter.
+    /// The age of the oldest view of each datacenter, when the views were last counted.
     pub fn ages(&self) -> Vec<(String, Duration)> {
-        let mut all = BTreeMap::new();
-        count_all_views(&self.0, Instant::now(), &mut all);
-        all.into_iter()
-            .map(|(name, (_, age))| (name, age))
-            .collect()
+        self.0.ages.lock().clone()
     }
 }
 
@@ -882,6 +881,10 @@ async fn report_metrics(inner: Arc<Inner>) {
             metrics::gauge!("causeway_views_oldest_age_seconds", "datacenter" => dc.clone())
                 .set(oldest.as_secs_f64());
         }
+        *inner.ages.lock() = by_datacenter
+            .iter()
+            .map(|(dc, (_, age))| (dc.clone(), *age))
+            .collect();
         job.set_queue_len(by_datacenter.values().map(|seen| u64::from(seen.0)).sum());
         job.record_success(now);
     }

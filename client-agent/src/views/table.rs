@@ -188,7 +188,11 @@ impl<T> Slot<T> {
         self.read(|_| Some(Arc::new(())))
     }
 
-    fn read<V>(&self, content: impl FnOnce(&Stored<T>) -> Option<Arc<V>>) -> Option<LiveValue<V>> {
+    /// As [`Slot::live`], with the content in another form.
+    pub(super) fn read<V>(
+        &self,
+        content: impl FnOnce(&Stored<T>) -> Option<Arc<V>>,
+    ) -> Option<LiveValue<V>> {
         let version = self.view_version.version();
         let state = self.state.load();
         let State {

@@ -515,16 +515,18 @@ async fn an_agent_that_restarts_while_a_datacenter_is_cut_off_takes_the_newer_co
         let before = SavedFile::default();
         before.open(file.clone(), None);
         let upsert = vec![instance("saved", "10.2.0.9", "w1", "Web", 80)];
-        let content = Change::ServiceHealth(ServiceHealthChange {
+        let mut content = Vec::new();
+        Change::ServiceHealth(ServiceHealthChange {
             upsert,
             remove: Vec::new(),
-        });
+        })
+        .encode(&mut content);
         before.insert(
             TopicKind::ServiceHealth,
             "dc2/web",
             7,
             minutes(60),
-            content,
+            &content,
             Reader {
                 token_version: before.token_version(),
                 permissions: 0,

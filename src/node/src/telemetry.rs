@@ -150,9 +150,11 @@ async fn run(
             changed = members.changed() => if changed.is_err() { return },
             _ = ticks.tick() => {
                 measure(server.as_ref()).await;
-                let measured = metrics.tick(now());
+                metrics.tick(now());
                 tap.upkeep();
-                sinks.send(&measured).await;
+                if sinks.exist() {
+                    sinks.send(&metrics.last_interval().0).await;
+                }
             }
         }
     }

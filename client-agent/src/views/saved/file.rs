@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use causeway_proto::view::view_event::Change;
 use causeway_proto::view::{SavedView, TopicKind, ViewEvent};
 use causeway_util::files::SaveRetries;
 use causeway_util::{boot_clock, files};
@@ -207,27 +206,27 @@ impl SavedFile {
     }
 
     /// Saves the content of a view, unless the token changed since it was opened. `age`: time since
-    /// it was known to be current.
+    /// it was known to be current. `content`: the encoded field of a snapshot.
     pub(in crate::views) fn insert(
         &self,
         kind: TopicKind,
         key: &str,
         index: u64,
         age: Duration,
-        content: Change,
+        content: &[u8],
         Reader {
             token_version,
             permissions,
         }: Reader,
     ) {
-        let event = ViewEvent {
+        let head = ViewEvent {
             filtered: false,
             index,
             reset: true,
             complete: true,
-            change: Some(content),
-        }
-        .encode_to_vec();
+            change: None,
+        };
+        let event = [&head.encode_to_vec(), content].concat();
         let heard_unix_ms = unix_ms_before(age);
         let mut state = self.lock();
         // Compared under the lock, under which the version changes.
@@ -303,7 +302,7 @@ mod tests {
         let saved = SavedFile::default();
         let is_saved_after = |token_version| {
             let kind = TopicKind::ServiceHealth;
-            let content = ServiceContent::to_snapshot(&ServiceView::default());
+            let content = &ServiceContent::encode_snapshot(&ServiceView::default().into()).unwrap();
             saved.insert(
                 kind,
                 "dc2/web",
@@ -373,7 +372,7 @@ mod tests {
         let path = dir.join("views");
         let saved = SavedFile::default();
         saved.open(path.clone(), None);
-        let content = ServiceContent::to_snapshot(&ServiceView::default());
+        let content = &ServiceContent::encode_snapshot(&ServiceView::default().into()).unwrap();
         saved.insert(
             TopicKind::ServiceHealth,
             "dc2/web",

@@ -130,9 +130,10 @@ pub(super) fn save_copy<C: Topic>(inner: &Inner, key: &str, slot: &Slot<C::Value
     let age = live.age(Instant::now()).unwrap_or_default();
     let version = Some((live.version, reader.permissions));
     if std::mem::replace(&mut *saved, version) != version || !inner.saved.has(C::KIND, key) {
-        let Some(live) = slot.live() else { return };
-        let content = C::to_snapshot(&live.value);
-        (inner.saved).insert(C::KIND, key, live.index, age, content, reader);
+        let Some(live) = slot.read(|stored| C::encode_snapshot(stored).map(Arc::new)) else {
+            return;
+        };
+        (inner.saved).insert(C::KIND, key, live.index, age, &live.value, reader);
     } else if saving == Saving::WithAge {
         inner.saved.confirm(C::KIND, key, age);
     }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use causeway_proto::catalog::{Node, ServiceHealth};
 use causeway_proto::view::view_event::Change;
 use causeway_proto::view::{NamesChange, NodeChange, ServiceHealthChange, TopicKind};
@@ -13,6 +14,8 @@ use super::stored::{Pack, Stored};
 
 /// The number of the field [`ServiceHealthChange::upsert`].
 const UPSERT_TAG: u32 = 1;
+/// The number of the field [`Change::ServiceHealth`].
+const SERVICE_HEALTH_TAG: u32 = 4;
 
 /// The instances of one service with their nodes and checks.
 #[derive(Debug, Default, Clone)]
@@ -32,7 +35,7 @@ impl Pack for ServiceView {
         self.instances.len()
     }
 
-    fn pack(&self) -> Box<[u8]> {
+    fn pack(&self) -> Bytes {
         let length = |one: &Arc<ServiceHealth>| message::encoded_len(UPSERT_TAG, &**one);
         let mut bytes = Vec::with_capacity(self.instances.iter().map(length).sum());
         for instance in &self.instances {
@@ -98,6 +101,13 @@ pub trait Content: Default + Clone + Send + 'static {
     fn is_absent(&self) -> bool;
     /// The change that turns empty content into this value.
     fn to_snapshot(value: &Self::Value) -> Change;
+
+    /// That change as the encoded field of an event.
+    fn encode_snapshot(stored: &Stored<Self::Value>) -> Option<Vec<u8>> {
+        let mut field = Vec::new();
+        Self::to_snapshot(&*stored.get()?).encode(&mut field);
+        Some(field)
+    }
 }
 
 /// Content of a service's view; `None`: it has no instances.
@@ -152,6 +162,16 @@ impl Content for ServiceContent {
 
     fn is_absent(&self) -> bool {
         self.0.is_none()
+    }
+
+    fn encode_snapshot(stored: &Stored<ServiceView>) -> Option<Vec<u8>> {
+        let packed = stored
+            .packed()
+            .cloned()
+            .or_else(|| Some(stored.get()?.pack()))?;
+        let mut field = Vec::new();
+        prost::encoding::bytes::encode(SERVICE_HEALTH_TAG, &packed, &mut field);
+        Some(field)
     }
 
     fn to_snapshot(value: &ServiceView) -> Change {

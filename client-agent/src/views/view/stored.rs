@@ -5,8 +5,9 @@
 //! cannot tell the two forms apart.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 
 /// The total weight of the views that stay decoded, in instances.
@@ -17,18 +18,39 @@ const MAX_PACKED_WEIGHT: usize = 256;
 /// A value that has a compact form.
 pub(super) trait Pack: Sized + Send + Sync + 'static {
     fn weight(&self) -> usize;
-    fn pack(&self) -> Box<[u8]>;
+    fn pack(&self) -> Bytes;
     fn unpack(bytes: &[u8]) -> Option<Self>;
 }
 
 /// An immutable value, in either form. Cheap to clone.
-pub struct Stored<T>(Arc<dyn Fn() -> Option<Arc<T>> + Send + Sync>);
+pub struct Stored<T>(Form<T>);
+
+enum Form<T> {
+    Plain(Arc<T>),
+    Packable(Arc<dyn Source<T>>),
+}
+
+trait Source<T>: Send + Sync {
+    fn get(self: Arc<Self>) -> Option<Arc<T>>;
+    fn packed(&self) -> Option<&Bytes>;
+}
 
 impl<T> Stored<T> {
     /// The value. While anybody holds it, each call returns the same allocation. `None`: it cannot
     /// be decoded, so it counts as unknown.
     pub fn get(&self) -> Option<Arc<T>> {
-        (self.0)()
+        match &self.0 {
+            Form::Plain(value) => Some(Arc::clone(value)),
+            Form::Packable(cell) => Arc::clone(cell).get(),
+        }
+    }
+
+    /// The compact form, if it has been made.
+    pub(super) fn packed(&self) -> Option<&Bytes> {
+        match &self.0 {
+            Form::Plain(_) => None,
+            Form::Packable(cell) => cell.packed(),
+        }
     }
 
     pub(super) fn packable(value: T) -> Self
@@ -39,22 +61,27 @@ impl<T> Stored<T> {
         if weight > MAX_PACKED_WEIGHT {
             return value.into();
         }
-        let cell = Arc::new(Cell(Mutex::new(Form::Decoded(Arc::new(value)))));
+        let cell = Arc::new(Cell {
+            value: Mutex::new(Hold::Strong(Arc::new(value))),
+            packed: OnceLock::new(),
+        });
         admit(Arc::<Cell<T>>::downgrade(&cell), weight);
-        Self(Arc::new(move || cell.get()))
+        Self(Form::Packable(cell))
     }
 }
 
-impl<T: Send + Sync + 'static> From<T> for Stored<T> {
+impl<T> From<T> for Stored<T> {
     fn from(value: T) -> Self {
-        let value = Arc::new(value);
-        Self(Arc::new(move || Some(Arc::clone(&value))))
+        Self(Form::Plain(Arc::new(value)))
     }
 }
 
 impl<T> Clone for Stored<T> {
     fn clone(&self) -> Self {
-        Self(Arc::clone(&self.0))
+        Self(match &self.0 {
+            Form::Plain(value) => Form::Plain(Arc::clone(value)),
+            Form::Packable(cell) => Form::Packable(Arc::clone(cell)),
+        })
     }
 }
 
@@ -64,27 +91,35 @@ impl<T: std::fmt::Debug> std::fmt::Debug for Stored<T> {
     }
 }
 
-enum Form<T> {
-    Decoded(Arc<T>),
+enum Hold<T> {
+    Strong(Arc<T>),
     /// A reader may still hold the decoded value.
-    Encoded(Box<[u8]>, Weak<T>),
+    Weak(Weak<T>),
 }
 
-struct Cell<T>(Mutex<Form<T>>);
+struct Cell<T> {
+    value: Mutex<Hold<T>>,
+    /// It is kept once it is made, because a drain decodes each view several times.
+    packed: OnceLock<Bytes>,
+}
 
-impl<T: Pack> Cell<T> {
-    fn get(self: &Arc<Self>) -> Option<Arc<T>> {
-        let mut form = self.0.lock();
-        let value = match &*form {
-            Form::Decoded(value) => return Some(Arc::clone(value)),
-            Form::Encoded(bytes, held) => {
-                held.upgrade().or_else(|| T::unpack(bytes).map(Arc::new))?
-            }
+impl<T: Pack> Source<T> for Cell<T> {
+    fn get(self: Arc<Self>) -> Option<Arc<T>> {
+        let mut hold = self.value.lock();
+        let value = match &*hold {
+            Hold::Strong(value) => return Some(Arc::clone(value)),
+            Hold::Weak(held) => held
+                .upgrade()
+                .or_else(|| T::unpack(self.packed()?).map(Arc::new))?,
         };
-        *form = Form::Decoded(Arc::clone(&value));
-        drop(form);
-        admit(Arc::<Self>::downgrade(self), value.weight());
+        *hold = Hold::Strong(Arc::clone(&value));
+        drop(hold);
+        admit(Arc::<Self>::downgrade(&self), value.weight());
         Some(value)
+    }
+
+    fn packed(&self) -> Option<&Bytes> {
+        self.packed.get()
     }
 }
 
@@ -94,9 +129,10 @@ trait Shrink: Send + Sync {
 
 impl<T: Pack> Shrink for Cell<T> {
     fn shrink(&self) {
-        let mut form = self.0.lock();
-        if let Form::Decoded(value) = &*form {
-            *form = Form::Encoded(value.pack(), Arc::downgrade(value));
+        let mut hold = self.value.lock();
+        if let Hold::Strong(value) = &*hold {
+            self.packed.get_or_init(|| value.pack());
+            *hold = Hold::Weak(Arc::downgrade(value));
         }
     }
 }
@@ -130,9 +166,11 @@ fn admit(cell: Weak<dyn Shrink>, weight: usize) {
 #[cfg(test)]
 mod tests {
     use causeway_proto::catalog::{Service, ServiceHealth};
+    use causeway_proto::view::ViewEvent;
+    use prost::Message;
 
     use super::*;
-    use crate::views::ServiceView;
+    use crate::views::view::{Content, ServiceContent, ServiceView};
 
     fn service(port: i32) -> ServiceView {
         let instance = |id: u8| {
@@ -161,6 +199,17 @@ mod tests {
         assert!(Arc::ptr_eq(&held, &all[0].get().unwrap()));
         for (port, stored) in (0..).zip(&all) {
             assert_eq!(stored.get().unwrap().instances, service(port).instances);
+        }
+    }
+
+    #[test]
+    fn both_forms_are_saved_alike() {
+        let all = Vec::from_iter((0..1000).map(|port| Stored::packable(service(port))));
+        assert!(all[0].packed().is_some());
+        for stored in [&all[0], &service(0).into()] {
+            let bytes = ServiceContent::encode_snapshot(stored).unwrap();
+            let event = ViewEvent::decode(bytes.as_slice()).unwrap();
+            assert_eq!(event.change, Some(ServiceContent::to_snapshot(&service(0))));
         }
     }
 }

@@ -248,7 +248,9 @@ mod tests {
             host: "h".into(),
             ..MetricNames::default()
         };
-        Metrics::new(Arc::new(move || text.lock().unwrap().clone()), naming, 0).tick(10)
+        Metrics::new(Arc::new(move || text.lock().unwrap().clone()), naming, 0)
+            .last_interval()
+            .0
     }
 
     #[test]
@@ -280,7 +282,9 @@ mod tests {
                 ..MetricNames::default()
             };
             lines(
-                &Metrics::new(Arc::new(|| text.to_owned()), naming, 0).tick(10),
+                &Metrics::new(Arc::new(|| text.to_owned()), naming, 0)
+                    .last_interval()
+                    .0,
                 style,
                 &[],
             )
