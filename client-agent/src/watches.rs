@@ -11,12 +11,14 @@ use std::future::Future;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::process::Stdio;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use causeway_api::watch::progress::Progress;
 use causeway_api::watch::{Handler, Plan, ResponseError, Value};
+use causeway_certs::in_force;
 use causeway_util::redact;
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
@@ -111,8 +113,9 @@ enum HandlerError {
 /// Dependencies of handlers.
 struct HandlerContext {
     ca_files: Vec<PathBuf>,
-    /// Created for the first HTTP handler, since it holds all the system's CAs.
-    tls: OnceLock<Option<Tls>>,
+    /// Created for the first HTTP handler, since it holds all the system's CAs. It is kept with
+    /// the content of those files, which a rotation changes.
+    tls: ArcSwapOption<(Vec<String>, Tls)>,
 }
 
 impl Watches {
@@ -121,7 +124,7 @@ impl Watches {
     pub fn new(send_request: SendRequest, ca_files: Vec<PathBuf>) -> Self {
         let handlers = Arc::new(HandlerContext {
             ca_files,
-            tls: OnceLock::new(),
+            tls: ArcSwapOption::empty(),
         });
         Self {
             send_request,
@@ -239,10 +242,17 @@ impl HandlerContext {
         index: u64,
         body: String,
     ) -> Result<String, HandlerError> {
-        let made = || Tls::new(&checks::authorities(&self.ca_files)).ok();
-        let Some(tls) = self.tls.get_or_init(made) else {
-            return Err(HandlerError::Tls);
+        let own = Vec::from_iter(self.ca_files.iter().flat_map(in_force::read_pem));
+        let kept = self.tls.load_full().filter(|kept| kept.0 == own);
+        let made = || {
+            Some(Arc::new((
+                own,
+                Tls::new(&checks::authorities(&self.ca_files)).ok()?,
+            )))
         };
+        let current = kept.or_else(made).ok_or(HandlerError::Tls)?;
+        self.tls.store(Some(current.clone()));
+        let (_, tls) = &*current;
         let mut request = HttpCheck {
             body,
             ..request.clone()

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use causeway_certs::in_force;
 use causeway_certs::material::system_bundles;
 use causeway_proto::catalog::NodeServicesRequest;
 use causeway_proto::catalog::catalog_client::CatalogClient;
@@ -119,7 +120,8 @@ impl TlsInUse {
             None => Tls::new(&authorities),
             Some(own) => {
                 let read = |path: &PathBuf| {
-                    std::fs::read(path)
+                    in_force::read_pem(path)
+                        .map(String::into_bytes)
                         .map_err(|e| StartError(format!("{} cannot be read: {e}", path.display())))
                 };
                 let cert = read(&own.cert)?;
@@ -190,10 +192,18 @@ impl Checks {
 
 /// The system's CAs and those in these files, as PEM.
 pub(crate) fn authorities(files: &[PathBuf]) -> Vec<Vec<u8>> {
-    let read = system_bundles().chain(files.iter().cloned()).filter_map(|path| {
-        std::fs::read(&path)
-            .inspect_err(|error| tracing::warn!(file = %path.display(), %error, "cannot read the CA certificates for checks; TLS checks of servers that they signed will fail"))
-            .ok()
+    let system = system_bundles().map(|path| (std::fs::read(&path), path));
+    let own = files.iter().map(|path| {
+        (
+            in_force::read_pem(path).map(String::into_bytes),
+            path.clone(),
+        )
+    });
+    let read = system.chain(own).filter_map(|(text, path)| {
+        if let Err(error) = &text {
+            tracing::warn!(file = %path.display(), %error, "cannot read the CA certificates for checks; TLS checks of servers that they signed will fail");
+        }
+        text.ok()
     });
     read.collect()
 }

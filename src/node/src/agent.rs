@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use causeway_agent::acl::Acls;
-use causeway_agent::checks::{self, Checks, TlsInUse};
+use causeway_agent::checks::{self, Checks};
 use causeway_agent::coordinates;
 use causeway_agent::events::Events;
 use causeway_agent::registry::{ChangeError, Policy, RegisterError, Registry, Secret, Source};
@@ -30,6 +30,7 @@ use causeway_tunnel::{
 };
 use tokio::sync::{broadcast, watch};
 
+use super::checks::ChecksTls;
 use super::error::StartError;
 use super::shared::Shared;
 use super::{calls, remote_exec, tunnel};
@@ -46,7 +47,7 @@ pub(super) struct Agent {
     pub(super) registry: Registry,
     pub(super) events: Events,
     pub(super) sync: Arc<AntiEntropy>,
-    pub(super) checks_tls: TlsInUse,
+    pub(super) checks_tls: Arc<ChecksTls>,
     /// Calls to servers of any datacenter.
     pub(super) channel: Channel,
     /// `None`: access control is off.
@@ -341,7 +342,7 @@ pub(super) async fn start(
     };
 
     let sync = Arc::new(sync);
-    let checks_tls = checks.tls();
+    let checks_tls = ChecksTls::follow(shared, checks.tls());
     let agent = Agent {
         node,
         registry,

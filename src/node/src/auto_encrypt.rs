@@ -34,7 +34,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::agent::Agent;
 use super::certificates::issued;
-use super::checks;
 use super::shared::Shared;
 
 /// Timeout for a request to one server.
@@ -72,14 +71,6 @@ pub(super) fn start(shared: &Shared, agent: &Agent, servers: &Servers, gossip: &
         return;
     };
 
-    let checks_tls = agent.checks_tls.clone();
-    let of_plan = plan.clone();
-    let rpc_of_checks = rpc.clone();
-    let renewed = move || match checks::tls(&of_plan, Some(rpc_of_checks.files())) {
-        Ok(tls) => checks_tls.set(tls),
-        Err(error) => tracing::warn!(%error, "cannot use the renewed certificate for checks"),
-    };
-
     let https = materials.https.as_ref().filter(|_| {
         plan.https_tls
             .as_ref()
@@ -104,7 +95,6 @@ pub(super) fn start(shared: &Shared, agent: &Agent, servers: &Servers, gossip: &
         servers: servers.clone(),
         gossip: gossip.clone(),
         sync: agent.sync.clone(),
-        renewed: Box::new(renewed),
     };
     shared.tasks.spawn(renewer.run(shared.stop.clone()));
 }
@@ -121,8 +111,6 @@ struct CertificateRenewer {
     servers: Servers,
     gossip: Gossip,
     sync: Arc<AntiEntropy>,
-    /// Called after each renewal.
-    renewed: Box<dyn Fn() + Send + std::marker::Sync>,
 }
 
 impl CertificateRenewer {
@@ -232,7 +220,6 @@ impl CertificateRenewer {
             material.commit(staged);
         }
         tracing::info!(file = %self.request.file.display(), "received a certificate from the servers");
-        (self.renewed)();
         // Repeats registrations that were refused without the certificate.
         self.sync.compare_now();
         Ok(())
@@ -312,7 +299,7 @@ pub(super) fn accept_agents(shared: &Shared, servers: &Servers, gossip: &Gossip)
                     tokio::time::sleep(jittered(MAX_RETRY_DELAY)).await;
                 }
                 Err(error) => {
-let reason = error.to_string();
+                    let reason = error.to_string();
                     // Logged once for each reason.
                     if reason != last_error && failures > 0 {
                         tracing::warn!(error = %reason, "cannot verify certificates of agents (auto_encrypt.tls); retrying");

@@ -170,7 +170,7 @@ impl Reloader {
             material.commit(staged);
         }
         shared.tls_rules.set(&plan, https);
-        agent.checks_tls.set(checks_tls);
+        agent.checks_tls.set(&plan, checks_tls);
         if let Some(running) = &agent.dns {
             running.reload(dns)?;
         }
