@@ -595,11 +595,15 @@ mod tests {
         ] {
             let datacenter = Datacenter {
                 dir: dir.to_owned(),
-                has_custom_data_dir,
+                data_dir: has_custom_data_dir.then(|| "/srv/$data".to_owned()),
                 ..Datacenter::standalone("dc1")
             };
             let unit = datacenter.unit().unwrap();
             assert_eq!(unit.contains("ln -s"), is_linked, "{unit}");
+            let names_it = datacenter
+                .env()
+                .contains(r#"export CAUSEWAY_DATA_DIR="/srv/\$data""#);
+            assert_eq!(names_it, has_custom_data_dir);
         }
     }
 

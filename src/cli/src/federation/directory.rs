@@ -56,8 +56,8 @@ pub(super) struct Datacenter {
     pub(super) access: Option<Access>,
     /// Whether its gateways have the authority's key.
     pub(super) authority: bool,
-    /// Whether the operator chose a data directory, instead of `data` beside the configuration.
-    pub(super) has_custom_data_dir: bool,
+    /// The data directory that the operator chose, instead of `data` beside the configuration.
+    pub(super) data_dir: Option<String>,
 }
 
 impl Datacenter {
@@ -268,10 +268,14 @@ impl Datacenter {
     /// As [`Datacenter::env`], for servers with another port of HTTPS.
     pub(super) fn env_at(&self, port: u16) -> String {
         let at = SocketAddr::new(self.loopback().unwrap_or(Ipv4Addr::LOCALHOST.into()), port);
-        let mut place = format!("{}{}", self.dir, self.name);
-        for special in ["\\", "\"", "$", "`"] {
-            place = place.replace(special, &format!("\\{special}"));
-        }
+        let escaped = |path: &str| {
+            let escape =
+                |text: String, special: char| text.replace(special, &format!("\\{special}"));
+            ['\\', '"', '$', '`']
+                .into_iter()
+                .fold(path.to_owned(), escape)
+        };
+        let mut place = escaped(&format!("{}{}", self.dir, self.name));
 
         let mut locate = String::new();
         if self.dir.is_empty() {
@@ -283,6 +287,9 @@ impl Datacenter {
                  pwd)\n[ -f \"$causeway_dir/{own}\" ] || causeway_dir=\"$PWD/{place}\"\n"
             );
             place = "$causeway_dir".to_owned();
+        }
+        if let Some(directory) = &self.data_dir {
+            locate += &format!("export CAUSEWAY_DATA_DIR=\"{}\"\n", escaped(directory));
         }
 
         let file = |file_name: &str| format!("\"{place}/{file_name}\"");
@@ -314,7 +321,7 @@ impl Datacenter {
         let place = format!("{dir}{}", self.name);
         let mut start = "ExecStart=causeway".to_owned();
         // A directory elsewhere may have been chosen for its disk, so its data stays in it.
-        if dir.starts_with("/etc/") && !self.has_custom_data_dir {
+        if dir.starts_with("/etc/") && self.data_dir.is_none() {
             start.insert_str(0, &data_link_commands(&place, &self.name));
         }
         is_plain(dir).then(|| {

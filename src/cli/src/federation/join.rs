@@ -167,7 +167,10 @@ impl<'a> Machine<'a> {
             }
         };
 
-        let data_dir = input.value("data-dir").map(PathBuf::from);
+        let data_dir = input
+            .value("data-dir")
+            .map(|dir| std::path::absolute(dir).map_err(disk(dir.as_ref())))
+            .transpose()?;
         let out = match (input.value("out"), &data_dir) {
             (Some(out), _) => PathBuf::from(out),
             (None, Some(dir)) => dir.join("join"),
@@ -254,7 +257,7 @@ impl<'a> Machine<'a> {
             is_proxy_off: self.proxy == Some("none"),
             access: granted.access.clone(),
             authority: false,
-            has_custom_data_dir: self.data_dir.is_some(),
+            data_dir: self.data_dir.as_ref().map(|dir| dir.display().to_string()),
         }
     }
 }

@@ -8,7 +8,7 @@ use causeway_gateway::federation::join::{JoinGrant, Keys, Kind};
 use serde_json::json;
 
 use super::super::directory::{self, Datacenter, Secrets, Tokens, beside};
-use super::super::{FederationError, disk, write};
+use super::super::{FederationError, write};
 use super::{Machine, command_line};
 
 /// Joins, and returns the instructions to print.
@@ -90,7 +90,7 @@ fn write_directory(
     let mut settings = datacenter.config(own);
     datacenter.store_egress(&dir, &mut settings)?;
     if let Some(dir) = &machine.data_dir {
-        settings["data_dir"] = json!(std::path::absolute(dir).map_err(disk(dir))?);
+        settings["data_dir"] = json!(dir);
     }
     datacenter.write(&dir, &granted.authorities, own, &settings)
 }
@@ -208,7 +208,7 @@ fn settle(
                 config["gateway"]["advertise"] = json!(machine.public);
             }
             if let Some(dir) = &machine.data_dir {
-                config["data_dir"] = json!(std::path::absolute(dir).map_err(disk(dir))?);
+                config["data_dir"] = json!(dir);
             }
         }
         write(
