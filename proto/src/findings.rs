@@ -134,16 +134,22 @@ impl ReportReply {
     /// Keeps what `sees` allows, given a node and a service of which either may be empty. If that
     /// hides a fault, a finding with this reason says so, and the result is `true`.
     pub fn restrict(&mut self, reason: &str, sees: impl Fn(&str, &str) -> bool) -> bool {
-        let mut hides_fault = false;
+        let (mut hides_fault, mut hides_applications) = (false, true);
         self.checks
             .retain(|check| sees(&check.node, &check.service_name));
         self.findings.retain(|finding| {
             let is_seen = sees(&finding.node, &finding.service);
-            hides_fault |= !is_seen && finding.severity().rank() <= Severity::Unknown.rank();
+            if !is_seen && finding.severity().rank() <= Severity::Unknown.rank() {
+                hides_fault = true;
+                hides_applications &= finding.is_application();
+            }
             is_seen
         });
         if hides_fault {
-            self.findings.push(Finding::hidden(reason));
+            self.findings.push(Finding {
+                hides_applications,
+                ..Finding::hidden(reason)
+            });
         }
         hides_fault
     }

@@ -6,6 +6,9 @@ use std::collections::btree_map::Entry;
 use causeway_proto::verdict::Finding;
 use parking_lot::Mutex;
 
+/// The time within which two observers notice the same fault.
+const MAX_DELAY_MS: u64 = 60_000;
+
 /// Dates the findings that have no time of their own by their first appearance.
 #[derive(Default)]
 pub(super) struct FirstSeen(Mutex<BTreeMap<(String, String, i32), u64>>);
@@ -21,12 +24,11 @@ impl FirstSeen {
                 finding.subject.clone(),
                 finding.severity,
             );
-            let elsewhere = || earlier?.0.lock().get(&key).copied();
-            finding.since_ms = before
-                .get(&key)
-                .copied()
-                .or_else(elsewhere)
-                .unwrap_or(now_ms);
+            let elsewhere = earlier.and_then(|other| other.0.lock().get(&key).copied());
+            // A fault may have ended and returned between two questions.
+            let has_lasted = |own: &u64| elsewhere.is_none_or(|at| at <= own + MAX_DELAY_MS);
+            let own = before.get(&key).copied().filter(has_lasted);
+            finding.since_ms = own.or(elsewhere).unwrap_or(now_ms);
             seen.insert(key, finding.since_ms);
         }
     }
@@ -66,6 +68,12 @@ mod tests {
         let mut all = ["a", "b"].map(Finding::no_leader);
         asked.date(&mut all, Some(&upkeep), 50);
         assert_eq!(all.map(|it| it.since_ms), [10, 50]);
+
+        upkeep.date(&mut [], None, 100);
+        upkeep.date(&mut [Finding::no_leader("a")], None, 900_000);
+        let mut returned = [Finding::no_leader("a")];
+        asked.date(&mut returned, Some(&upkeep), 950_000);
+        assert_eq!(returned[0].since_ms, 900_000);
     }
 
     #[test]

@@ -92,7 +92,7 @@ impl Kind {
 impl Finding {
     /// See [`Kind::is_application`].
     pub fn is_application(&self) -> bool {
-        self.kind().is_some_and(Kind::is_application)
+        self.hides_applications || self.kind().is_some_and(Kind::is_application)
     }
 
     /// Its kind; `None`: only a later release knows it.
