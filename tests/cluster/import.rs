@@ -313,8 +313,12 @@ fn there_and_back(name: &str, consul: Option<&str>) {
         "/v1/catalog/deregister",
         &json!({"Node": "legacy", "CheckID": "up"}),
     );
+    let dying = json!({"Description": "dying", "ExpirationTTL": "119s"});
+    from.write("PUT", "/v1/acl/token", &dying);
     let (code, output) = ours.import("-delete -from", &from);
     assert_eq!(code, Some(0), "{output}");
+    assert!(output.contains("left out, because it expires"), "{output}");
+    assert!(!ours.read("/v1/acl/tokens").to_string().contains("dying"));
     assert_eq!(ours.read("/v1/kv/app/000")[0]["Value"], "bmV3ZXI=");
     assert_eq!(
         ours.node

@@ -316,14 +316,20 @@ async fn an_alias_follows_at_once() {
     );
 }
 
-/// Nodes with a single check of their own, and none of their services.
+/// Nodes with a single check of their own, and none of their services. Only the token `own`
+/// reads the node `private`, and only the default token reads the others.
 struct PassingNodes;
 
 type Answer<T> = Result<Response<T>, tonic::Status>;
 
 #[tonic::async_trait]
 impl Health for PassingNodes {
-    async fn node_checks(&self, _: Request<NodeChecksRequest>) -> Answer<ChecksReply> {
+    async fn node_checks(&self, request: Request<NodeChecksRequest>) -> Answer<ChecksReply> {
+        let token = Meta::read(request.metadata().as_ref()).token;
+        let reader = (request.get_ref().node == "private").then_some("own");
+        if token.as_deref() != reader {
+            return Err(tonic::Status::permission_denied("Permission denied"));
+        }
         let check = Check {
             id: "serfHealth".into(),
             status: "passing".into(),
@@ -344,6 +350,27 @@ impl Health for PassingNodes {
 
     async fn checks_in_state(&self, _: Request<ChecksInStateRequest>) -> Answer<ChecksReply> {
         Err(tonic::Status::unimplemented("test"))
+    }
+}
+
+#[tokio::test]
+async fn an_alias_reads_with_its_own_token_and_then_with_the_default_one() {
+    let bench = bench(Settings {
+        channel: Some(Channel::new(HealthServer::new(PassingNodes))),
+        ..Settings::new("n1")
+    });
+    for node in ["private", "public"] {
+        let alias = CheckDefinition {
+            name: node.into(),
+            kind: CheckKind::Alias {
+                node: node.into(),
+                service: String::new(),
+            },
+            token: "own".into(),
+            ..CheckDefinition::default()
+        };
+        bench.registry.add_check(alias, Source::Api).await.unwrap();
+        bench.until(node, Status::Passing).await;
     }
 }
 

@@ -15,9 +15,9 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status};
 
-use super::Resolver;
 use super::choices::MAX_FILTERED_CHOICES;
 use super::fake::{at, entry, plain, site, stage};
+use super::{Obstacle, Resolver};
 use crate::TEST_TIMEOUT;
 use crate::resolver::{Matcher, Place, Request, RuleError, Way};
 use crate::views::fake::instance;
@@ -299,6 +299,25 @@ async fn a_view_older_than_the_response_is_waited_for() {
     );
     s.set("dc1", 81, "critical");
     assert_eq!(at(&taken_over.await.unwrap()), "dc2");
+}
+
+#[tokio::test]
+async fn a_fallback_that_is_arriving_or_refused_for_a_limit_is_not_taken_for_empty() {
+    let s = stage();
+    s.resolver.define(&[entry("web", &["dc2"], false, "0s")]);
+    let plan = Arc::new(s.resolver.rules().plan(&plain("web")).unwrap());
+    let selection = super::Selection::first(plan, None);
+    let obstacle = || s.resolver.obstacle(&selection);
+    let end = Instant::now() + TEST_TIMEOUT;
+    assert_eq!(obstacle(), Some(Obstacle::Unread(Reason::Unreachable)));
+    s.views.service_names(Some("dc2"), end).await.unwrap();
+    assert_eq!(obstacle(), Some(Obstacle::Arriving));
+
+    s.fake.refuse("dc2", Some(Reason::Overloaded));
+    while obstacle() != Some(Obstacle::Unread(Reason::Overloaded)) {
+        assert!(Instant::now() < end, "{:?}", obstacle());
+        s.views.live_service("dc2", "web", end).await.unwrap_err();
+    }
 }
 
 #[tokio::test]

@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_that_cannot_be_had_is_found() {
+    fn a_failed_port_and_a_remaining_collision_are_findings() {
         let listed = |datacenter: &str, failed: &[(u16, &str)]| {
             let host = Host::new(datacenter, Kind::Service, "db");
             let failed = failed
@@ -138,6 +138,14 @@ mod tests {
                 && found[1].advice.contains("reach enable")
         );
         assert_eq!(findings("dc1", &all, Some("DC2")).len(), 1);
+
+        let displaced = NameStatus {
+            is_displaced: true,
+            ..listed("dc2", &[])
+        };
+        let found = findings("dc1", &[displaced], None);
+        assert_eq!(found[0].severity(), Severity::Warning);
+        assert!(found[0].summary.contains("another name has its usual one"));
         assert_eq!(findings("dc1", &[], None), []);
     }
 }
