@@ -132,14 +132,23 @@ impl Authority {
         now: SystemTime,
     ) -> Result<String, IssueError> {
         if self.not_after()? < now {
-            return Err(IssueError("the CA has expired by this machine's clock: replace it with `causeway federation rotate authority`".to_owned()));
+            return Err(IssueError(
+                "the CA has expired by this machine's clock: replace it with `causeway federation \
+                 rotate authority`"
+                    .to_owned(),
+            ));
         }
         let cert = params(subject, lifetime, now)?.signed_by(key, &self.issuer)?;
         let der = CertificateDer::from(self.as_issuer_of(cert.der())?);
         self.accepts(&der, now).map_err(|error| {
             if self.constrains_directory_names() {
-return IssueError("the CA has name constraints on directory names, which Causeway cannot verify: ask for one without them".to_owned()); }
-let mut names = subject.dns_names();
+                return IssueError(
+                    "the CA has name constraints on directory names, which Causeway cannot \
+                     verify: ask for one without them"
+                        .to_owned(),
+                );
+            }
+            let mut names = subject.dns_names();
             names.extend(subject.ips().iter().map(IpAddr::to_string));
             let names = names.join(", ");
             IssueError(format!("{error}: its name constraints must permit {names}"))
@@ -166,7 +175,11 @@ let mut names = subject.dns_names();
             ));
         }
         if !self.is_valid_at(now) {
-            return Err(IssueError("the CA is not valid yet by this machine's clock: check that, or wait until it begins".to_owned()));
+            return Err(IssueError(
+                "the CA is not valid yet by this machine's clock: check that, or wait until it \
+                 begins"
+                    .to_owned(),
+            ));
         }
         let example = Subject {
             kind: Kind::Server,

@@ -104,11 +104,31 @@ impl Outcome {
                 "On a full disk, a server takes no writes, and an agent saves no registrations",
                 "Free space on the disk of its data directory",
             ),
-            Self::SecondCa => Finding::new(Kind::Authority, Severity::Warning, node, format!("{node} trusts more than one CA")).because(reason)
-.costs("Whoever has a certificate of any of them can pose as a member", "Finish the rotation with `causeway federation rotate authority`, or remove the other CA from ca_file"),
-Self::Retired => Finding::new(Kind::Retired, Severity::Note, node, format!("{node} ignores retired secrets in its files")).because(reason)
-.costs("With these files and an empty data directory, it may not be accepted", "Take the files for backups and new machines from current-config in its data directory"),
-Self::Limit => agent(
+            Self::SecondCa => Finding::new(
+                Kind::Authority,
+                Severity::Warning,
+                node,
+                format!("{node} trusts more than one CA"),
+            )
+            .because(reason)
+            .costs(
+                "Whoever has a certificate of any of them can pose as a member",
+                "Finish the rotation with `causeway federation rotate authority`, or remove the \
+                 other CA from ca_file",
+            ),
+            Self::Retired => Finding::new(
+                Kind::Retired,
+                Severity::Note,
+                node,
+                format!("{node} ignores retired secrets in its files"),
+            )
+            .because(reason)
+            .costs(
+                "With these files and an empty data directory, it may not be accepted",
+                "Take the files for backups and new machines from current-config in its data \
+                 directory",
+            ),
+            Self::Limit => agent(
                 Severity::Warning,
                 format!("{node} has reached a limit on lookups"),
             )

@@ -27,8 +27,14 @@ pub(super) fn named(
     };
     Authority::from_pem(&read(ca_flag, ca)?, &read(key_flag, key)?)
         .and_then(|authority| authority.adopt(domain, servers, SystemTime::now()))
-        .inspect(|authority| if !authority.has_root() {
-eprintln!("Warning: {ca} lacks the CAs above the intermediate, so Python, Node.js and OpenSSL \
-                     will need the company's root instead of CONSUL_CACERT."); }).map(Some)
+        .inspect(|authority| {
+            if !authority.has_root() {
+                eprintln!(
+                    "Warning: {ca} lacks the CAs above the intermediate, so Python, Node.js and \
+                     OpenSSL will need the company's root instead of CONSUL_CACERT."
+                );
+            }
+        })
+        .map(Some)
         .map_err(|e| format!("-{ca_flag} {ca}: {e}"))
 }

@@ -237,7 +237,7 @@ fn turn(
     let is_needed = selection.is_diverted()
         || has_turn(query.options.meta.min_index)
         || variant.corrections != 0
-// Its first address is no change.
-|| variant.additions.is_some() && *changes > 1;
+        // Its first address is no change.
+        || variant.additions.is_some() && *changes > 1;
     is_needed.then(|| selection.turn() + changes)
 }

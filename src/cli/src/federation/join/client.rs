@@ -48,14 +48,16 @@ fn node_name(
     let out = out.display();
     if there.bool(&t::SERVER) || there.is_set(&t::GATEWAY_CERT_FILE) {
         return refuse(format!(
-            "{out} has the configuration of a server or a gateway, and the token is for a client agent: choose another directory with -out"
+            "{out} has the configuration of a server or a gateway, and the token is for a client \
+             agent: choose another directory with -out"
         ));
     }
     if let Some(other) = there.optional_string(&t::DATACENTER).filter(|name| {
         there.is_set(&t::DATACENTER) && !name.eq_ignore_ascii_case(&token.datacenter)
     }) {
         return refuse(format!(
-            "{out} has the configuration of the datacenter {other}, and the token is for {}: use another token or directory",
+            "{out} has the configuration of the datacenter {other}, and the token is for {}: use \
+             another token or directory",
             token.datacenter
         ));
     }
@@ -63,7 +65,8 @@ fn node_name(
         match (input.value("node"), there.optional_string(&t::NODE_NAME)) {
             (Some(named), Some(configured)) if named != configured => {
                 return refuse(format!(
-                    "{out} has the node_name {configured:?}: leave out -node, or change that and empty the data directory"
+                    "{out} has the node_name {configured:?}: leave out -node, or change that and \
+                     empty the data directory"
                 ));
             }
             (Some(named), _) => named.to_owned(),
@@ -258,7 +261,8 @@ pub(super) fn join(input: &Input, token: &Token) -> Result<String, FederationErr
     };
     Ok(match (&existing, changes.is_empty()) {
         (None, _) => format!(
-            "{node} has joined {name}, and may register {services}. Start the service, or run:\n\n  causeway agent -config-dir {}\n",
+            "{node} has joined {name}, and may register {services}. Start the service, or \
+             run:\n\n  causeway agent -config-dir {}\n",
             out.display()
         ),
         (Some(_), true) if grant.reply.added_services => {
@@ -270,7 +274,8 @@ pub(super) fn join(input: &Input, token: &Token) -> Result<String, FederationErr
         (Some(_), false) => {
             let paths = Vec::from_iter(changes.iter().map(|(path, _)| path.display().to_string()));
             format!(
-                "{node} has the current settings of {name}, and may register {services}. Restart its agent, because these files have changed:\n  {}\n",
+                "{node} has the current settings of {name}, and may register {services}. Restart \
+                 its agent, because these files have changed:\n  {}\n",
                 paths.join("\n  ")
             )
         }
@@ -295,7 +300,8 @@ fn warn_of_other_files(sources: &Sources, config: &Value) {
             .is_some_and(|found| *value != found)
         {
             eprintln!(
-                "Warning: another file of the directory overrides {key} of {CONFIG_FILE}: remove that key there."
+                "Warning: another file of the directory overrides {key} of {CONFIG_FILE}: remove \
+                 that key there."
             );
         }
     }

@@ -135,11 +135,26 @@ impl<'a> Servers<'a> {
             };
             // Many machines have a token for a pattern, and could forge its proof even after a revocation. So
             // that proof alone does not move a machine that has joined to another CA.
-            let is_pinned = !held.is_empty() && held != machine_key && !trusted.is_empty() && machines::is_pattern(&self.token.node);
-            if is_pinned && !in_force::secrets(trusted).any(|block| in_force::contains(&authorities, block)) {
-                return Err(Failure::Unproven("the servers know neither this machine's key nor its CA. If it was away for long, delete the file machine-key, and repeat the command".to_owned()));
+            let is_pinned = !held.is_empty()
+                && held != machine_key
+                && !trusted.is_empty()
+                && machines::is_pattern(&self.token.node);
+            if is_pinned
+                && !in_force::secrets(trusted).any(|block| in_force::contains(&authorities, block))
+            {
+                return Err(Failure::Unproven(
+                    "the servers know neither this machine's key nor its CA. If it was away for \
+                     long, delete the file machine-key, and repeat the command"
+                        .to_owned(),
+                ));
             }
-            let reply = self.call(server, if is_pinned { trusted } else { &authorities }, request).await?;
+            let reply = self
+                .call(
+                    server,
+                    if is_pinned { trusted } else { &authorities },
+                    request,
+                )
+                .await?;
             Ok(Grant {
                 authorities,
                 machine_key: machine_key.into(),
@@ -166,7 +181,10 @@ impl<'a> Servers<'a> {
             }
         });
         result.unwrap_or_else(|error| {
-            eprintln!("Warning: the join token stays valid until this machine's agent has started: {error}");
+            eprintln!(
+                "Warning: the join token stays valid until this machine's agent has started: \
+                 {error}"
+            );
             Ok(())
         })
     }
@@ -185,7 +203,8 @@ impl<'a> Servers<'a> {
             false => format!("it was used or revoked, or this is no server of {datacenter}"),
         };
         format!(
-            "the join token is unknown there: {cause}. Create another one with `causeway federation token create -node {}`",
+            "the join token is unknown there: {cause}. Create another one with `causeway \
+             federation token create -node {}`",
             self.node
         )
     }
@@ -252,33 +271,62 @@ impl<'a> Servers<'a> {
             loop {
                 let mut failures = BTreeMap::new();
                 for address in &self.addresses {
-                    let found = timeout(ATTEMPT_TIMEOUT, tokio::net::lookup_host(address)).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+                    let found = timeout(ATTEMPT_TIMEOUT, tokio::net::lookup_host(address))
+                        .await
+                        .unwrap_or_else(|elapsed| Err(elapsed.into()));
                     let found = found.map(Vec::from_iter).unwrap_or_else(|error| {
                         failures.insert(address.clone(), Failure::Transient(error.to_string()));
                         Vec::new()
                     });
                     for server in found {
-                        match timeout(ATTEMPT_TIMEOUT, attempt(server)).await.unwrap_or_else(|_| Err(silence())) {
+                        match timeout(ATTEMPT_TIMEOUT, attempt(server))
+                            .await
+                            .unwrap_or_else(|_| Err(silence()))
+                        {
                             Ok(done) => return Ok(done),
-                            Err(Failure::Refused(text)) => return Err(FederationError::Usage(printable(&text).to_string())),
+                            Err(Failure::Refused(text)) => {
+                                return Err(FederationError::Usage(printable(&text).to_string()));
+                            }
                             Err(other) => failures.insert(server.to_string(), other),
                         };
                     }
                 }
-                let line = |(address, Failure::Transient(text) | Failure::Unproven(text) | Failure::Refused(text)): (&String, &Failure)| format!("\n  {address}: {}", printable(text));
+                let line = |(
+                    address,
+                    Failure::Transient(text) | Failure::Unproven(text) | Failure::Refused(text),
+                ): (&String, &Failure)| {
+                    format!("\n  {address}: {}", printable(text))
+                };
                 let report = String::from_iter(failures.iter().map(line));
                 // Every server asks the leader, so one that is down would not know more.
-                if failures.values().any(|failure| matches!(failure, Failure::Unproven(_))) {
-                    return Err(FederationError::Usage(format!("no server has accepted this machine:{report}")));
+                if failures
+                    .values()
+                    .any(|failure| matches!(failure, Failure::Unproven(_)))
+                {
+                    return Err(FederationError::Usage(format!(
+                        "no server has accepted this machine:{report}"
+                    )));
                 }
                 if Instant::now() >= end {
-                    return Err(FederationError::Usage(format!("no server has answered. Check that this machine reaches them, or name others with -servers:{report}")));
+                    return Err(FederationError::Usage(format!(
+                        "no server has answered. Check that this machine reaches them, or name \
+                         others with -servers:{report}"
+                    )));
                 }
                 if round == 0 {
-                    eprintln!("No server has answered yet; trying for up to {} s:{report}", PATIENCE.as_secs());
+                    eprintln!(
+                        "No server has answered yet; trying for up to {} s:{report}",
+                        PATIENCE.as_secs()
+                    );
                 }
                 round += 1;
-                tokio::time::sleep(backoff::delay(Duration::from_millis(250), Duration::from_secs(5), round, rand::random())).await;
+                tokio::time::sleep(backoff::delay(
+                    Duration::from_millis(250),
+                    Duration::from_secs(5),
+                    round,
+                    rand::random(),
+                ))
+                .await;
             }
         }))
     }
