@@ -136,6 +136,13 @@ impl Member {
         self.tag(tag::BUILD).ends_with(":causeway-0.1.0")
     }
 
+    /// Whether it runs a release before 0.6.0, which trusts only one CA of agents at a time.
+    pub fn is_before_0_6(&self) -> bool {
+        let release = self.tag(tag::BUILD).split_once(":causeway-0.");
+        let minor = release.and_then(|(_, rest)| rest.split('.').next()?.parse::<u32>().ok());
+        minor.is_some_and(|minor| minor < 6)
+    }
+
     /// RPC address of a server.
     pub fn rpc_addr(&self) -> Option<SocketAddr> {
         if !self.is_server() {

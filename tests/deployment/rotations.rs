@@ -54,7 +54,10 @@ fn restart(deployment: &Deployment) {
 #[ignore = "needs root"]
 fn rotations_hold_with_read_only_files_and_with_old_ones_copied_back() {
     let deployment = start("read-only", &|machine| match &*machine.datacenter {
-        "dc1" => machine.make_read_only(),
+        "dc1" => {
+            machine.write_config("checks.json", &json!({"enable_agent_tls_for_checks": true}));
+            machine.make_read_only();
+        }
         _ => machine.run_playbook(),
     });
     let (hub, client) = (deployment.server("dc1"), deployment.agent("dc2"));
@@ -64,6 +67,19 @@ fn rotations_hold_with_read_only_files_and_with_old_ones_copied_back() {
         deployment.server("dc2").run_playbook();
         client.run_playbook();
     }
+    // Checks present the new certificate and trust the new CA, without a reload.
+    let url = format!(
+        "{}/v1/status/leader",
+        hub.shell("echo $CONSUL_HTTP_ADDR").unwrap().trim()
+    );
+    let check =
+        json!({"Name": "api", "HTTP": url, "TLSServerName": "server.dc1.consul", "Interval": "1s"});
+    let definition = json!({"service": {"name": "api", "check": check}});
+    hub.shell(&format!(
+        "echo '{definition}' >api.json; causeway services register api.json"
+    ))
+    .unwrap();
+    await_words(hub, "causeway watch -type checks -service api", "passing");
     restart(&deployment);
     hub.shell("causeway validate dc1 && causeway reload && causeway snapshot save backup.snap")
         .unwrap();
@@ -228,6 +244,30 @@ fn nothing_in_a_stolen_directory_is_accepted_after_the_runbook() {
         fs::read(hub.config_dir.join(CA_KEY)).unwrap(),
         fs::read(standby.config_dir.join(CA_KEY)).unwrap()
     );
+}
+
+#[test]
+fn the_ca_of_agents_in_stolen_data_ends_and_agents_get_its_successor() {
+    let deployment = start("stolen-data", &|machine| {
+        if machine.name == "dc1-server-1" {
+            machine.write_config(
+                "ttl.json",
+                &json!({"auto_encrypt": {"certificate_ttl": "20s"}}),
+            );
+        }
+    });
+    let hub = deployment.server("dc1");
+    hub.shell(
+        r#"find_block() { LC_ALL=C grep -rahzoP "(?s)-----BEGIN $1-----.*?END $1-----\n" dc1/data/raft | tr -d '\0'; }
+        find_block CERTIFICATE >consul-agent-ca.pem; find_block 'PRIVATE KEY' >consul-agent-ca-key.pem
+        causeway tls cert create -client -dc dc1
+        cat consul-agent-ca.pem dc1/consul-agent-ca.pem >both.pem"#,
+    ).unwrap();
+    let thief = "causeway members -ca-file both.pem -client-cert dc1-client-consul-0.pem -client-key dc1-client-consul-0-key.pem";
+    hub.shell(thief).unwrap();
+    hub.shell(&code_block("after-theft")).unwrap();
+    await_words(hub, thief, "UnknownCA");
+    restart(&deployment);
 }
 
 #[test]

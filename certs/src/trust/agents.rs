@@ -26,9 +26,50 @@ pub const SIGN_ALPN: &[u8] = b"causeway-agents/1";
 /// Maximum number of additional names and addresses of an agent.
 pub const MAX_NAMES: usize = 32;
 
+/// Begins the line of a former authority. Its end in Unix seconds and its certificate follow. Readers of PEM
+/// skip such a line, so earlier releases store it and pass it on.
+const RETIRED: &str = "retired ";
+
+/// The former authorities in the text of one, each with its end and its certificate in base64.
+fn retired(text: &str) -> impl Iterator<Item = (u64, &str)> {
+    text.lines().filter_map(|line| {
+        let (end, certificate) = line.strip_prefix(RETIRED)?.split_once(' ')?;
+        Some((end.parse().ok()?, certificate))
+    })
+}
+
+/// The lines that follow the certificate of a successor, so that the certificates of `old` are accepted
+/// until `end`. Times are Unix seconds.
+pub fn retire(old: &str, now: u64, end: u64) -> String {
+    let body = String::from_iter(
+        old.split("-----")
+            .nth(2)
+            .unwrap_or_default()
+            .split_whitespace(),
+    );
+    let all = retired(old)
+        .filter(|(end, _)| now < *end)
+        .chain([(end, &*body)]);
+    all.map(|(end, certificate)| format!("{RETIRED}{end} {certificate}\n"))
+        .collect()
+}
+
+fn verifier(pem: &str) -> Result<Arc<dyn ClientCertVerifier>, LoadError> {
+    let unusable =
+        |e: &dyn std::fmt::Display| LoadError(format!("the CA of agents cannot be used: {e}"));
+    let mut roots = RootCertStore::empty();
+    let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|e| unusable(&e))?;
+    roots.add(der).map_err(|e| unusable(&e))?;
+    WebPkiClientVerifier::builder_with_provider(roots.into(), verify::provider())
+        .build()
+        .map_err(|e| unusable(&e))
+}
+
 /// Verifies certificates of the authority for agents.
 pub struct AgentRoots {
     verifier: Arc<dyn ClientCertVerifier>,
+    /// Those of former authorities, each with its end.
+    retired: Vec<(u64, Arc<dyn ClientCertVerifier>)>,
     refused: AtomicBool,
 }
 
@@ -43,17 +84,15 @@ impl std::fmt::Debug for AgentRoots {
 pub type Agents = Arc<dyn Fn() -> Option<Arc<AgentRoots>> + Send + Sync>;
 
 impl AgentRoots {
-    /// Loads the authority's certificate, PEM.
+    /// Loads the authority's certificate in PEM, and the lines of [`retire`].
     pub fn from_pem(pem: &str) -> Result<Self, LoadError> {
-        let unusable =
-            |e: &dyn std::fmt::Display| LoadError(format!("the CA of agents cannot be used: {e}"));
-        let mut roots = RootCertStore::empty();
-        let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|e| unusable(&e))?;
-        roots.add(der).map_err(|e| unusable(&e))?;
-        let verifier =
-            WebPkiClientVerifier::builder_with_provider(roots.into(), verify::provider()).build();
+        let former = |(end, body)| {
+            let pem = format!("-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n");
+            Ok((end, verifier(&pem)?))
+        };
         Ok(Self {
-            verifier: verifier.map_err(|e| unusable(&e))?,
+            verifier: verifier(pem)?,
+            retired: retired(pem).map(former).collect::<Result<_, LoadError>>()?,
             refused: AtomicBool::new(false),
         })
     }
@@ -71,12 +110,21 @@ impl AgentRoots {
         now: UnixTime,
         domain: &str,
     ) -> Result<(), Error> {
-        verify::with_tolerance(now, |now| {
-            self.verifier
-                .verify_client_cert(leaf, intermediates, now)
-                .map(drop)
-        })
-        .inspect_err(|_| self.refused.store(true, Ordering::Relaxed))?;
+        let verify_with = |verifier: &Arc<dyn ClientCertVerifier>| {
+            verify::with_tolerance(now, |now| {
+                verifier
+                    .verify_client_cert(leaf, intermediates, now)
+                    .map(drop)
+            })
+        };
+        let mut former = self.retired.iter().filter(|(end, _)| now.as_secs() < *end);
+        verify_with(&self.verifier)
+            .or_else(|error| {
+                former
+                    .find_map(|(_, one)| verify_with(one).ok())
+                    .ok_or(error)
+            })
+            .inspect_err(|_| self.refused.store(true, Ordering::Relaxed))?;
         let names = verify::identities_of(leaf, domain);
         if !names.is_empty() && names.iter().all(|name| name.role == Role::Agent) {
             return Ok(());
@@ -189,6 +237,34 @@ mod tests {
                 .contains("ip_san")
         );
         assert!(subject_with(&["a"; MAX_NAMES + 1], &[]).is_err());
+    }
+
+    #[test]
+    fn each_former_authority_is_accepted_until_its_own_end() {
+        const NOW: u64 = 1_800_000_000;
+        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(NOW);
+        let all = [(); 3].map(|()| crate::authority::Authority::create(10, &[], now).unwrap());
+        let second = all[1].cert_pem().to_owned() + &retire(all[0].cert_pem(), NOW, NOW + 10);
+        let third = all[2].cert_pem().to_owned() + &retire(&second, NOW + 5, NOW + 15);
+        let roots = AgentRoots::from_pem(&third).unwrap();
+        let csr = crate::requests::KeyRequest::new(None).unwrap().csr;
+        let subject = subject("dc1", "consul", &[], &[]).unwrap();
+        for (after, expected) in [
+            (9, [true; 3]),
+            (10, [false, true, true]),
+            (15, [false, false, true]),
+        ] {
+            let accepted = all.each_ref().map(|authority| {
+                let pem = authority
+                    .sign_for(&csr, &subject, Duration::from_secs(3600), now)
+                    .unwrap();
+                let leaf = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
+                let then = UnixTime::since_unix_epoch(Duration::from_secs(NOW + after));
+                roots.verify(&leaf, &[], then, "consul").is_ok()
+            });
+            assert_eq!(accepted, expected, "after {after} s");
+        }
+        assert_eq!(retire(&third, NOW + 15, NOW + 25).lines().count(), 1);
     }
 
     #[test]

@@ -7,6 +7,7 @@
 pub(crate) mod entrance;
 
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use causeway_proto::acl::item::Item as AclItem;
 use causeway_proto::acl::{
@@ -46,6 +47,8 @@ pub struct AgentSecrets {
     pub authorities: String,
     /// The gossip key in base64; empty: gossip is not encrypted.
     pub gossip_key: String,
+    /// The lifetime of an agent's certificate.
+    pub certificate_ttl: Duration,
 }
 
 /// Returns the current ones; `None`: gossip has not started yet.
@@ -95,7 +98,10 @@ pub(crate) fn create(state: &State, record: &MachineToken) -> Result<Command, St
         ));
     }
     if state.federation_list(PREFIX).0.len() >= MAX_JOIN_TOKENS {
-        return Err(Reason::Refused.status(format!("there are {MAX_JOIN_TOKENS} join tokens for machines: revoke some, or use one with a pattern")));
+        return Err(Reason::Refused.status(format!(
+            "there are {MAX_JOIN_TOKENS} join tokens for machines: revoke some, or use one with a \
+             pattern"
+        )));
     }
     Ok(Command::Kv(ApplyRequest {
         verb: Verb::Cas.into(),
@@ -200,7 +206,10 @@ pub(crate) fn join(
 ) -> Result<Admission, Status> {
     let node = &request.node;
     if !is_plain_name(node, MAX_NAME_BYTES) {
-        return Err(Reason::Invalid.status(format!("the name of this machine does not fit into an ACL token: {NAME_RULE}, and pass it with -node")));
+        return Err(Reason::Invalid.status(format!(
+            "the name of this machine does not fit into an ACL token: {NAME_RULE}, and pass it \
+             with -node"
+        )));
     }
     let deny = |text: String| Err(Reason::Denied.status(text));
     let secret = &request.token_secret;
@@ -224,7 +233,8 @@ pub(crate) fn join(
         }
         (None, Some(record)) if grant.is_none() => {
             return deny(format!(
-                "the join token is for {:?}, and this machine is {node:?}: pass -node, or use another token",
+                "the join token is for {:?}, and this machine is {node:?}: pass -node, or use \
+                 another token",
                 record.node
             ));
         }
@@ -236,13 +246,17 @@ pub(crate) fn join(
         (None, Some(record)) => {
             if let Some(holder) = obstacle(state, members, node) {
                 return deny(format!(
-                    "{node:?} is the name of {holder}: pass another one with -node, or stop that node's agent first, also if it runs on this machine"
+                    "{node:?} is the name of {holder}: pass another one with -node, or stop that \
+                     node's agent first, also if it runs on this machine"
                 ));
             }
             if earlier.is_none()
                 && state.acl_tokens().filter(|token| token.local).count() >= MAX_LOCAL_TOKENS
             {
-                return Err(Reason::Refused.status(format!("the datacenter has {MAX_LOCAL_TOKENS} local ACL tokens: delete those of machines that are gone")));
+                return Err(Reason::Refused.status(format!(
+                    "the datacenter has {MAX_LOCAL_TOKENS} local ACL tokens: delete those of \
+                     machines that are gone"
+                )));
             }
             change.delete.extend(earlier.map(|token| deletion(token)));
             Token {

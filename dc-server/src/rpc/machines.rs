@@ -8,6 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use causeway_certs::agents;
 use causeway_proto::access::DefaultPolicy;
 use causeway_proto::acl::machines_server::Machines;
 use causeway_proto::acl::{
@@ -26,6 +27,7 @@ use tonic::{Request, Response, Status};
 use super::{Handlers, Log, Service};
 use crate::access::acl::resolver::now_ms;
 use crate::access::machines::{self, AgentSecrets};
+use crate::access::signing::signer;
 use crate::store::State;
 
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -50,6 +52,10 @@ fn with_port(address: &str, port: u16) -> Result<String, Status> {
     }
 }
 
+fn still_starting() -> Status {
+    Reason::NoLeader.status("this server is still starting")
+}
+
 fn servers(members: &[Member]) -> impl Iterator<Item = &Member> {
     members
         .iter()
@@ -70,8 +76,13 @@ impl<L: Log> Handlers<L> {
     /// Fails unless machines can join this datacenter.
     fn agent_secrets(&self) -> Result<AgentSecrets, Status> {
         let read = self.agent_secrets.get().filter(|_| self.acls.is_some());
-        let read = read.ok_or_else(|| Reason::Refused.status("a join token for machines needs acl.enabled and auto_encrypt.allow_tls on all servers"))?;
-        read().ok_or_else(|| Reason::NoLeader.status("this server is still starting"))
+        let read = read.ok_or_else(|| {
+            Reason::Refused.status(
+                "a join token for machines needs acl.enabled and auto_encrypt.allow_tls on all \
+                 servers",
+            )
+        })?;
+        read().ok_or_else(still_starting)
     }
 
     fn random_secret(&self) -> Vec<u8> {
@@ -106,6 +117,39 @@ impl<L: Log> Handlers<L> {
             }
         }
         Ok(result)
+    }
+
+    /// Replaces the CA of agents, whose key is in the servers' data and in snapshots. The old one stays
+    /// trusted for the lifetime of a certificate, in which every agent renews its own.
+    fn retire_agents_ca(
+        &self,
+        state: &State,
+        reply: &mut RevokeTokensReply,
+    ) -> Result<Option<Command>, Status> {
+        let (Some(old), Some(read)) = (state.authority(), self.agent_secrets.get()) else {
+            return Ok(None);
+        };
+        let is_outdated = |member: &&Member| {
+            (member.is_server() || member.gateway_addr().is_some())
+                && member.status != MemberStatus::Left
+                && member.is_before_0_6()
+        };
+        reply.outdated = self
+            .members()
+            .iter()
+            .filter(is_outdated)
+            .map(|member| member.name.clone())
+            .collect();
+        if !reply.outdated.is_empty() {
+            return Ok(None);
+        }
+        let now = now_ms().div_ceil(1000);
+        reply.agents_ca_expires =
+            now + read().ok_or_else(still_starting)?.certificate_ttl.as_secs();
+        let retired = agents::retire(&old.certificate, now, reply.agents_ca_expires);
+        let set = signer::successor(Some(old), &retired)
+            .map_err(|error| Reason::Internal.status(error.to_string()))?;
+        Ok(Some(Command::Authority(set)))
     }
 
     /// Runs [`machines::upkeep`] while this server leads.
@@ -146,7 +190,7 @@ impl<L: Log> Machines for Service<L> {
         let port = known
             .first()
             .map(SocketAddr::port)
-            .ok_or_else(|| Reason::NoLeader.status("this server is still starting"))?;
+            .ok_or_else(still_starting)?;
         let addresses = match addresses.len() {
             0 => known
                 .iter()
@@ -227,7 +271,7 @@ impl<L: Log> Machines for Service<L> {
                 Vec::from_iter(chosen.filter_map(|record| machines::revoke(state, &record.id)));
             let mut reply = RevokeTokensReply {
                 revoked: commands.len() as u32,
-                machines: Vec::new(),
+                ..RevokeTokensReply::default()
             };
             // A thief may have joined without starting an agent, and could fetch each new gossip key.
             let mut change = Change::default();
@@ -238,6 +282,9 @@ impl<L: Log> Machines for Service<L> {
                 change.delete.push(machines::deletion(token));
             }
             commands.extend((!change.delete.is_empty()).then_some(Command::Acl(change)));
+            if all {
+                commands.extend(self.retire_agents_ca(state, &mut reply)?);
+            }
             Ok((commands, reply))
         };
         self.write_alone(decide).await.map(Response::new)

@@ -55,7 +55,7 @@ pub static TOKEN: Command = Command {
         flag(
             "all",
             "",
-            "For revoke: revoke all join tokens for machines in all datacenters, and delete the ACL tokens of joined machines that are not running.",
+            "For revoke: revoke all join tokens for machines in all datacenters, replace the CA for auto_encrypt, and delete the ACL tokens of joined machines that are not running.",
         ),
         flag(
             "datacenter",

@@ -96,12 +96,13 @@ pub(super) async fn start(
             .is_some_and(|gossip| gossip.proves(message, proof))
     });
     let (gossip, material) = (neighbors.gossip.clone(), materials.rpc.clone());
-    let domain = plan.domain.clone();
+    let (domain, certificate_ttl) = (plan.domain.clone(), plan.agent_certificate_ttl);
     let secrets = Box::new(move || {
         Some(AgentSecrets {
             domain: domain.clone(),
             authorities: material.as_ref()?.authorities_pem(),
             gossip_key: gossip.get()?.primary_key(),
+            certificate_ttl: certificate_ttl?,
         })
     });
     let channel = shared.limits.wrap(server.channel());

@@ -140,6 +140,11 @@ pub struct Revocation {
     pub revoked: u32,
     /// The joined machines whose ACL tokens were deleted.
     pub machines: Vec<String>,
+    /// The end of the former CA for `auto_encrypt`, in Unix seconds; 0: none was retired.
+    #[serde(rename = "AgentsCAExpires")]
+    pub agents_ca_expires: u64,
+    /// The servers and gateways whose release prevents that.
+    pub outdated: Vec<String>,
 }
 
 /// The response of `/v1/federation/remove` and `/v1/federation/readmit`.

@@ -142,16 +142,24 @@ pub(crate) fn replacement_ca(state: &State) -> Result<Option<SetAuthority>, Issu
     {
         return Ok(None);
     }
-    let made = Authority::create(CA_VALIDITY_DAYS, &[], now)?;
+    successor(stored, "").map(Some)
+}
+
+/// A new authority in place of the stored one. `retired`: the lines of [`agents::retire`].
+pub(crate) fn successor(
+    stored: Option<&Arc<StoredAuthority>>,
+    retired: &str,
+) -> Result<SetAuthority, IssueError> {
+    let made = Authority::create(CA_VALIDITY_DAYS, &[], SystemTime::now())?;
     let authority = StoredAuthority {
-        certificate: made.cert_pem().to_owned(),
+        certificate: made.cert_pem().to_owned() + retired,
         key: made.key_pem().to_owned(),
         index: 0,
     };
-    Ok(Some(SetAuthority {
+    Ok(SetAuthority {
         authority: Some(authority),
         replaces: stored.map_or(0, |stored| stored.index),
-    }))
+    })
 }
 
 #[cfg(test)]

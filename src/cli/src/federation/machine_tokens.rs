@@ -34,7 +34,8 @@ pub(super) fn run(input: &Input) -> Option<ExitCode> {
         (_, false) if input.value("node").or(input.value("service")).is_none() => return None,
         _ => {
             return Some(fail(
-                "Usage: causeway federation token create -node NAME [-service NAME], or revoke -all",
+                "Usage: causeway federation token create -node NAME [-service NAME], or revoke \
+                 -all",
             ));
         }
     };
@@ -86,7 +87,8 @@ fn create(api: &Api, input: &Input) -> Result<ExitCode, ApiError> {
         "once"
     };
     eprintln!(
-        "The token {} works {how}, until {}. On the machine, run:\n  causeway federation join -out /etc/causeway -join-token-file FILE",
+        "The token {} works {how}, until {}. On the machine, run:\n  causeway federation join \
+         -out /etc/causeway -join-token-file FILE",
         made.id,
         expiry(&made)
     );
@@ -145,15 +147,33 @@ fn revoke(api: &Api, input: &Input) -> Result<ExitCode, ApiError> {
                 continue;
             }
         };
-        let Revocation { revoked, machines } = document(&response)?;
+        let Revocation {
+            revoked,
+            machines,
+            agents_ca_expires,
+            outdated,
+        } = document(&response)?;
         if !wants_json(input) {
             print_out(&format!("{datacenter}: revoked join tokens: {revoked}\n"));
+            if agents_ca_expires > 0 {
+                let end = time::format(agents_ca_expires.saturating_mul(1_000_000_000));
+                print_out(&format!(
+                    "  The CA for auto_encrypt is replaced. The old one is accepted until {end}.\n"
+                ));
+            }
             if !machines.is_empty() {
                 print_out(&format!(
                     "  These machines were not running, and need a new join token: {}\n",
                     printable(&machines.join(", "))
                 ));
             }
+        }
+        if !outdated.is_empty() {
+            code = fail(&format!(
+                "{datacenter}: the CA for auto_encrypt is not replaced. Upgrade {}, and repeat \
+                 the command",
+                printable(&outdated.join(", "))
+            ));
         }
         done.insert(datacenter, response);
     }

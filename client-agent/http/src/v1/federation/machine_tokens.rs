@@ -78,6 +78,8 @@ pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
             call.json(&Revocation {
                 revoked: reply.revoked,
                 machines: reply.machines,
+                agents_ca_expires: reply.agents_ca_expires,
+                outdated: reply.outdated,
             })
         }
         _ => {
