@@ -114,16 +114,29 @@
           ansible.builtin.copy: { content: "{{ token.stdout }}", dest: /etc/causeway/join-token, mode: "0600" }
           no_log: true
 
-        # The name of a running agent is taken, even if a restore has removed its ACL token.
-        - name: Free the name
-          when: repeated.rc != 0
-          ansible.builtin.systemd_service: { name: causeway, state: stopped }
-
         - name: Join
           ansible.builtin.command: "{{ join }}"
           register: joined
+          failed_when: joined.rc != 0 and 'a live node' not in joined.stderr
           until: joined is succeeded
           notify: Restart the client
+
+        # The name of a running agent is taken, even if a restore has removed its ACL token.
+        - name: Join while the agent is stopped
+          when: joined.rc != 0
+          block:
+            - name: Free the name
+              ansible.builtin.systemd_service: { name: causeway, state: stopped }
+              register: stopped
+
+            - name: Join again
+              ansible.builtin.command: "{{ join }}"
+              register: rejoined
+              until: rejoined is succeeded
+          always:
+            - name: Start the agent again
+              when: stopped is changed
+              ansible.builtin.systemd_service: { name: causeway, state: started }
 
     - name: Start the client
       ansible.builtin.systemd_service: { name: causeway, state: started, enabled: true }

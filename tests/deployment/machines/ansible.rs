@@ -116,4 +116,11 @@ fn the_playbook_deploys_once_and_survives_rotations() {
     );
     assert_eq!(play(&changed), 5);
     await_service("shop");
+
+    // The runbook for a theft deletes the ACL token of a running machine.
+    let accessor = causeway_proto::machines::acl_accessor("dc1", "dc1-agent");
+    run_on(hub, &format!("causeway acl token delete -id {accessor}")).unwrap();
+    assert_eq!(play(&changed), 1);
+    run_on(hub, &format!("causeway acl token read -id {accessor}")).unwrap();
+    await_service("shop");
 }

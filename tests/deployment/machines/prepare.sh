@@ -43,6 +43,7 @@ case $1 in
   is-enabled) [ -e enabled ] && echo enabled ;;
   enable) touch enabled ;;
   start) start ;;
+  stop) kill -INT "$(cat pid)"; flock lock true ;;
   restart) kill -INT "$(cat pid)"; start ;;
   daemon-reload) ;;
   *) echo "unknown: $*" >&2; exit 1 ;;
