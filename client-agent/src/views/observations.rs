@@ -112,7 +112,10 @@ pub(super) fn correct<E: Borrow<ServiceHealth> + From<ServiceHealth>>(
         if let Some(new) = new {
             let change = health_hash(&new).wrapping_sub(health_hash((*old).borrow()));
             fingerprint = fingerprint.wrapping_add(change);
-            *old = new.into();
+            // Otherwise, only the order of its checks would differ, which no index tells a watcher.
+            if change != 0 {
+                *old = new.into();
+            }
         }
     }
     fingerprint
@@ -182,6 +185,12 @@ mod tests {
         let frozen = ServiceView {
             instances: vec![on("own"), on("dead")],
         };
+        let mut recorded = Arc::unwrap_or_clone(on("own"));
+        recorded.checks.insert(0, check("passing"));
+        let mut unchanged = [recorded.clone()];
+        assert_eq!(correct(&Agent("passing", 2), &mut unchanged, true), 0);
+        assert_eq!(unchanged, [recorded]);
+
         for (status, reaches_server, alive, expected) in [
             ("passing", true, 2, "own"),
             ("passing", false, 2, "own"),
