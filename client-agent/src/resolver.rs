@@ -186,6 +186,8 @@ pub struct Resolution {
     pub considered: Vec<Assessment>,
     /// When to resolve again even without a change.
     pub wakeup: Option<Instant>,
+    /// Whether other round-trip times could change the target, or the fallbacks that are followed.
+    pub rests_on_distances: bool,
 }
 
 /// Chooses the target that answers a request now.
@@ -253,6 +255,7 @@ pub fn resolve(
     };
     let mut considered = vec![first];
     let (fallbacks, _) = plan.fallbacks_including(machine.current(), datacenters);
+    let rests_on_distances = plan.is_by_distance() && (!is_served || fallbacks.len() > limit);
     for Fallback { target, cost } in fallbacks.into_iter().take(limit) {
         let snapshot = view(&target);
         let one = assess(target, snapshot);
@@ -285,5 +288,6 @@ pub fn resolve(
         split,
         considered,
         wakeup,
+        rests_on_distances,
     }
 }

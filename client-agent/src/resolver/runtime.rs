@@ -135,6 +135,8 @@ struct Inner {
     resuming: Mutex<HashMap<Request, CancellationToken>>,
     rules_version: Arc<ViewVersion>,
     datacenters_version: Arc<ViewVersion>,
+    /// Changes with it, unless only round-trip times differ. Those vary all the time.
+    links_version: Arc<ViewVersion>,
     /// The highest turn that any choice has reached.
     last_turn: Arc<AtomicU64>,
     /// Whether the datacenters are needed.
@@ -212,6 +214,7 @@ impl Resolver {
             resuming: Mutex::default(),
             rules_version: Arc::new(ViewVersion::new(started)),
             datacenters_version: Arc::new(ViewVersion::new(started)),
+            links_version: Arc::new(ViewVersion::new(started)),
             last_turn: Arc::default(),
             needs_datacenters: Arc::default(),
             wake: Arc::default(),

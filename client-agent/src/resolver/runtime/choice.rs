@@ -166,7 +166,8 @@ impl Inner {
         let last = choice.decided.load_full();
         let mut inputs = Inputs::default();
         inputs.add(&choice.control);
-        inputs.add(&self.datacenters_version);
+        inputs.add(&self.links_version);
+        let distances = self.datacenters_version.version();
         if self.awaits_view(&last, now) {
             // The follower tries to open that view, and decides again after each attempt.
             let mut held = Decision::clone(&last);
@@ -230,6 +231,9 @@ impl Inner {
         let unknown = considered.filter(|one| one.availability.is_none());
         let unknown: Vec<_> = unknown.map(|one| one.target).collect();
         let has_other_views = unknown.len() != last.unknown.len();
+        if resolution.rests_on_distances {
+            inputs.add_version(&self.datacenters_version, distances);
+        }
         if let Some(at) = resolution.wakeup {
             inputs.expire_at(at);
         }

@@ -79,6 +79,7 @@ impl Inner {
             resuming: Mutex::default(),
             rules_version: Arc::clone(&self.rules_version),
             datacenters_version: Arc::clone(&self.datacenters_version),
+            links_version: Arc::clone(&self.links_version),
             last_turn: Arc::clone(&self.last_turn),
             needs_datacenters: Arc::clone(&self.needs_datacenters),
             wake: Arc::clone(&self.wake),

@@ -1,7 +1,7 @@
 //! Follows the datacenters of the federation at a gateway: whether they are reachable, and their
 //! round-trip times.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -64,9 +64,16 @@ impl Inner {
         if last.known && last.list == list {
             return;
         }
+        let links = |all: &[KnownDatacenter]| {
+            BTreeSet::from_iter(all.iter().map(|one| (one.datacenter.clone(), one.linked)))
+        };
+        let has_other_links = links(&last.list) != links(&list);
         self.datacenters
             .store(Arc::new(Datacenters { list, known: true }));
         self.datacenters_version.invalidate();
+        if has_other_links {
+            self.links_version.invalidate();
+        }
     }
 
     /// Requests the datacenters and returns the response's index. `index`: the known one; 0: answer
@@ -141,7 +148,34 @@ impl Inner {
 #[cfg(test)]
 mod tests {
     use super::without_noise;
-    use crate::resolver::runtime::fake::site;
+    use crate::resolver::runtime::fake::{entry, plain, site, stage};
+
+    #[tokio::test]
+    async fn a_round_trip_wakes_only_the_decisions_that_rest_on_it() {
+        let s = stage();
+        s.resolver.define(&[entry("web", &[], true, "0s")]);
+        s.until(plain("web"), "own").await;
+        let inner = &s.resolver.0;
+        let choice = inner.choices.read().get(&plain("web")).unwrap().clone();
+        let wakes = |list| {
+            let now = std::time::Instant::now();
+            // The first one may wake the follower for a view that has just opened.
+            (0..2).for_each(|_| inner.update_decision(&choice, now));
+            s.resolver.set_datacenters(list);
+            !choice
+                .decided
+                .load()
+                .inputs
+                .as_ref()
+                .unwrap()
+                .are_current(now)
+        };
+        assert!(!wakes(vec![site("dc2", 5_000), site("dc3", 80_000)]));
+        assert!(wakes(vec![site("dc2", 5_000)]));
+        s.set("dc1", 81, "critical");
+        s.until(plain("web"), "dc2").await;
+        assert!(wakes(vec![site("dc2", 90_000)]));
+    }
 
     #[test]
     fn only_a_clear_change_of_a_round_trip_counts() {
