@@ -125,8 +125,8 @@ impl Outcome {
             .because(reason)
             .costs(
                 "With these files and an empty data directory, it may not be accepted",
-                "Take the files for backups and new machines from current-config in its data \
-                 directory",
+                "Copy current-config from its data directory over these files, in backups and for \
+                 new machines too",
             ),
             Self::Limit => agent(
                 Severity::Warning,
