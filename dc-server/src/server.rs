@@ -240,7 +240,12 @@ impl Server {
             .with(raft)
             .with(VerdictsServer::from_arc(inspector.clone()))
             .with(EventsServer::new(Events(agent.events)))
-            .with(KeyringsServer::new(Keyring(agent.keyring)))
+            .with(KeyringsServer::new(Keyring {
+                agent: agent.keyring,
+                members: members.clone(),
+                store: store.clone(),
+                consensus: consensus.clone(),
+            }))
             .with(StatusServer::new(StatusService::new(
                 consensus.clone(),
                 store.clone(),

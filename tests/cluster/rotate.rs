@@ -391,6 +391,35 @@ fn nobody_loses_what_it_needs_by_a_rotation() {
     );
 }
 
+/// A restarted server knows a machine from the catalog alone, until that machine gossips again.
+#[test]
+fn a_rotation_waits_for_a_machine_that_gossip_has_forgotten() {
+    let create = format!("causeway federation create dc1={}:8443", ip(25));
+    let mut datacenter = Datacenter::start("rotate-forgotten", &create);
+    let own = datacenter.run("causeway acl token create -node-identity web-1:dc1 -format json");
+    let own: Value = serde_json::from_str(&own).unwrap();
+    datacenter.machine("web-1", &own["SecretID"], &serde_json::json!({}));
+    let web = datacenter.launch("web-1", &ip(26));
+    datacenter.run("causeway watch -type checks | grep -A1 '\"web-1\"' | grep serfHealth");
+
+    drop(web);
+    drop(datacenter.server);
+    let start = "causeway agent -config-dir dc1";
+    datacenter.server = Running::start(&datacenter.bin, &datacenter.dir.0, start);
+    for secret in ["authority", "gossip", "tokens"] {
+        let rotate = format!("causeway federation rotate {secret} -timeout 5s");
+        wait("the machine to be named", TEST_TIMEOUT, || {
+            let refusal = datacenter.cli(&rotate).expect_err("web-1 is locked out");
+            let is_named = refusal.contains("causeway force-leave -prune web-1");
+            is_named.then_some(()).ok_or(refusal)
+        });
+    }
+
+    let _web = datacenter.launch("web-1", &ip(26));
+    let done = datacenter.run("causeway federation rotate authority");
+    assert!(done.contains("2 members trust the new CA alone"), "{done}");
+}
+
 /// No gateway has the CA key: the command lists the certificates to create, with commands and
 /// target files, and continues once they exist.
 #[test]

@@ -1,15 +1,29 @@
 //! Service `Keyrings`: passes other agents' and datacenters' requests to the agent in this process,
 //! which has the gossip keys.
 
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
 use causeway_proto::channel::Channel;
 use causeway_proto::keyring::keyrings_client::KeyringsClient;
 use causeway_proto::keyring::keyrings_server::Keyrings as Service;
-use causeway_proto::keyring::{OperateReply, OperateRequest, ReplaceRequest, RotateRequest};
+use causeway_proto::keyring::{OperateReply, OperateRequest, ReplaceRequest, RotateRequest, Verb};
+use causeway_proto::member::Members;
 use causeway_proto::rejection::Reason;
+use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-/// The service; `None`: this process does not take part in gossip.
-pub(crate) struct Keyring(pub(crate) Option<Channel>);
+use crate::consensus::Consensus;
+use crate::store::{SERF_CHECK, Store};
+
+pub(crate) struct Keyring {
+    /// `None`: this process does not take part in gossip.
+    pub(crate) agent: Option<Channel>,
+    pub(crate) members: watch::Receiver<Members>,
+    pub(crate) store: Arc<Store>,
+    pub(crate) consensus: Arc<Consensus>,
+}
 
 impl Keyring {
     fn agent(&self) -> Result<KeyringsClient<Channel>, Status> {
@@ -17,7 +31,56 @@ impl Keyring {
             Reason::Unreachable
                 .status("this server does not take part in gossip: it has no keyring")
         };
-        self.0.clone().map(KeyringsClient::new).ok_or_else(alone)
+        self.agent
+            .clone()
+            .map(KeyringsClient::new)
+            .ok_or_else(alone)
+    }
+
+    /// The agents in the catalog that gossip does not know. Gossip forgets its members at a restart,
+    /// finds the living ones again within seconds, and never hears of the others.
+    fn forgotten(&self) -> Vec<String> {
+        let members = self.members.borrow().clone();
+        let known: HashSet<_> = members.iter().map(|it| it.name.to_lowercase()).collect();
+        let state = self.store.state();
+        let has_agent = |name: &String| {
+            state.node(name).is_some_and(|row| {
+                row.checks()
+                    .any(|check| check.id == SERF_CHECK && check.service_id.is_empty())
+            })
+        };
+        let nodes = state.nodes(&Default::default()).0;
+        let names = nodes.iter().map(|node| node.name.clone());
+        names
+            .filter(|name| !known.contains(&name.to_lowercase()) && has_agent(name))
+            .collect()
+    }
+
+    /// Refuses a step of a rotation that could miss a machine, and so lock it out.
+    fn refusal(&self) -> Option<Response<OperateReply>> {
+        let forgotten = self.forgotten();
+        let error = if self.consensus.age(self.consensus.leadership()) == Duration::MAX {
+            "the members are not known yet, because a server has not caught up with a leader".into()
+        } else if forgotten.is_empty() {
+            return None;
+        } else {
+            format!(
+                "{} machines are in the catalog, but not in gossip",
+                forgotten.len()
+            )
+        };
+        let explain = |name: String| {
+            let reason = format!(
+                "it has not rejoined and could not come back after the change: start it or, if it \
+                 is gone for good, run `causeway force-leave -prune {name}` in its datacenter"
+            );
+            (name, reason)
+        };
+        Some(Response::new(OperateReply {
+            error,
+            messages: forgotten.into_iter().map(explain).collect(),
+            ..OperateReply::default()
+        }))
     }
 }
 
@@ -27,13 +90,28 @@ impl Service for Keyring {
         &self,
         request: Request<OperateRequest>,
     ) -> Result<Response<OperateReply>, Status> {
-        self.agent()?.operate(request).await
+        let verb = request.get_ref().verb();
+        if verb == Verb::Authority
+            && let Some(refusal) = self.refusal()
+        {
+            return Ok(refusal);
+        }
+        // A machine that rejoins during the call may not have been asked.
+        let forgotten = (verb == Verb::List).then(|| self.forgotten());
+        let mut reply = self.agent()?.operate(request).await?;
+        reply.get_mut().away.extend(forgotten.into_iter().flatten());
+        Ok(reply)
     }
 
     async fn replace(
         &self,
         request: Request<ReplaceRequest>,
     ) -> Result<Response<OperateReply>, Status> {
+        if !request.get_ref().here
+            && let Some(refusal) = self.refusal()
+        {
+            return Ok(refusal);
+        }
         self.agent()?.replace(request).await
     }
 
@@ -41,6 +119,9 @@ impl Service for Keyring {
         &self,
         request: Request<RotateRequest>,
     ) -> Result<Response<OperateReply>, Status> {
+        if let Some(refusal) = self.refusal() {
+            return Ok(refusal);
+        }
         self.agent()?.rotate(request).await
     }
 }

@@ -314,9 +314,9 @@ impl Rotation {
             let mut is_key_missing = false;
             for material in materials.into_iter().filter(|material| known.insert(material.files().cert)) {
                 // The successor of a key replaces it everywhere, so a key with two certificates must stay.
-let is_shared = all.iter().any(|other| renewal::share_a_key(&material, other));
-let succession = renewal::Succession { voucher: &voucher, keeps_key: is_shared };
-match renewal::renew(&material, &channel, Some(succession)).await {
+                let is_shared = all.iter().any(|other| renewal::share_a_key(&material, other));
+                let succession = renewal::Succession { voucher: &voucher, keeps_key: is_shared };
+                match renewal::renew(&material, &channel, Some(succession)).await {
                     Ok(()) => tracing::info!(%material, "renewed a certificate for the new CA"),
                     Err(reason) => {
                         is_key_missing |= matches!(reason, RenewError::NoKey(_));
