@@ -90,6 +90,12 @@ impl Target {
         let (host, port) = host_and_port(&authority)?;
         // The library would end the host at a backslash, as in DOMAIN\user.
         let user = user.replace('\\', "%5C");
+        // Servers may refuse a `Host` with brackets around anything but an IPv6 address.
+        let authority = if host.contains(':') {
+            authority.clone()
+        } else {
+            authority.replace(['[', ']'], "")
+        };
         Ok(Self {
             url: Url::parse(&format!("{scheme}://{user}{PLACEHOLDER}{port}{path}"))?,
             host: host + &zone.replacen("%25", "%", 1),
