@@ -396,16 +396,23 @@ fn nobody_loses_what_it_needs_by_a_rotation() {
 fn a_rotation_waits_for_a_machine_that_gossip_has_forgotten() {
     let create = format!("causeway federation create dc1={}:8443", ip(25));
     let mut datacenter = Datacenter::start("rotate-forgotten", &create);
-    let own = datacenter.run("causeway acl token create -node-identity web-1:dc1 -format json");
-    let own: Value = serde_json::from_str(&own).unwrap();
-    datacenter.machine("web-1", &own["SecretID"], &serde_json::json!({}));
-    let web = datacenter.launch("web-1", &ip(26));
-    datacenter.run("causeway watch -type checks | grep -A1 '\"web-1\"' | grep serfHealth");
+    let machines = [("web-1", 26), ("web-2", 27)].map(|(name, host)| {
+        let create = format!("causeway acl token create -node-identity {name}:dc1 -format json");
+        let token: Value = serde_json::from_str(&datacenter.run(&create)).unwrap();
+        datacenter.machine(name, &token["SecretID"], &serde_json::json!({}));
+        let running = datacenter.launch(name, &ip(host));
+        datacenter.run(&format!(
+            "causeway watch -type checks | grep -A1 {name} | grep serfHealth"
+        ));
+        running
+    });
 
-    drop(web);
+    drop(machines);
     drop(datacenter.server);
     let start = "causeway agent -config-dir dc1";
     datacenter.server = Running::start(&datacenter.bin, &datacenter.dir.0, start);
+    datacenter.run("causeway kv put hello again");
+    datacenter.cli("causeway force-leave -prune web-2").unwrap();
     for secret in ["authority", "gossip", "tokens"] {
         let rotate = format!("causeway federation rotate {secret} -timeout 5s");
         wait("the machine to be named", TEST_TIMEOUT, || {

@@ -1,7 +1,6 @@
 //! Service `Keyrings`: passes other agents' and datacenters' requests to the agent in this process,
 //! which has the gossip keys.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +14,8 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use crate::consensus::Consensus;
-use crate::store::{SERF_CHECK, Store};
+use crate::leader::reconcile::forgotten;
+use crate::store::Store;
 
 pub(crate) struct Keyring {
     /// `None`: this process does not take part in gossip.
@@ -37,23 +37,10 @@ impl Keyring {
             .ok_or_else(alone)
     }
 
-    /// The agents in the catalog that gossip does not know. Gossip forgets its members at a restart,
-    /// finds the living ones again within seconds, and never hears of the others.
     fn forgotten(&self) -> Vec<String> {
         let members = self.members.borrow().clone();
-        let known: HashSet<_> = members.iter().map(|it| it.name.to_lowercase()).collect();
-        let state = self.store.state();
-        let has_agent = |name: &String| {
-            state.node(name).is_some_and(|row| {
-                row.checks()
-                    .any(|check| check.id == SERF_CHECK && check.service_id.is_empty())
-            })
-        };
-        let nodes = state.nodes(&Default::default()).0;
-        let names = nodes.iter().map(|node| node.name.clone());
-        names
-            .filter(|name| !known.contains(&name.to_lowercase()) && has_agent(name))
-            .collect()
+        let all = forgotten(&self.store.state(), &members);
+        all.into_iter().map(|check| check.node).collect()
     }
 
     /// Refuses a step of a rotation that could miss a machine, and so lock it out.
@@ -71,7 +58,7 @@ impl Keyring {
         };
         let explain = |name: String| {
             let reason = format!(
-                "it has not rejoined and could not come back after the change: start it or, if it \
+                "it has not rejoined, and would miss the change: start it or, if it \
                  is gone for good, run `causeway force-leave -prune {name}` in its datacenter"
             );
             (name, reason)

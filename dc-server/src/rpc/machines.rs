@@ -28,6 +28,7 @@ use super::{Handlers, Log, Service};
 use crate::access::acl::resolver::now_ms;
 use crate::access::machines::{self, AgentSecrets};
 use crate::access::signing::signer;
+use crate::leader::reconcile;
 use crate::store::State;
 
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -258,14 +259,18 @@ impl<L: Log> Machines for Service<L> {
         request: Request<RevokeTokensRequest>,
     ) -> Result<Response<RevokeTokensReply>, Status> {
         let RevokeTokensRequest { id, all } = request.into_inner();
-        let members = self.members();
-        let alive = BTreeSet::from_iter(
-            members
-                .iter()
-                .filter(|member| member.is_alive())
-                .map(|member| &*member.name),
-        );
         let decide = |state: &State| {
+            let members = self.members();
+            let forgotten = reconcile::forgotten(state, &members);
+            if let Some(check) = forgotten.iter().find(|it| all && it.status == "passing") {
+                let node = &check.node;
+                return Err(Reason::Unreachable.status(format!(
+                    "nothing was revoked, because it is not known yet whether {node} is running: try \
+                     again or, if it is gone for good, run `causeway force-leave -prune {node}`"
+                )));
+            }
+            let alive = members.iter().filter(|member| member.is_alive());
+            let alive = BTreeSet::from_iter(alive.map(|member| &*member.name));
             let chosen = machines::records(state).filter(|record| all || record.id == id);
             let mut commands =
                 Vec::from_iter(chosen.filter_map(|record| machines::revoke(state, &record.id)));

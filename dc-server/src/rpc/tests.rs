@@ -7,6 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use causeway_proto::acl::RevokeTokensRequest;
+use causeway_proto::acl::machines_client::MachinesClient;
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::catalog::{
     Check, DatacentersRequest, DeregisterRequest, InventoryRequest, ListNodesRequest,
@@ -646,6 +648,22 @@ fn the_deadline_of_a_call_leaves_time_for_the_way_back() {
     assert_eq!(within("100m"), Some(Duration::from_millis(90)));
     assert_eq!(within("1H"), Some(Duration::from_millis(3_599_500)));
     assert_eq!(within("10"), None);
+}
+
+#[tokio::test]
+async fn no_machine_loses_its_token_before_it_is_known_to_be_down() {
+    let bench = bench();
+    let mut machines = MachinesClient::new(bench.channel.clone());
+    let all = || RevokeTokensRequest {
+        all: true,
+        ..RevokeTokensRequest::default()
+    };
+    bench.register("a", "", &[("serfHealth", "passing")]).await;
+    let refusal = machines.revoke_tokens(all()).await.unwrap_err();
+    assert!(refusal.message().contains("whether a is running"));
+
+    bench.register("a", "", &[("serfHealth", "critical")]).await;
+    machines.revoke_tokens(all()).await.unwrap();
 }
 
 #[tokio::test]

@@ -230,7 +230,7 @@ pub(crate) async fn force_leave(call: &Call<'_>) -> Result<Reply, Failure> {
         .iter()
         .any(|member| member.name == call.rest);
     // A machine that died while all servers were down is in the catalog, but not in gossip.
-    if !known && has_failed(call).await.unwrap_or(false) {
+    if !known && is_removable(call).await.unwrap_or(false) {
         let meta = call.meta()?;
         let request = DeregisterRequest {
             node: call.rest.clone(),
@@ -257,8 +257,9 @@ pub(crate) async fn force_leave(call: &Call<'_>) -> Result<Reply, Failure> {
     Ok(Reply::empty())
 }
 
-/// Whether this datacenter's catalog has the node of the path as a failed agent.
-async fn has_failed(call: &Call<'_>) -> Result<bool, Failure> {
+/// Whether this datacenter's catalog has the node of the path as a failed agent, or as any agent
+/// with `prune`: one from a snapshot keeps the status that it had.
+async fn is_removable(call: &Call<'_>) -> Result<bool, Failure> {
     let meta = call.meta()?;
     if meta.datacenter.is_some() {
         return Ok(false);
@@ -267,10 +268,9 @@ async fn has_failed(call: &Call<'_>) -> Result<bool, Failure> {
         node: call.rest.clone(),
     };
     let (reply, _) = call_once!(call, meta, HealthClient<_>, node_checks, request)?;
-    Ok(reply
-        .checks
-        .iter()
-        .any(|check| check.id == "serfHealth" && check.status == "critical"))
+    Ok(reply.checks.iter().any(|check| {
+        check.id == "serfHealth" && (check.status == "critical" || call.params.has("prune"))
+    }))
 }
 
 #[cfg(test)]
