@@ -187,7 +187,10 @@ fn a_machine_joins_a_lone_branch_and_returns_after_rotations() {
             "to return: web-1",
         );
     }
+    // These files are valid only with a flag that overrides the address.
+    machine.write_config("zz.json", &json!({"bind_addr": "see the unit"}));
     assert_says(join(machine, &token, ""), true, "local.keyring");
+    machine.write_config("zz.json", &json!({}));
     machine.start();
     await_instances(machine, 1);
     await_tokens(&deployment, "dc2", [0, 1]);

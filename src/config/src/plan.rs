@@ -37,6 +37,7 @@ pub use self::dns::EncryptedDns;
 use self::exports::{Policy, ReplicatedPrefix};
 pub use self::gateway::{GatewayPlan, GatewayProxy};
 use self::identity::Identity;
+pub use self::identity::own_directory;
 use self::network::Network;
 use self::tokens::InitialToken;
 use self::watches::WatchPlans;

@@ -71,7 +71,7 @@ fn kept_node_name(s: &Settings) -> Option<String> {
 /// The directory for this node's state. In the data directory of a Consul agent it is a
 /// subdirectory, since both programs use the same file names, and a rollback needs Consul's files
 /// unchanged.
-fn own_directory(configured: PathBuf) -> PathBuf {
+pub fn own_directory(configured: PathBuf) -> PathBuf {
     let inner = configured.join("causeway");
     // The directory of a Consul server is refused later.
     if configured.join("identity").exists() || configured.join("raft/raft.db").exists() {

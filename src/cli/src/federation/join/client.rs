@@ -11,7 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use causeway_certs::in_force;
 use causeway_config::options::{Settings, table as t};
 use causeway_config::plan::sources::Sources;
-use causeway_config::plan::{Plan, host_name};
+use causeway_config::plan::{host_name, own_directory};
 use causeway_gateway::Access;
 use causeway_proto::join_token::Token;
 use causeway_proto::machines;
@@ -141,13 +141,10 @@ fn config(
 
 /// The agent prefers its keyring file to `encrypt`, so one without the current key must go.
 fn outdated_keyring(
-    plan: Option<&Plan>,
+    data_dir: Option<PathBuf>,
     gossip_key: &str,
 ) -> Result<Option<PathBuf>, FederationError> {
-    let Some(path) = plan
-        .and_then(|plan| plan.data_dir.as_ref())
-        .map(|data| data.join("serf/local.keyring"))
-    else {
+    let Some(path) = data_dir.map(|data| data.join("serf/local.keyring")) else {
         return Ok(None);
     };
     match std::fs::read_to_string(&path) {
@@ -181,8 +178,13 @@ pub(super) fn join(input: &Input, token: &Token) -> Result<String, FederationErr
         .settings()
         .map_err(|error| FederationError::Usage(error.to_string()))?;
     let node = node_name(input, token, &out, &there)?;
-    // Without a plan, no agent has run with these files.
-    let plan = sources.read_as_node().ok();
+    let data_dir = match sources.read_as_node() {
+        Ok(plan) => plan.data_dir,
+        // The agent's flags may complete the files.
+        Err(_) => there
+            .optional_string(&t::DATA_DIR)
+            .map(|path| own_directory(path.into())),
+    };
     let existing = read(&out.join(CONFIG_FILE))?.map(|text| serde_json::from_str::<Value>(&text));
     let existing = existing
         .transpose()
@@ -243,8 +245,7 @@ pub(super) fn join(input: &Input, token: &Token) -> Result<String, FederationErr
     if existing.as_ref() != Some(&config) {
         changes.push((out.join(CONFIG_FILE), Some(format!("{config:#}\n"))));
     }
-    changes
-        .extend(outdated_keyring(plan.as_ref(), &grant.reply.gossip_key)?.map(|path| (path, None)));
+    changes.extend(outdated_keyring(data_dir, &grant.reply.gossip_key)?.map(|path| (path, None)));
     let must_confirm = held != grant.machine_key && !machines::is_pattern(&token.node);
     files::change(&out, &changes, || {
         if must_confirm {
