@@ -247,8 +247,34 @@ fn nothing_in_a_stolen_directory_is_accepted_after_the_runbook() {
 }
 
 #[test]
-fn the_ca_of_agents_in_stolen_data_ends_and_agents_get_its_successor() {
-    let deployment = start("stolen-data", &|machine| {
+fn a_rotation_finishes_after_another_machine_has_begun_a_later_one() {
+    let deployment = start("overtaken", &|_| {});
+    let (hub, standby) = (deployment.server("dc1"), deployment.server("dc2"));
+    let stop_at_the_standby = |flags: &str| {
+        let command = format!("causeway federation rotate authority -timeout 2s {flags}");
+        await_words(
+            hub,
+            &command,
+            "dc1: 2 members have certificates of the new CA",
+        );
+    };
+    stop_at_the_standby("-key-stolen");
+    // Another server has the same keys, but not the file of this rotation.
+    hub.shell("mv dc1/*.rotation .").unwrap();
+    stop_at_the_standby("");
+    hub.shell("mv *.rotation dc1").unwrap();
+    stop_at_the_standby("");
+
+    fs::copy(hub.config_dir.join(CA_KEY), standby.config_dir.join(CA_KEY)).unwrap();
+    standby.run(&["reload"]);
+    let done = rotate(hub, "authority");
+    assert!(!done.contains("kept their private keys"), "{done}");
+    restart(&deployment);
+}
+
+/// Makes a client certificate with the CA of agents from a server's data.
+fn with_stolen_data(name: &str) -> Deployment {
+    let deployment = start(name, &|machine| {
         if machine.name == "dc1-server-1" {
             machine.write_config(
                 "ttl.json",
@@ -263,11 +289,43 @@ fn the_ca_of_agents_in_stolen_data_ends_and_agents_get_its_successor() {
         causeway tls cert create -client -dc dc1
         cat consul-agent-ca.pem dc1/consul-agent-ca.pem >both.pem"#,
     ).unwrap();
+    deployment
+}
+
+#[test]
+fn the_ca_of_agents_in_stolen_data_ends_and_agents_get_its_successor() {
+    let deployment = with_stolen_data("stolen-data");
+    let hub = deployment.server("dc1");
     let thief = "causeway members -ca-file both.pem -client-cert dc1-client-consul-0.pem -client-key dc1-client-consul-0-key.pem";
     hub.shell(thief).unwrap();
     hub.shell(&code_block("after-theft")).unwrap();
     await_words(hub, thief, "UnknownCA");
     restart(&deployment);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_ca_of_agents_ends_at_a_gateway_that_no_other_agent_calls() {
+    let deployment = with_stolen_data("stolen-data-gateway");
+    let (hub, gateway) = (deployment.server("dc1"), deployment.agent("dc1"));
+    gateway.kill();
+    let settings = json!({"gateway": {
+        "listen": format!("{}:8443", gateway.address),
+        "cert_file": hub.config_dir.join("dc1-gateway-consul-0.pem"),
+        "key_file": hub.config_dir.join("dc1-gateway-consul-0-key.pem"),
+    }});
+    gateway.write_config("gateway.json", &settings);
+    gateway.start();
+
+    let thief = format!(
+        "curl -sSk --noproxy '*' -m 10 --cert dc1-client-consul-0.pem --key dc1-client-consul-0-key.pem https://{}:8303/",
+        gateway.address
+    );
+    wait("the gateway to accept agents", TEST_TIMEOUT, || {
+        hub.shell(&thief)
+    });
+    hub.run(&["federation", "token", "revoke", "-all"]);
+    await_words(hub, &thief, "unknown ca");
 }
 
 #[test]

@@ -16,6 +16,7 @@ use causeway_certs::agents::AgentRoots;
 use causeway_certs::authority::IssueError;
 use causeway_certs::material::{LoadError, Material, save_or_keep};
 use causeway_certs::requests::KeyRequest;
+use causeway_certs::{succession, verify};
 use causeway_config::plan::CertificateRequest;
 use causeway_gossip::Gossip;
 use causeway_proto::meta::Meta;
@@ -259,7 +260,8 @@ async fn sign(
 
 /// Lets agents with certificates of the servers connect to a gateway that runs no server. Only
 /// servers have the authority of these certificates, and send it with each. So the gateway requests
-/// one, which it does not use: when the first such agent connects, and after it rejected one.
+/// one, which it does not use: when the first such agent connects, and after it rejected one. It
+/// repeats that at half of a certificate's lifetime, to learn in time that an authority ends.
 pub(super) fn accept_agents(shared: &Shared, servers: &Servers, gossip: &Gossip) {
     let Some(material) = shared
         .materials
@@ -286,13 +288,22 @@ pub(super) fn accept_agents(shared: &Shared, servers: &Servers, gossip: &Gossip)
     shared.spawn(async move {
         let mut failures = 0_u32;
         let mut last_error = String::new();
+        let mut refresh = None;
         loop {
-            called.notified().await;
-            if roots.borrow().as_ref().is_some_and(|roots| !roots.has_refused()) {
-                continue;
+            let refusal = async {
+                called.notified().await;
+                while roots.borrow().as_ref().is_some_and(|roots| !roots.has_refused()) {
+                    called.notified().await;
+                }
+            };
+            tokio::select! {
+                () = refusal => {}
+                () = sleep_by_wall(refresh.unwrap_or_default()), if refresh.is_some() => {}
             }
+            refresh = refresh.and(Some(Duration::ZERO));
             match authority(&servers, &dialer, &gossip, &node).await {
-                Ok(new) => {
+                Ok((new, lifetime)) => {
+                    refresh = Some(lifetime / 2);
                     roots.send_replace(Some(Arc::new(new)));
                     failures = 0;
                     // Any caller with an unknown certificate causes a request.
@@ -313,13 +324,13 @@ pub(super) fn accept_agents(shared: &Shared, servers: &Servers, gossip: &Gossip)
     });
 }
 
-/// Gets the authority of agents' certificates from the servers.
+/// Gets the authority of agents' certificates from the servers, and the lifetime of those.
 async fn authority(
     servers: &Servers,
     dialer: &Dialer,
     gossip: &Gossip,
     node: &str,
-) -> Result<AgentRoots, RequestError> {
+) -> Result<(AgentRoots, Duration), RequestError> {
     let csr = KeyRequest::new(None)?.csr;
     let sign_request = SignRequest {
         node: node.to_owned(),
@@ -328,7 +339,13 @@ async fn authority(
         ..SignRequest::default()
     };
     let reply = sign(servers, dialer, None, &sign_request).await?;
-    Ok(AgentRoots::from_pem(&reply.authority)?)
+    let lifetime = succession::certificate(reply.certificate.as_bytes())
+        .and_then(|certificate| verify::validity(&certificate))
+        .and_then(|validity| validity.end.duration_since(SystemTime::now()).ok());
+    Ok((
+        AgentRoots::from_pem(&reply.authority)?,
+        lifetime.unwrap_or_default(),
+    ))
 }
 
 /// Jitter, so that agents that start together spread their requests.

@@ -68,17 +68,28 @@ fn state_file(key: &Path, extension: &str) -> PathBuf {
     }
 }
 
-/// Deletes the files of an unfinished rotation if another machine has since retired both its CAs.
+/// Drops an unfinished rotation if another machine has since finished one, or has begun a later one.
 fn forget_if_overtaken(ca: &Path, key: &Path) -> Result<(), ApiError> {
-    let stored = std::fs::read(state_file(key, "rotation"))
+    let file = state_file(key, "rotation");
+    let stored = std::fs::read(&file)
         .ok()
         .and_then(|bytes| serde_json::from_slice::<Value>(&bytes).ok());
-    if let (Some(stored), Ok(trusted)) = (stored, in_force::read_pem(ca))
-        && !["Old", "New"]
+    let (Some(stored), Ok(trusted)) = (stored, in_force::read_pem(ca)) else {
+        return Ok(());
+    };
+    let has_ours = |pem: &str| {
+        ["Old", "New"]
             .iter()
-            .any(|name| in_force::contains(&trusted, &text(&stored, name)))
-    {
+            .any(|name| in_force::contains(pem, &text(&stored, name)))
+    };
+    let signer = in_force::read_pem(key)
+        .ok()
+        .and_then(|key| Authority::from_pem(trusted.as_bytes(), key.as_bytes()).ok());
+    if !has_ours(&trusted) {
         remove_state(key)?;
+    } else if signer.is_some_and(|it| !has_ours(&succession::pem(it.der()))) {
+        // The mark of a theft stays, because the stolen CA may still be trusted.
+        std::fs::remove_file(&file).map_err(|e| settings(&file, e))?;
     }
     Ok(())
 }
@@ -506,8 +517,8 @@ pub(super) fn rotate(
     let mut holders = datacenters.to_vec();
     holders.retain(|name| *name == own || (is_standby(name) && !is_stolen));
     print_out(&format!(
-        "The CA key is replaced in {}. If another datacenter has it, the rotation will wait until \
-         you copy the new {} there and reload\n",
+        "The CA key will be replaced in {}. If another datacenter has it, the rotation will wait \
+         until you copy the new {} there and reload\n",
         holders.join(" and "),
         key.display()
     ));
