@@ -76,7 +76,7 @@ pub enum TokenError {
     /// It does not begin like a token.
     #[error(
         "this is no join token: one begins with \"causeway1.\" (`causeway federation token \
-         create` prints it)"
+         create` prints it). Name a file with -join-token-file"
     )]
     NoToken,
     /// It is damaged.

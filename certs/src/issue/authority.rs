@@ -148,8 +148,8 @@ impl Authority {
 
         if parsed.public_key().subject_public_key.data.as_ref() != key.public_key_raw() {
             return Err(IssueError(
-                "the CA's key does not match the CA's certificate: check that -ca and -key name a \
-                 pair"
+                "the CA's key does not match the CA's certificate: name the key of this CA with \
+                 -key"
                     .to_owned(),
             ));
         }

@@ -333,7 +333,7 @@ pub(crate) fn created(input: &Input) -> Result<String, FederationError> {
         }
         if Path::new(&datacenter.name).exists() {
             return Err(usage(format!(
-                "{} exists already: remove it, or work in another directory",
+                "{} exists already, and may hold a federation's secrets: work in another directory",
                 datacenter.name
             )));
         }
