@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use causeway_api::archive;
 use causeway_api::documents::snapshot::RestoreSummary;
@@ -11,8 +12,11 @@ use causeway_util::files;
 
 use super::{describe, origin, read};
 use crate::args::printable::cell;
-use crate::args::{Input, columns, fail, print_out};
+use crate::args::{Input, columns, fail, is_terminal, print_out};
 use crate::client;
+
+/// Time in which a person can stop the restore of a wrong file. A question would hold up scripts.
+const PAUSE: Duration = Duration::from_secs(15);
 
 pub(super) fn run(input: &Input) -> ExitCode {
     let bytes = match read(input) {
@@ -115,6 +119,14 @@ fn warn_of_other_origin(input: &Input, api: &client::Api, bytes: &[u8]) {
             cell(&saved_in),
             cell(&target)
         );
+        if is_terminal() && !input.bool("dry-run") && !input.bool("force") {
+            eprintln!(
+                "It replaces all data of {} in {} s. Press Ctrl-C to keep that data.",
+                cell(&target),
+                PAUSE.as_secs()
+            );
+            api.block_on(async { tokio::time::sleep(PAUSE).await });
+        }
     }
 }
 
