@@ -136,7 +136,12 @@ fn an_empty_primary_and_drains_fail_no_write_and_no_lookup() {
                 machine.resolve(name)?;
             }
             let member = machine.resolve("quorum-global.service.consul")?;
-            assert_eq!(member.ip(), machine.address, "the quorum's name has moved");
+            if member.ip() != machine.address {
+                return Err(format!(
+                    "the quorum's name leads {} to {member}",
+                    machine.name
+                ));
+            }
             let database = machine.resolve("pg-primary.service.any.consul")?;
             sql(
                 machine,

@@ -181,7 +181,6 @@ impl Proxied {
             files,
         };
         this.add_middleboxes();
-        this.reconfigure(None);
         for datacenter in ["dc1", "dc2"] {
             let executable = this.with_names(datacenter);
             let machines = this.deployment.machines.iter();
@@ -202,6 +201,8 @@ impl Proxied {
             ),
             options,
         );
+        // A balancer that started before the gateways would take them for down until its next checks.
+        this.reconfigure(None);
         this.deployment.join("dc2", &this.join_command(), options);
         this.deployment.start_agents(options);
         this

@@ -163,6 +163,7 @@ impl Program {
                     installed_in("bullseye/usr/bin", "prometheus"),
                     &[
                         "--config.file=prometheus.yml",
+                        "--storage.tsdb.path=prometheus-data",
                         &format!("--web.listen-address=127.0.0.1:{port}"),
                     ],
                 )
