@@ -244,7 +244,10 @@ impl Server {
                 agent: agent.keyring,
                 members: members.clone(),
                 store: store.clone(),
-                consensus: consensus.clone(),
+                age: {
+                    let consensus = consensus.clone();
+                    Box::new(move || consensus.age(consensus.leadership()))
+                },
             }))
             .with(StatusServer::new(StatusService::new(
                 consensus.clone(),

@@ -1,13 +1,11 @@
 //! Reconciles the catalog with gossip: compares members with registered nodes. Pure.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use causeway_proto::catalog::{Check, DeregisterRequest, Node, RegisterRequest, Service, Weights};
 use causeway_proto::command::{Command, command};
 use causeway_proto::member::{Member, MemberStatus, tag};
-
-use crate::store::State;
 
 /// Health check that shows a node's gossip status. The ID is Consul's, on which clients rely.
 pub const SERF_HEALTH: &str = "serfHealth";
@@ -100,21 +98,6 @@ pub fn vanished<'a>(
                 .any(|m| m.name.eq_ignore_ascii_case(&k.node.name))
         })
         .map(|k| deregister(&k.node.name))
-        .collect()
-}
-
-/// The [`SERF_HEALTH`] checks of the agents that gossip does not know. Gossip forgets its members at a
-/// restart. It finds the living ones again within seconds, and may never hear of the others.
-pub fn forgotten(state: &State, members: &[Member]) -> Vec<Check> {
-    let known: HashSet<_> = members.iter().map(|it| it.name.to_lowercase()).collect();
-    let nodes = state.nodes(&BTreeMap::new()).0;
-    nodes
-        .iter()
-        .filter(|node| !known.contains(&node.name.to_lowercase()))
-        .filter_map(|node| state.node(&node.name))
-        .flat_map(|row| row.checks())
-        .filter(|check| check.id == SERF_HEALTH && check.service_id.is_empty())
-        .map(|check| Check::clone(check))
         .collect()
 }
 

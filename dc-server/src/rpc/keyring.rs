@@ -13,8 +13,6 @@ use causeway_proto::rejection::Reason;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-use crate::consensus::Consensus;
-use crate::leader::reconcile::forgotten;
 use crate::store::Store;
 
 pub(crate) struct Keyring {
@@ -22,7 +20,8 @@ pub(crate) struct Keyring {
     pub(crate) agent: Option<Channel>,
     pub(crate) members: watch::Receiver<Members>,
     pub(crate) store: Arc<Store>,
-    pub(crate) consensus: Arc<Consensus>,
+    /// The age of the store; [`Duration::MAX`] until it has caught up after a start.
+    pub(crate) age: Box<dyn Fn() -> Duration + Send + Sync>,
 }
 
 impl Keyring {
@@ -39,14 +38,14 @@ impl Keyring {
 
     fn forgotten(&self) -> Vec<String> {
         let members = self.members.borrow().clone();
-        let all = forgotten(&self.store.state(), &members);
+        let all = self.store.state().forgotten(&members);
         all.into_iter().map(|check| check.node).collect()
     }
 
     /// Refuses a step of a rotation that could miss a machine, and so lock it out.
     fn refusal(&self) -> Option<Response<OperateReply>> {
         let forgotten = self.forgotten();
-        let error = if self.consensus.age(self.consensus.leadership()) == Duration::MAX {
+        let error = if (self.age)() == Duration::MAX {
             "the members are not known yet, because a server has not caught up with a leader".into()
         } else if forgotten.is_empty() {
             return None;

@@ -28,7 +28,6 @@ use super::{Handlers, Log, Service};
 use crate::access::acl::resolver::now_ms;
 use crate::access::machines::{self, AgentSecrets};
 use crate::access::signing::signer;
-use crate::leader::reconcile;
 use crate::store::State;
 
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -261,7 +260,7 @@ impl<L: Log> Machines for Service<L> {
         let RevokeTokensRequest { id, all } = request.into_inner();
         let decide = |state: &State| {
             let members = self.members();
-            let forgotten = reconcile::forgotten(state, &members);
+            let forgotten = state.forgotten(&members);
             if let Some(check) = forgotten.iter().find(|it| all && it.status == "passing") {
                 let node = &check.node;
                 return Err(Reason::Unreachable.status(format!(

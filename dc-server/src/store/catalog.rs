@@ -1,13 +1,14 @@
 //! Nodes and services.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use causeway_proto::catalog::{
-    DeregisterRequest, Node, RegisterRequest, Service, ServiceNode, StringList, SummaryReply,
+    Check, DeregisterRequest, Node, RegisterRequest, Service, ServiceNode, StringList, SummaryReply,
 };
 use causeway_proto::journal::change::Change as JournalChange;
 use causeway_proto::journal::{Action, RegistrationChange};
+use causeway_proto::member::Member;
 use imbl::{OrdMap, OrdSet};
 
 use super::state::{
@@ -21,6 +22,19 @@ impl State {
     /// A node by name (case-insensitive), with its services, checks and sessions.
     pub fn node(&self, name: &str) -> Option<&Arc<NodeRow>> {
         self.nodes.get(&*fold(name))
+    }
+
+    /// The gossip checks of the agents that gossip does not know. Gossip forgets its members at a
+    /// restart. It finds the living ones again within seconds, and may never hear of the others.
+    pub(crate) fn forgotten(&self, members: &[Member]) -> Vec<Check> {
+        let known: BTreeSet<_> = members.iter().map(|it| fold(&it.name)).collect();
+        self.nodes
+            .values()
+            .filter(|row| !known.contains(&fold(&row.node.name)))
+            .flat_map(|row| row.checks())
+            .filter(|check| check.id == SERF_CHECK && check.service_id.is_empty())
+            .map(|check| Check::clone(check))
+            .collect()
     }
 
     /// A node by name, else by UUID.
