@@ -44,6 +44,12 @@ fn a_clone_does_not_answer_and_a_lost_name_is_used_again() {
         .text()
     };
 
+    // A copy from before the datacenter has its identity would be another datacenter, not a clone.
+    crate::ageing::await_words(
+        original,
+        "causeway snapshot save - | causeway snapshot decode -",
+        "causeway/federation/identity",
+    );
     deployment.agent("dc3").kill();
     original.kill();
     copy_directory(&original.config_dir, &copy.config_dir);
