@@ -44,8 +44,10 @@ impl Keyring {
 
     /// Refuses a step of a rotation that could miss a machine, and so lock it out.
     fn refusal(&self) -> Option<Response<OperateReply>> {
+        // This comes first, because the store may catch up after it was read.
+        let is_behind = (self.age)() == Duration::MAX;
         let forgotten = self.forgotten();
-        let error = if (self.age)() == Duration::MAX {
+        let error = if is_behind {
             "the members are not known yet, because a server has not caught up with a leader".into()
         } else if forgotten.is_empty() {
             return None;
