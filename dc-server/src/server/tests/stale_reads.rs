@@ -100,18 +100,19 @@ async fn who_hears_only_a_leader_without_a_quorum_grows_old() {
     let leader = datacenter.wait_leader().await;
     datacenter.put(leader, "a", "1").await.unwrap();
     let follower = datacenter.follower();
-    let memory = datacenter.running[&follower].server.in_process();
+    // The write needed only three servers. A follower without data would ask the leader.
+    let consensus = datacenter.running[&follower].server.consensus();
+    until("the follower's data", || consensus.has_data().then_some(())).await;
+    // In-process calls would decline once the follower stays behind.
+    let client = datacenter.client(follower);
     let stale = Meta {
         consistency: Consistency::Stale,
         ..Meta::default()
     };
     let age = async || {
-        memory
-            .kv_get(&stale, "a")
-            .await
-            .expect("a stale read")
-            .1
-            .last_contact
+        let request = stale.request(GetRequest { key: "a".into() });
+        let reply = client.clone().get(request).await.expect("a stale read");
+        ResponseMeta::read(reply.metadata().as_ref()).last_contact
     };
     let end = Instant::now() + TEST_TIMEOUT;
     while age().await > Duration::from_millis(300) {
