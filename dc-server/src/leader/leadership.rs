@@ -245,7 +245,7 @@ impl Leader {
             );
         }
 
-        let missing = Missing::new(&self.store.state());
+        let missing = Missing::new(&self.store.state(), &configuration(&self.consensus));
         Box::pin(self.recover()).await;
         let d = &self.duties;
         let propose = |command| self.propose(command);

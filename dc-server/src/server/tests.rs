@@ -262,6 +262,33 @@ async fn until<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     }
 }
 
+/// Otherwise `consul.service.consul` names it, and rotations later leave it out.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_that_stays_down_after_a_restart_of_all_is_marked_as_failed() {
+    let mut datacenter = Datacenter::new(3, |_| {});
+    for i in 0..3 {
+        datacenter.start(i, 3).await;
+    }
+    let has_status = |datacenter: &Datacenter, status: &str| {
+        let state = datacenter.running[&0].server.store().state();
+        let is_found = state.node("s2")?.checks().any(|it| it.status == status);
+        is_found.then_some(())
+    };
+    until("its entry", || has_status(&datacenter, "passing")).await;
+    let second = datacenter.running[&1].server.consensus();
+    until("a second copy", || second.has_data().then_some(())).await;
+
+    for i in 0..3 {
+        datacenter.kill(i).await;
+    }
+    datacenter.list.lock().clear();
+    datacenter.publish();
+    for i in 0..2 {
+        datacenter.start(i, 3).await;
+    }
+    until("its failure", || has_status(&datacenter, "critical")).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_servers_survive_the_leader_and_a_restart_of_all() {
     let mut datacenter = Datacenter::new(3, |_| {});

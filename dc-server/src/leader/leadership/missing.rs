@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use causeway_proto::member::Member;
 
+use crate::leader::peers::Configuration;
 use crate::leader::reconcile::SERF_HEALTH;
 use crate::store::State;
 
@@ -22,17 +23,25 @@ pub(super) struct Missing {
 }
 
 impl Missing {
-    /// Starts with all nodes but the servers, which autopilot looks after.
-    pub(super) fn new(state: &State) -> Self {
+    /// Starts with all nodes but the servers that were taken out of Raft without having failed, as
+    /// by `peers.json`.
+    pub(super) fn new(state: &State, raft: &Configuration) -> Self {
         let nodes = state.nodes(&Default::default()).0;
-        let is_client = |name: &String| {
-            super::catalog_node(state, name).is_some_and(|known| known.server.is_none())
+        let may_return = |name: &String| {
+            super::catalog_node(state, name).is_some_and(|known| {
+                known.server.is_none()
+                    || known.serf.as_deref() == Some("critical")
+                    || raft
+                        .peers
+                        .values()
+                        .any(|it| it.node.eq_ignore_ascii_case(name))
+            })
         };
         Self {
             names: nodes
                 .iter()
                 .map(|node| node.name.to_lowercase())
-                .filter(is_client)
+                .filter(may_return)
                 .collect(),
             restored_at: state.restored_at(),
         }
