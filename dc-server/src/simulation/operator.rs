@@ -91,10 +91,8 @@ async fn attempt(world: &World, action: Action) -> Result<(), Status> {
             )?;
             world.backups.lock()[dc] = server.disk();
         }
-        Action::Restore(dc) => restore(&world.server(dc), &backup(dc)).await?,
-        Action::RestoreForeign(dc) => {
-            restore(&world.server(dc), &backup((dc + 1) % ALL.len())).await?
-        }
+        Action::Restore(dc) => restore(world, dc, &backup(dc)).await?,
+        Action::RestoreForeign(dc) => restore(world, dc, &backup((dc + 1) % ALL.len())).await?,
         Action::Rebuild(dc) => replace_disk(backup(dc).rebuilt()),
         Action::Restart(dc) => world.start(world.server(dc).disk()),
         Action::Wipe(dc) => replace_disk(Disk::empty(dc)),
@@ -218,17 +216,19 @@ pub(super) async fn write(world: &World, server: &Arc<Process>) -> Result<(), St
     Ok(())
 }
 
-async fn restore(server: &Arc<Process>, backup: &Disk) -> Result<(), Status> {
+async fn restore(world: &World, dc: Dc, backup: &Disk) -> Result<(), Status> {
     let request = as_admin(RestoreRequest {
         id: uuid(),
         bytes: backup.snapshot(),
         last: true,
         ..RestoreRequest::default()
     });
-    SnapshotsClient::new(server.channel())
-        .restore(request)
-        .await
-        .map(drop)
+    let mut client = SnapshotsClient::new(world.server(dc).channel());
+    let summary = client.restore(request).await?.into_inner().summary;
+    let named = summary.unwrap_or_default().tokens_without_secrets;
+    let tokens = named.iter().map(|name| Item::token(name));
+    world.judge.lock().without_secrets.extend(tokens);
+    Ok(())
 }
 
 /// Both sides are written to, so that their data differs although their indexes are alike.

@@ -67,6 +67,8 @@ pub(super) struct Judge {
     inherited: [BTreeSet<usize>; 3],
     /// The items that an operator tried to delete.
     pub(super) deleted: BTreeSet<Item>,
+    /// The tokens of which a restore has told the operator that nobody can replicate them.
+    pub(super) without_secrets: BTreeSet<Item>,
     /// The running commands that promote each datacenter.
     pub(super) promoting: [usize; 3],
     /// The replication secrets that the servers use, and those that a rotation has revoked.

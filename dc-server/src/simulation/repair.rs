@@ -31,8 +31,10 @@ fn followed(server: &Process) -> (u64, Dc) {
 /// The first thing that is still wrong.
 fn fault(world: &World, servers: &Servers) -> Option<String> {
     let primary = &servers[followed(&servers[FOUNDER]).1];
+    let without_secrets = world.judge.lock().without_secrets.clone();
     let differ = |one: &Process, other: &Process, in_keys: bool| {
-        let is_compared = |item: &&Item| item.is_key() == in_keys;
+        let is_compared =
+            |item: &&Item| item.is_key() == in_keys && !without_secrets.contains(item);
         one.items()
             .iter()
             .filter(is_compared)

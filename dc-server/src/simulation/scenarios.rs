@@ -5,6 +5,7 @@ use std::ops::Range;
 use causeway_proto::acl::MoveRequest;
 use causeway_proto::acl::acl_client::AclClient;
 
+use super::disk::Item;
 use super::operator::{USER, as_admin, perform};
 use super::plan::Action::{
     self, Duplicate, Force, HandOver, Partition, Rebuild, Restore, RestoreForeign, Revoke,
@@ -169,6 +170,33 @@ fn a_primary_that_has_forgotten_its_promotion_revives_no_token_in_other_datacent
         }
     };
     World::run(1, false, FOUNDED[0].clone(), scenario).unwrap();
+}
+
+/// A branch gets the secrets only with the handover, so its earlier snapshots lack them.
+#[test]
+fn a_restore_names_the_revived_tokens_that_cannot_be_replicated() {
+    for to in [BRANCH, STANDBY] {
+        let scenario = async |world: &World| {
+            let state = world.server(FOUNDER).state();
+            let token = state
+                .acl_tokens()
+                .find(|it| it.description == USER)
+                .unwrap();
+            for action in [HandOver { at: FOUNDER, to }, Revoke(to), Restore(to)] {
+                pause(5000).await;
+                perform(world, action).await;
+            }
+            pause(5000).await;
+
+            let (item, founder) = (Item::token(&token.accessor_id), world.server(FOUNDER));
+            assert_eq!(founder.items().contains(&item), to == STANDBY);
+            let named = Vec::from_iter(world.judge.lock().without_secrets.clone());
+            assert_eq!(named, Vec::from_iter((to == BRANCH).then_some(item)));
+            let credential = Credential::new(Some(&token.secret_id), false);
+            assert!(founder.acls().resolve(credential).await.is_ok());
+        };
+        World::run(1, false, FOUNDED[0].clone(), scenario).unwrap();
+    }
 }
 
 #[test]

@@ -10,7 +10,10 @@ pub struct RestoreSummary {
     pub changes: Vec<RestoreChange>,
     /// The accessor IDs and descriptions of the tokens that become valid.
     pub revived_tokens: Vec<String>,
-    /// The same for the tokens that stop working.
+    /// Those of them that other datacenters cannot replicate, because the snapshot lacks their
+    /// secrets.
+    pub tokens_without_secrets: Vec<String>,
+    /// The accessor IDs and descriptions of the tokens that stop working.
     pub deleted_tokens: Vec<String>,
     /// The datacenters whose replicas hold data that this one has lost. The other fields do not
     /// count that data.

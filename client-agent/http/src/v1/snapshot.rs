@@ -55,6 +55,7 @@ fn document(summary: Summary) -> RestoreSummary {
     RestoreSummary {
         changes: changes.collect(),
         revived_tokens: summary.revived_tokens,
+        tokens_without_secrets: summary.tokens_without_secrets,
         deleted_tokens: summary.deleted_tokens,
         holding_datacenters: summary.holding_datacenters,
         skipped_items: summary.skipped_items,

@@ -155,6 +155,10 @@ pub(super) fn summarize(
     };
     Summary {
         tables,
+        // Other datacenters still have their copies of the tokens that were never deleted.
+        tokens_without_secrets: name_tokens(new, |token| {
+            token.origin.is_empty() && token.secret_id.is_empty() && holder(live, token).is_none()
+        }),
         revived_tokens: name_tokens(new, |token| {
             holder(live, token).is_none() || was_revoked(token)
         }),

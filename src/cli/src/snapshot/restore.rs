@@ -160,6 +160,11 @@ fn summary(summary: &RestoreSummary) -> String {
     [
         columns(&rows),
         list(revived, &summary.revived_tokens),
+        list(
+            "The snapshot lacks the secrets of these, so a datacenter without a copy accepts them \
+             only while it reaches this one. Replace those that you need:",
+            &summary.tokens_without_secrets,
+        ),
         list("These tokens stop working:", &summary.deleted_tokens),
     ]
     .concat()
