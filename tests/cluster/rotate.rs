@@ -538,12 +538,13 @@ fn a_gateway_that_holds_up_the_rotation_says_so_at_once() {
 
     // As the messages say.
     fs::copy(&new, &copy).unwrap();
-    wait("the new key to be taken up", TEST_TIMEOUT, || {
+    let reloaded = wait("the new key to be taken up", TEST_TIMEOUT, || {
         match there("causeway reload") {
-            text if text.contains("Configuration reload triggered") => Ok(()),
+            text if text.contains("Configuration reload triggered") => Ok(text),
             text => Err(text),
         }
     });
+    assert!(!reloaded.contains("key of the old CA"), "{reloaded}");
 
     let ended = wait("the rotation to end", 3 * TEST_TIMEOUT, || {
         rotation

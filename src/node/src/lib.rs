@@ -24,6 +24,7 @@ mod address;
 mod agent;
 mod auto_encrypt;
 mod calls;
+mod certificate_notice;
 mod certificates;
 mod check;
 mod checks;

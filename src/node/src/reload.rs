@@ -20,9 +20,10 @@ use causeway_gateway::Gateway;
 use causeway_http::call::backend::Action;
 use causeway_server::access::exports::enforcer::Exports;
 use causeway_server::replicate::keys::ReplicatedPrefixes;
-use tokio::sync::watch;
+use rustls::pki_types::CertificateDer;
 
 use super::agent::Agent;
+use super::certificate_notice::CertificateNotice;
 use super::certificates::{self, TlsRules};
 use super::rate_limits::LimitSettings;
 use super::shared::Shared;
@@ -92,8 +93,7 @@ pub(super) struct Reloader {
     pub(super) valid_files: tokio::sync::Mutex<Option<Files>>,
     /// Changed keys that need a restart, as last logged.
     pub(super) waiting: Mutex<Vec<&'static str>>,
-    /// Notified after each reload.
-    pub(super) reloaded: watch::Sender<()>,
+    pub(super) certificate_notice: CertificateNotice,
 }
 
 impl Reloader {
@@ -244,9 +244,8 @@ impl Reloader {
         self.expected_servers
             .store(plan.bootstrap_expect, Ordering::Relaxed);
         let restart = self.note_waiting(&plan);
-        // Updates the notice on certificates.
-        shared.to_do.send_modify(|_| ());
-        self.reloaded.send_replace(());
+        // The response carries the notice, which this reload may have ended.
+        self.update_notice().await;
         let warning = exports::replication_warning(&plan.settings, &plan.exports);
         if let Some(warning) = &warning {
             tracing::warn!(%warning, "check the configuration");
@@ -256,6 +255,39 @@ impl Reloader {
             .into_iter()
             .chain(warning)
             .reduce(|first, second| format!("{first}; {second}")))
+    }
+
+    /// Whether the gateway signs with this CA, or would after a restart.
+    pub(super) async fn signs_with(&self, ca: &CertificateDer<'static>) -> std::io::Result<bool> {
+        if self.gateway.as_ref().is_some_and(|it| it.signs_with(ca)) {
+            return Ok(true);
+        }
+        let sources = self.sources.clone();
+        let read = move || {
+            let plan = sources.read()?;
+            plan.gateway.as_ref().map(gateway::authority).transpose()
+        };
+        let own = tokio::task::spawn_blocking(read).await?;
+        let own = own.map_err(std::io::Error::other)?.flatten();
+        Ok(own.is_some_and(|own| own.der() == ca.as_ref()))
+    }
+
+    async fn update_notice(&self) {
+        let notice = &self.certificate_notice;
+        // An unreadable key counts as the old one.
+        if let Some(old) = notice.old_authority()
+            && !self.signs_with(&old).await.unwrap_or(true)
+        {
+            notice.forget_old_key();
+        }
+        notice.update();
+    }
+
+    pub(super) async fn keep_notice_current(self: Arc<Self>) {
+        loop {
+            self.update_notice().await;
+            self.certificate_notice.due().await;
+        }
     }
 
     /// Logs the changed keys that need a restart, and returns a warning that names them.

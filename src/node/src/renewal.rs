@@ -17,7 +17,6 @@ use causeway_certs::material::{Files, LoadError, Material};
 use causeway_certs::requests::KeyRequest;
 use causeway_certs::succession;
 use causeway_config::plan::Plan;
-use causeway_http::call::backend::Notice;
 use causeway_proto::channel::Channel;
 use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{DirectoryRequest, RenewRequest};
@@ -25,8 +24,6 @@ use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
 use causeway_util::backoff;
 use causeway_util::clock::sleep_by_wall;
-use http::HeaderValue;
-use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::shared::Shared;
@@ -35,8 +32,6 @@ use super::shared::Shared;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(12);
 /// Interval at which a valid certificate is checked.
 const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_secs(3600);
-/// Interval at which the expiry notice is updated.
-const NOTICE_UPDATE_INTERVAL: Duration = Duration::from_secs(60);
 /// Delay after the first failed attempt; it doubles with each further one.
 const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Maximum delay between attempts.
@@ -44,7 +39,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
 
 /// Keeps the certificates of this node valid until it stops, except those issued by its servers
 /// (`auto_encrypt`). `channel`: to the servers, and to other datacenters.
-pub(super) fn start(shared: &Shared, channel: &Channel) -> Notice {
+pub(super) fn start(shared: &Shared, channel: &Channel) {
     let materials = &shared.materials;
     let plan = &shared.plan;
     let issued_file = plan
@@ -95,24 +90,6 @@ pub(super) fn start(shared: &Shared, channel: &Channel) -> Notice {
             }
         });
     }
-
-    let notice = Notice::default();
-    let all = [
-        &materials.rpc,
-        &materials.gateway,
-        &materials.https,
-        &materials.dns,
-    ]
-    .into_iter()
-    .flatten()
-    .cloned();
-    shared.spawn(update_notice(
-        plan.node_name.clone(),
-        all.collect(),
-        shared.to_do.subscribe(),
-        Arc::clone(&notice),
-    ));
-    notice
 }
 
 /// The command line's certificate, which `federation create` and `federation join` write beside
@@ -155,49 +132,6 @@ impl CommandLine {
 enum Certificate {
     InUse(Arc<Material>),
     CommandLine(CommandLine),
-}
-
-/// Updates the notice for operators: `to_do`, otherwise the certificate that expires first.
-async fn update_notice(
-    node: String,
-    materials: Vec<Arc<Material>>,
-    mut to_do: watch::Receiver<Option<String>>,
-    notice: Notice,
-) {
-    loop {
-        let now_to_do = to_do.borrow_and_update().clone();
-        let now = SystemTime::now();
-        let ends =
-            |material: &Arc<Material>| material.not_after().min(material.authority_not_after());
-        let first = materials
-            .iter()
-            .filter_map(|material| Some((ends(material), material.expiry_notice(now)?)))
-            // Of those that share a file, the first knows why it is not renewed.
-            .min_by_key(|(end, _)| *end);
-        // Node names have no characters that are invalid in headers.
-        let text = now_to_do.or(first.map(|(_, text)| text));
-        let line = text.and_then(|text| HeaderValue::try_from(format!("{node}: {text}")).ok());
-        notice.store(line.map(Arc::new));
-        if let Some(end) = materials
-            .iter()
-            .filter(|m| m.has_authorities())
-            .map(|m| m.authority_not_after())
-            .min()
-        {
-            let left = end.duration_since(now).unwrap_or_default();
-            metrics::gauge!("causeway_authority_seconds_left").set(left.as_secs_f64());
-        }
-        // A notice must end soon after its repair.
-        let interval = if notice.load().is_some() {
-            INITIAL_RETRY_DELAY
-        } else {
-            NOTICE_UPDATE_INTERVAL
-        };
-        tokio::select! {
-            Ok(()) = to_do.changed() => {}
-            () = sleep_by_wall(interval) => {}
-        }
-    }
 }
 
 async fn renew_forever(certificate: Certificate, channel: Channel) {

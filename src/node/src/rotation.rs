@@ -8,7 +8,6 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use causeway_certs::in_force;
 use causeway_certs::material::{Files, LoadError, Material};
@@ -26,14 +25,10 @@ use causeway_proto::peer::Role;
 use futures::future::BoxFuture;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
-use tokio::time::timeout;
 
 use super::reload::Reloader;
 use super::renewal::{CommandLine, RenewError};
 use super::{gateway, renewal};
-
-/// Interval at which the gateway's authority key is checked, besides after each reload.
-const KEY_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Reason why a step of a rotation failed at this node.
 #[derive(Debug, thiserror::Error)]
@@ -262,42 +257,6 @@ impl Rotation {
         Ok(())
     }
 
-    /// Notifies operators that this node's gateway still signs with the old key and blocks the
-    /// rotation: in the log, and with every command until that is resolved.
-    fn report_old_key(&self, old: CertificateDer<'static>) {
-        let shared = &self.reloader.shared;
-        let key = shared
-            .plan
-            .gateway
-            .as_ref()
-            .and_then(|gateway| gateway.ca_key.as_ref());
-        let key = key.map_or_else(String::new, |path| path.display().to_string());
-        let text = format!(
-            "its gateway signs with the key of the old CA, which holds up the rotation: put the \
-             new key into {key} (gateway.ca_key_file) and run `causeway reload`, or restart it \
-             without that file"
-        );
-
-        let is_new = shared
-            .to_do
-            .send_if_modified(|known| known.replace(text.clone()).as_ref() != Some(&text));
-        if !is_new {
-            return;
-        }
-        tracing::warn!(to_do = %text, "this node needs an operator");
-
-        let reloader = Arc::clone(&self.reloader);
-        let mut reloaded = reloader.reloaded.subscribe();
-        shared.spawn(async move {
-            // If the key is unreadable, assume the old one.
-            while signs_with(&reloader, &old).await.unwrap_or(true) {
-                // Checks again after a reload or the interval.
-                let _ = timeout(KEY_POLL_INTERVAL, reloaded.changed()).await;
-            }
-            reloader.shared.to_do.send_replace(None);
-        });
-    }
-
     /// Renews certificates in the background, unless a renewal is in progress.
     fn renew(&self, materials: Vec<Arc<Material>>, voucher: Vec<u8>) {
         if self.renewing.swap(true, Ordering::AcqRel) {
@@ -431,12 +390,12 @@ impl Rotation {
         }
 
         for old in outgoing.iter().filter(|_| step != Step::Trust) {
-            let signs = signs_with(&self.reloader, old).await.map_err(|error| {
+            let signs = self.reloader.signs_with(old).await.map_err(|error| {
                 tracing::error!(%error, "cannot look for the key of the old CA");
                 KeyringError::Settings
             })?;
             if signs {
-                self.report_old_key(old.clone());
+                self.reloader.certificate_notice.report_old_key(old.clone());
                 return Err(KeyringError::OldKey);
             }
         }
@@ -466,30 +425,6 @@ impl Rotation {
         tracing::info!(step, "changed the CAs");
         Ok(())
     }
-}
-
-/// Whether a node's gateway signs with this authority, or would after a restart. Reads the
-/// configuration, on a blocking thread. The error is for operators.
-async fn signs_with(
-    reloader: &Reloader,
-    authority: &CertificateDer<'static>,
-) -> Result<bool, RotationError> {
-    if reloader
-        .gateway
-        .as_ref()
-        .is_some_and(|running| running.signs_with(authority))
-    {
-        return Ok(true);
-    }
-    let sources = reloader.sources.clone();
-    let read = move || {
-        let plan = sources.read()?;
-        plan.gateway.as_ref().map(gateway::authority).transpose()
-    };
-    let own = tokio::task::spawn_blocking(read).await??;
-    Ok(own
-        .flatten()
-        .is_some_and(|own| own.der() == authority.as_ref()))
 }
 
 impl SettingsBackend for Rotation {

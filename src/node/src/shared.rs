@@ -12,7 +12,6 @@ use causeway_proto::channel::Channel;
 use causeway_rpc::dial::Dialer;
 use causeway_rpc::serve;
 use causeway_util::tasks::Tasks;
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::acl::Acl;
@@ -33,8 +32,6 @@ pub(super) struct Shared {
     pub(super) dialer: Dialer,
     /// Replaces the servers if the datacenter runs Consul.
     pub(super) consul: Option<Channel>,
-    /// Pending manual step for operators; `None`: nothing.
-    pub(super) to_do: watch::Sender<Option<String>>,
     /// Cancelled when the node stops.
     pub(super) stop: CancellationToken,
     /// Tasks that the shutdown waits for.

@@ -14,11 +14,12 @@ use causeway_server::feature;
 use causeway_server::server::Server;
 use causeway_util::tasks::Tasks;
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::acl::Acl;
 use super::calls::{DeferredChannel, route_via_gateway};
+use super::certificate_notice::CertificateNotice;
 use super::certificates::{self, Materials, TlsRules};
 use super::consul_member::{self, ConsulMember};
 use super::error::StartError;
@@ -89,7 +90,6 @@ pub(super) async fn start(
         dialer: Dialer::new(materials.rpc.clone(), &plan.datacenter, &plan.domain),
         limits: RateLimits::new(&limit_settings),
         consul: member.as_ref().map(|member| member.channel.clone()),
-        to_do: watch::Sender::new(None),
         secret_files: Arc::new(SecretFiles::new(sources.clone(), plan.clone())),
         stop: CancellationToken::new(),
         tasks: Tasks::new(),
@@ -202,7 +202,9 @@ pub(super) async fn start(
         }
         _ => servers.channel(),
     };
-    let notice = renewal::start(&shared, &channel);
+    renewal::start(&shared, &channel);
+    let certificate_notice = CertificateNotice::new(Arc::clone(&shared));
+    let notice = Arc::clone(&certificate_notice.line);
     crate::trouble::start(&shared, agent.clone(), notice.clone(), gossip.clone());
     if plan.is_address_detected {
         let follow = address::follow(
@@ -252,8 +254,9 @@ pub(super) async fn start(
         turn: tokio::sync::Mutex::default(),
         valid_files: Some(valid_files).into(),
         waiting: Default::default(),
-        reloaded: watch::Sender::new(()),
+        certificate_notice,
     });
+    shared.spawn(Arc::clone(&reloader).keep_notice_current());
 
     let metrics_read = Arc::new(Notify::new());
     if let Some(server) = &server {
