@@ -92,6 +92,14 @@ fn what_was_saved_comes_back() {
     let index =
         federation.agent("dc1").get("/v1/kv/kept").json().unwrap()[0]["ModifyIndex"].clone();
 
+    let refused = outcome(&run(
+        federation.agent("dc1"),
+        &["snapshot", "save", &file("")],
+    ));
+    assert!(
+        !refused.0 && refused.1.contains("with -retain"),
+        "{refused:?}"
+    );
     let saved = outcome(&run(
         federation.agent("dc1"),
         &["snapshot", "save", &file("a.snap")],

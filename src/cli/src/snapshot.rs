@@ -167,6 +167,12 @@ fn save(input: &Input) -> ExitCode {
         Err(code) => return code,
     };
     let retain = match input.value("retain").map(str::parse::<usize>) {
+        None if path.is_dir() && path != Path::new("-") => {
+            return fail(&format!(
+                "{} is a directory. Name a file, or keep several snapshots there with -retain",
+                path.display()
+            ));
+        }
         None => None,
         Some(Ok(count @ 1..)) if path.is_dir() => Some(count),
         Some(Ok(1..)) => {
