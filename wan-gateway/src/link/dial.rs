@@ -59,6 +59,12 @@ const TRANSPORT_RESTART_INTERVAL: Duration = Duration::from_millis(1200);
 const TCP_RESTART_DELAY: Duration = Duration::from_millis(500);
 /// Head start of QUIC and TCP over a proxy, unless the last attempt failed.
 const PROXY_DIAL_DELAY: Duration = Duration::from_millis(500);
+/// A connection that ends sooner may have been refused, which over TCP looks like a reset.
+const SHORT_LIVED: Duration = Duration::from_secs(1);
+/// The number of such connections in a row that are still replaced at once.
+const SHORT_LIVED_TOLERATED: u32 = 5;
+/// The longest backoff after more of them.
+const MAX_SHORT_LIVED_BACKOFF: Duration = Duration::from_secs(5);
 
 /// State of a dial.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,6 +101,9 @@ pub(super) struct Dialing {
     deadline: Duration,
     /// Transport that last connected.
     last_transport: Option<TransportKind>,
+    connected_at: Instant,
+    /// How many connections in a row were [`SHORT_LIVED`].
+    short_lived: u32,
     /// Whether the target was ever linked.
     answered: bool,
     /// Whether a due attempt waits for others to end.
@@ -138,6 +147,8 @@ impl Dialing {
             distrusted: false,
             deadline: DIAL_TIMEOUT,
             last_transport: None,
+            connected_at: now,
+            short_lived: 0,
             answered,
             queued: false,
             answered_by_others: 0,
@@ -471,6 +482,7 @@ impl Dialing {
     /// Notes that the handshake is done; the peer's greeting must follow.
     pub(super) fn connected(&mut self, now: Instant, attempt: u64, kind: TransportKind) {
         self.last_transport = Some(kind);
+        self.connected_at = now;
         if let DialState::Attempt { number, until } = &mut self.state
             && *number == attempt
         {
@@ -503,6 +515,16 @@ impl Dialing {
         self.back_off(now, OWN_DATACENTER_BACKOFF, rng);
     }
 
+    fn replace_link(&mut self, now: Instant, rng: &mut StdRng) {
+        self.short_lived = match now < self.connected_at + SHORT_LIVED {
+            true => self.short_lived.saturating_add(1),
+            false => 0,
+        };
+        let excess = self.short_lived.saturating_sub(SHORT_LIVED_TOLERATED);
+        let delay = backoff::delay_without_jitter(MIN_BACKOFF, MAX_SHORT_LIVED_BACKOFF, excess);
+        self.back_off(now, delay, rng);
+    }
+
     pub(super) fn ended(&mut self, now: Instant, end: End, reason: String, rng: &mut StdRng) {
         if matches!(self.state, DialState::Attempt { .. }) {
             return;
@@ -527,7 +549,7 @@ impl Dialing {
                 self.retry_later(now, MAX_DISTRUSTED_BACKOFF, rng)
             }
             End::Gone | End::Silent if self.greeting => self.retry_later(now, REFUSED_BACKOFF, rng),
-            End::Gone | End::Silent => self.back_off(now, MIN_BACKOFF, rng),
+            End::Gone | End::Silent => self.replace_link(now, rng),
             End::Superseded => self.back_off(now, SUPERSEDED_BACKOFF, rng),
             End::OwnSite => self.back_off(now, OWN_DATACENTER_BACKOFF, rng),
             End::Refused | End::NameTaken | End::Cloned => self.back_off(now, REFUSED_BACKOFF, rng),

@@ -658,3 +658,39 @@ fn gateways_that_answered_before_a_restart_are_dialled_often() {
     };
     assert!(longest_backoff(false) > ms(60_000) && longest_backoff(true) < ms(10_000));
 }
+
+/// A peer's refusal after its greeting can look like a broken connection.
+#[test]
+fn a_peer_that_ends_each_link_at_once_is_dialled_less_often() {
+    let (mut links, t0) = start();
+    links.handle(t0, Event::Targets(vec![target("b:1")]));
+    let reset = |conn| Event::Closed {
+        conn,
+        end: End::Gone,
+        reason: "reset".into(),
+    };
+    let (mut refused, mut lasting) = (0, None);
+    let (repaired, broken) = (t0 + ms(60_000), t0 + ms(70_000));
+    run(&mut links, t0, broken, |links, now, effect| {
+        if let Some(conn) = lasting {
+            links.handle(now, Event::ProbeAnswered { conn, rtt: ms(10) });
+        } else if let Effect::Dial { key, attempt, .. } = effect {
+            up(links, now, attempt, "g", Some((key, attempt)));
+            if now < repaired {
+                refused += 1;
+                links.handle(now, reset(attempt));
+            } else {
+                lasting = Some(attempt);
+            }
+        }
+    });
+    assert!((12..40).contains(&refused), "{refused} dials in a minute");
+
+    // A link that has lasted is replaced at once.
+    links.handle(broken, reset(lasting.expect("a link after the repair")));
+    let mut is_dialled = false;
+    run(&mut links, broken, broken + ms(100), |_, _, effect| {
+        is_dialled |= matches!(effect, Effect::Dial { key, .. } if key == "b:1");
+    });
+    assert!(is_dialled);
+}
