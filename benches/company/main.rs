@@ -87,7 +87,7 @@ fn views() {
         measure(branch, "the first copy of 8,000 instances");
     });
     sleep(Duration::from_secs(10));
-    println!("bytes a second at rest: {:?}", company.rates());
+    println!("bytes a second at rest, both ways: {:?}", company.rates());
     both(&|branch| {
         deployment.cut(branch);
         sleep(Duration::from_secs(8));
