@@ -102,6 +102,9 @@ def test_target(path: Path) -> tuple[str, list[str]]:
     modules = [part for part in parts if part not in ("lib", "main")]
     if kind == "tests":
         return modules[0], modules[1:]
+    # In the package of the system tests, each directory is an executable.
+    if package.name == "tests":
+        return kind, modules
     return re.search(r'^name = "(?:causeway-)?(.*)"', (package / "Cargo.toml").read_text(), re.M)[1], modules
 
 
