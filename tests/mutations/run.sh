@@ -89,20 +89,26 @@ executable_of() {
 }
 
 try() {
-  local name where test with executable log says said
+  local name where test with executable log says said seed
   read -r name where test with <<<"${asked[$1]}"
   executable=$(executable_of "$where" "$test") || { echo "MISSED $name ($test): $where has no such test"; return; }
   log=$here/target/mutations-$name-$1.log
   says=$(sed -n 's/^it says: //p' "$here/tests/mutations/$name.patch")
   # shellcheck disable=SC2086  # several variables
-  run_with() { timeout --foreground 20m env BROKEN="$1" $with "$executable" --include-ignored --exact "$test" >"$log" 2>&1 </dev/null; }
-  run_with nothing || { echo "MISSED $name ($test): it fails without the bug, too; see $log"; return; }
-  run_with "$name"
-  if grep -aq '^test result: FAILED. 0 passed; 1 failed' "$log" && grep -aqE "${says:-.}" "$log"; then
-    said=$([[ $says ]] && grep -aEm1 "$says" "$log" || grep -aA1 -m1 'panicked at' "$log" | tail -n +2)
+  run_with() { timeout --foreground 20m env $with "$@" "$executable" --include-ignored --exact "$test" >"$log" 2>&1 </dev/null; }
+  run_with BROKEN="$name"
+  if ! grep -aq '^test result: FAILED. 0 passed; 1 failed' "$log" || ! grep -aqE "${says:-.}" "$log"; then
+    echo "MISSED $name ($test): see $log"
+    return
+  fi
+  said=$([[ $says ]] && grep -aEm1 "$says" "$log" || grep -aA1 -m1 'panicked at' "$log" | tail -n +2)
+  # A simulation stops at the seed that fails. Without the bug, it would run all of them, which takes too long.
+  seed=$(grep -aoEm1 '^seed [0-9]+' "$log" | cut -d' ' -f2)
+  log=${log%.log}-control.log
+  if run_with BROKEN=nothing ${seed:+"SEED=$seed" SEEDS=1}; then
     echo "found  $name ($test${with:+ $with}): $(cut -c1-160 <<<"$said")"
   else
-    echo "MISSED $name ($test): see $log"
+    echo "MISSED $name ($test): it fails without the bug, too; see $log"
   fi
 }
 
