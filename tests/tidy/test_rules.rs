@@ -140,6 +140,17 @@ fn every_promise_of_security_has_its_test() {
                 .collect::<Vec<_>>()
         })
         .collect();
+    // One unknown target keeps all mutations from running.
+    let workspace = fs::read_to_string(root().join("Cargo.toml")).unwrap();
+    for line in &found {
+        let target = line.split(' ').next().unwrap();
+        let is_in = |dir: &str| root().join(dir).join(target).join("main.rs").exists();
+        let is_crate = workspace.contains(&format!("\ncauseway-{target} = "));
+        assert!(
+            is_crate || is_in("tests") || is_in("wan-gateway/tests"),
+            "a mutation names no test executable: {line}"
+        );
+    }
     let text = fs::read_to_string(root().join("SECURITY.md")).unwrap();
     let promises = text
         .split("## Promises")
