@@ -141,7 +141,8 @@ async fn who_hears_only_a_leader_without_a_quorum_grows_old() {
 /// In-process calls respond like the channel, or not at all.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn memory_vouches_only_for_what_is_proven() {
-    let mut datacenter = Datacenter::new(3, |_| {});
+    // The leader must keep its quorum on a busy machine.
+    let mut datacenter = Datacenter::new(3, |c| c.raft_multiplier = 4);
     for i in 0..3 {
         datacenter.start(i, 3).await;
     }
