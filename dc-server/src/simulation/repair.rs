@@ -31,7 +31,8 @@ fn followed(server: &Process) -> (u64, Dc) {
 /// The first thing that is still wrong.
 fn fault(world: &World, servers: &Servers) -> Option<String> {
     let primary = &servers[followed(&servers[FOUNDER]).1];
-    let without_secrets = world.judge.lock().without_secrets.clone();
+    let mut without_secrets = world.judge.lock().without_secrets.clone();
+    without_secrets.retain(|token| primary.items().contains(token));
     let differ = |one: &Process, other: &Process, in_keys: bool| {
         let is_compared =
             |item: &&Item| item.is_key() == in_keys && !without_secrets.contains(item);
