@@ -30,7 +30,7 @@ pub(super) fn uuid(n: u32) -> String {
     format!("{n:08}-0000-4000-8000-000000000000")
 }
 
-pub(super) fn node(name: &str) -> Node {
+pub(crate) fn node(name: &str) -> Node {
     Node {
         name: name.into(),
         address: "10.0.0.1".into(),
@@ -38,7 +38,7 @@ pub(super) fn node(name: &str) -> Node {
     }
 }
 
-pub(super) fn service(id: &str, name: &str, tags: &[&str]) -> Service {
+pub(crate) fn service(id: &str, name: &str, tags: &[&str]) -> Service {
     Service {
         id: id.into(),
         name: name.into(),
@@ -48,7 +48,7 @@ pub(super) fn service(id: &str, name: &str, tags: &[&str]) -> Service {
     }
 }
 
-pub(super) fn check(id: &str, service: &str, status: &str) -> Check {
+pub(crate) fn check(id: &str, service: &str, status: &str) -> Check {
     Check {
         id: id.into(),
         service_id: service.into(),
@@ -57,7 +57,7 @@ pub(super) fn check(id: &str, service: &str, status: &str) -> Check {
     }
 }
 
-pub(super) fn register(
+pub(crate) fn register(
     node: Node,
     service: Option<Service>,
     checks: Vec<Check>,
@@ -101,20 +101,20 @@ pub(super) fn any() -> BTreeMap<String, String> {
 }
 
 /// Applies commands to a store and counts the index.
-pub(super) struct Log {
-    pub(super) store: Store,
+pub(crate) struct Log {
+    pub(crate) store: Store,
     pub(super) index: u64,
 }
 
 impl Log {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             store: Store::new(),
             index: 0,
         }
     }
 
-    pub(super) fn apply(&mut self, command: command::Command) -> Applied {
+    pub(crate) fn apply(&mut self, command: command::Command) -> Applied {
         self.index += 1;
         self.store.apply(
             self.index,

@@ -74,3 +74,35 @@ impl Missing {
         &self.names
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::consensus::types::Peer;
+    use crate::store::tests::{Log, check, node, register, service};
+
+    #[test]
+    fn a_server_is_awaited_while_it_is_in_raft_or_has_failed() {
+        let mut log = Log::new();
+        for (name, status) in [
+            ("Voter", "passing"),
+            ("failed", "critical"),
+            ("removed", "passing"),
+        ] {
+            let server = service("consul", "consul", &[]);
+            let checks = vec![check(SERF_HEALTH, "", status)];
+            log.apply(register(node(name), Some(server), checks));
+        }
+        let voter = Peer {
+            node: "Voter".into(),
+            uuid: String::new(),
+            address: String::new(),
+        };
+        let raft = Configuration {
+            peers: [(1, voter)].into(),
+            ..Configuration::default()
+        };
+        let missing = Missing::new(&log.store.state(), &raft);
+        assert_eq!(missing.names, ["voter", "failed"].map(String::from).into());
+    }
+}
