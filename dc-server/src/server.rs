@@ -308,6 +308,7 @@ impl Server {
             primary,
             config_entries: config.config_entries,
             session_ttl_only: config.write_limits.session_ttl_only,
+            reconnect_timeout: config.reconnect_timeout,
             pilot,
             autopilot: config.autopilot,
             coordinates,

@@ -134,6 +134,8 @@ pub struct Leader {
     pub config_entries: Vec<Entry>,
     /// Whether sessions outlive the membership of their node.
     pub session_ttl_only: bool,
+    /// Time after which a failed member is removed.
+    pub reconnect_timeout: Duration,
     /// The servers' health.
     pub pilot: Arc<Pilot>,
     /// Autopilot configuration to write if there is none yet.
@@ -245,7 +247,11 @@ impl Leader {
             );
         }
 
-        let missing = Missing::new(&self.store.state(), &configuration(&self.consensus));
+        let missing = Missing::new(
+            &self.store.state(),
+            &configuration(&self.consensus),
+            self.reconnect_timeout,
+        );
         Box::pin(self.recover()).await;
         let d = &self.duties;
         let propose = |command| self.propose(command);

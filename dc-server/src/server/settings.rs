@@ -75,6 +75,8 @@ pub struct ServerConfig {
     pub replicate: Vec<ReplicatedPrefix>,
     /// Interval at which the leader writes coordinates.
     pub coordinate_period: Duration,
+    /// Time after which a failed member is removed.
+    pub reconnect_timeout: Duration,
     /// Access control; `None`: it is off.
     pub acl: Option<acl::Settings>,
     /// Validity of the certificates for agents; `None`: none are issued. See
@@ -118,6 +120,7 @@ impl ServerConfig {
             imports: None,
             replicate: Vec::new(),
             coordinate_period: Duration::from_secs(5),
+            reconnect_timeout: Duration::from_secs(72 * 3600),
             acl: None,
             sign_agents: None,
             consul: None,

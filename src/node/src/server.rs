@@ -176,6 +176,7 @@ fn config(plan: &Plan, node_id: &str, acl: Option<Settings>) -> ServerConfig {
         exports: plan.exports.clone(),
         imports: plan.imports.clone(),
         replicate: plan.kv_replication.clone(),
+        reconnect_timeout: s.duration(&t::RECONNECT_TIMEOUT),
         acl,
         sign_agents: plan.agent_certificate_ttl,
         consul: Some(causeway_consul::moving::connect),

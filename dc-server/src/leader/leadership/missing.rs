@@ -13,19 +13,19 @@ use crate::store::State;
 /// Time in which gossip finds the living members again after a restart. It exceeds the interval at
 /// which they try to reach a failed server.
 pub(super) const GRACE: Duration = Duration::from_secs(15);
-/// Time for which such a node stays in the catalog, as a failed member does by default.
-const RETENTION_MS: u64 = 72 * 3600 * 1000;
 
 pub(super) struct Missing {
     /// In lower case.
     names: HashSet<String>,
     restored_at: u64,
+    /// Time for which such a node stays in the catalog, as a failed member does in gossip.
+    retention: Duration,
 }
 
 impl Missing {
     /// Starts with all nodes but the servers that were taken out of Raft without having failed, as
     /// by `peers.json`.
-    pub(super) fn new(state: &State, raft: &Configuration) -> Self {
+    pub(super) fn new(state: &State, raft: &Configuration, retention: Duration) -> Self {
         let nodes = state.nodes(&Default::default()).0;
         let may_return = |name: &String| {
             super::catalog_node(state, name).is_some_and(|known| {
@@ -44,6 +44,7 @@ impl Missing {
                 .filter(may_return)
                 .collect(),
             restored_at: state.restored_at(),
+            retention,
         }
     }
 
@@ -62,9 +63,8 @@ impl Missing {
         self.names.retain(|name| {
             state.node(name).is_some_and(|row| {
                 row.checks().any(|check| {
-                    check.id == SERF_HEALTH
-                        && (check.status != "critical"
-                            || now_ms.saturating_sub(check.status_time_ms) < RETENTION_MS)
+                    let age = Duration::from_millis(now_ms.saturating_sub(check.status_time_ms));
+                    check.id == SERF_HEALTH && (check.status != "critical" || age < self.retention)
                 })
             })
         });
@@ -102,7 +102,25 @@ mod tests {
             peers: [(1, voter)].into(),
             ..Configuration::default()
         };
-        let missing = Missing::new(&log.store.state(), &raft);
+        let missing = Missing::new(&log.store.state(), &raft, Duration::MAX);
         assert_eq!(missing.names, ["voter", "failed"].map(String::from).into());
+    }
+
+    #[test]
+    fn a_failed_node_is_awaited_for_the_reconnect_timeout() {
+        let mut log = Log::new();
+        let checks = vec![check(SERF_HEALTH, "", "critical")];
+        log.apply(register(node("web-1"), None, checks));
+        let state = log.store.state();
+        let failed_at = state.forgotten(&[])[0].status_time_ms;
+        for hours in [8, 200] {
+            let timeout_ms = hours * 3_600_000;
+            let timeout = Duration::from_millis(timeout_ms);
+            let mut missing = Missing::new(&state, &Configuration::default(), timeout);
+            missing.update(&[], &state, failed_at + timeout_ms - 1);
+            assert!(missing.names().contains("web-1"), "{hours} hours");
+            missing.update(&[], &state, failed_at + timeout_ms);
+            assert!(missing.names().is_empty(), "{hours} hours");
+        }
     }
 }
