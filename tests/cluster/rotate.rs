@@ -413,6 +413,12 @@ fn a_rotation_waits_for_a_machine_that_gossip_has_forgotten() {
     datacenter.server = Running::start(&datacenter.bin, &datacenter.dir.0, start);
     datacenter.run("causeway kv put hello again");
     datacenter.cli("causeway force-leave -prune web-2").unwrap();
+    wait("the keyring to name the machine", TEST_TIMEOUT, || {
+        let rotate = "causeway keyring -rotate keys.json";
+        let refusal = datacenter.cli(rotate).expect_err("web-1 is locked out");
+        let is_named = refusal.contains("could not come back without it: web-1");
+        is_named.then_some(()).ok_or(refusal)
+    });
     for secret in ["authority", "gossip", "tokens"] {
         let rotate = format!("causeway federation rotate {secret} -timeout 5s");
         wait("the machine to be named", TEST_TIMEOUT, || {

@@ -113,3 +113,37 @@ impl Service for Keyring {
         self.agent()?.rotate(request).await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::tests::Log;
+
+    /// The catalog of such a server is empty, which must not pass for a datacenter without machines.
+    #[tokio::test]
+    async fn a_server_that_has_not_caught_up_refuses_every_rotation() {
+        let keyring = Keyring {
+            agent: None,
+            members: watch::channel(Members::default()).1,
+            store: Arc::new(Log::new().store),
+            age: Box::new(|| Duration::MAX),
+        };
+        let authority = OperateRequest {
+            verb: Verb::Authority.into(),
+            ..OperateRequest::default()
+        };
+        for reply in [
+            keyring.operate(Request::new(authority)).await,
+            keyring
+                .replace(Request::new(ReplaceRequest::default()))
+                .await,
+            keyring.rotate(Request::new(RotateRequest::default())).await,
+        ] {
+            let error = reply.unwrap().into_inner().error;
+            assert!(
+                error.starts_with("the members are not known yet"),
+                "{error}"
+            );
+        }
+    }
+}

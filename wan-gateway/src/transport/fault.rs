@@ -368,6 +368,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_unsupported_signature_of_an_https_certificate_is_named() {
+        let cause = CertificateError::UnsupportedSignatureAlgorithmContext {
+            signature_algorithm_id: Vec::new(),
+            supported_algorithms: Vec::new(),
+        };
+        let error = io::Error::other(rustls::Error::InvalidCertificate(cause));
+        let name = ServerName::try_from("hub.example.com").unwrap();
+        let error = DialError::of_outer_handshake(error, &name);
+        assert_ne!(error.fault, Fault::OuterCertificate, "no CA would help");
+        assert!(error.text.contains("ECDSA with SHA-512"), "{error}");
+    }
+
+    #[test]
     fn errors_say_what_is_in_the_way() {
         let tls = |error: rustls::Error| DialError::from(io::Error::other(error)).fault;
         let certificate = |error| tls(rustls::Error::InvalidCertificate(error));
