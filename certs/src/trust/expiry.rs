@@ -80,6 +80,10 @@ impl Validity {
                 "{what} expires in {} hours: {remedy}",
                 left.as_secs() / 3600
             )),
+            Err(past) if now <= self.to => Some(format!(
+                "the CA expired {} hours ago and issues no certificates: {remedy}",
+                past.duration().as_secs() / 3600
+            )),
             Err(past) => {
                 let hours = past.duration().as_secs() / 3600;
                 Some(format!(
@@ -214,5 +218,17 @@ mod tests {
         assert!(at(end - DAY * 60).unwrap().contains("expires in 60 days"));
         assert!(at(end - DAY * 2).unwrap().contains("expires in 48 hours"));
         assert!(at(end + DAY / 8).unwrap().contains("expired 3 hours ago"));
+    }
+
+    #[test]
+    fn a_certificate_is_called_refused_only_after_its_own_end() {
+        let validity = Validity {
+            from: START,
+            to: START + DAY * 365,
+            authority: START + DAY * 100,
+        };
+        let on = |day| validity.notice(START + DAY * day).unwrap();
+        assert!(on(101).starts_with("the CA expired 24 hours ago and issues no certificates"));
+        assert!(on(366).contains("is refused by others"));
     }
 }
