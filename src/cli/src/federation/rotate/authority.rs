@@ -2,6 +2,7 @@
 //! all certificates, then the old one is no longer trusted. Each step completes everywhere before
 //! the next starts, so that nodes never refuse each other.
 
+use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -23,6 +24,8 @@ use crate::federation::company_ca;
 
 /// Lifetime of the new authority in days, as in `tls ca create`.
 const VALIDITY_DAYS: u32 = 1825;
+/// How often a silent member is asked for its keys. One of an earlier release never confirms them.
+const CONFIRM_ATTEMPTS: u32 = 5;
 
 /// Both authorities, stored in a [`state_file`] until the rotation is complete.
 struct Succession {
@@ -401,6 +404,7 @@ fn with_old_keys(
     both: &Succession,
 ) -> Vec<String> {
     let of = |datacenter: &String| {
+        let attempts = Cell::new(0);
         let ask = || {
             api.reload_certificates();
             let Err(error) = request_rotation(
@@ -418,8 +422,9 @@ fn with_old_keys(
                     .filter_map(|line| Some(line.strip_prefix("  ")?.split_once(": ")?.0)),
             )
             .join(", ");
+            attempts.set(attempts.get() + u32::from(!names.is_empty()));
             match error {
-                RotationError::Failed(_) if names.is_empty() => {
+                RotationError::Failed(_) if attempts.get() < CONFIRM_ATTEMPTS => {
                     Err(ApiError::Refused { code: 500, body })
                 }
                 _ => Ok(Some(if names.is_empty() { body } else { names })),
