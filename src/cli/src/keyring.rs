@@ -21,8 +21,9 @@ pub static COMMAND: Command = Command {
            of the agent alone.\nTo change the key without an outage: -rotate. It makes a new key, \
            keeps it in a file, has all members install and use it, and\nremove the old one. \
            -datacenter may be repeated: each datacenter gets its own key. It ends with 1 where a \
-           member did not do it,\ndid not answer, is down or has left, and says which; the same \
-           command with the same file goes on from there. By hand: -install the new\nkey, then \
+           member did not do it,\ndid not answer or is down, or where a server or gateway has \
+           left, and says which; the same command with the same file goes on\nfrom there. By hand: \
+           -install the new key, then \
            -use it, then -remove the old one.",
     flags: &[
         flag(

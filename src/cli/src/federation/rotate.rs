@@ -29,9 +29,9 @@ pub static ROTATE: Command = Command {
     more: "gossip: each datacenter makes a new key for itself. tokens: those that `federation \
            create` and `join` made; ask the primary datacenter.\nauthority: a new CA, and new \
            certificates for all nodes; needs the old key, which is beside CONSUL_CACERT or is \
-           named by -key.\nNothing is interrupted, and the new secrets replace the old ones in \
-           the configuration files of all nodes; tokens and the CA's\nkey in those of servers and \
-           gateways that have the old ones. A datacenter that is busy or cannot be reached is \
+           named by -key.\nNothing is interrupted. Each node that has an old secret keeps the new \
+           one in its data directory, and updates the\nconfiguration files that it can \
+           write. A datacenter that is busy or cannot be reached is \
            asked again\nuntil -timeout, while the others go on; afterwards, run the same command \
            again. -datacenter, repeatable, selects datacenters\nfor gossip and tokens.",
     flags: &[
