@@ -92,10 +92,13 @@ impl Bridge {
         let (parts, body) = request.into_parts();
         let body = body.collect().await?.to_bytes();
         self.exports.count(from)?;
+        let is_rotation = method::ROTATIONS.contains(&method.path);
+        let is_behind_tokens = is_rotation && self.tokens.are_verified(&meta).await?;
 
         loop {
             let mut changes = self.exports.watch();
             let rights: Rights = changes.borrow_and_update().rights(from, &self.datacenter);
+            let rights = rights.behind_tokens(is_behind_tokens);
             let admitted =
                 exports::authorize::authorize(method.path, &rights, &body, &self.store.state())?;
             let (identity, filter) = self.authorize(method.path, &meta, &admitted.body).await?;
@@ -109,8 +112,10 @@ impl Bridge {
                 .call(request)
                 .await
                 .map_err(|error| Reason::Unreachable.status(error.to_string()))?;
-            if Status::from_header_map(response.headers())
-                .is_some_and(|status| status.code() != tonic::Code::Ok)
+            // A rotation has taken effect, so it is neither repeated nor denied afterwards.
+            if is_rotation
+                || Status::from_header_map(response.headers())
+                    .is_some_and(|status| status.code() != tonic::Code::Ok)
             {
                 return Ok(response);
             }

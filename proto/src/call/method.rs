@@ -45,6 +45,10 @@ pub const LIST_DATACENTERS: &str = "/causeway.federation.v1.Directory/Sites";
 pub const EXAMINE: &str = "/causeway.federation.v1.Directory/Examine";
 /// Renews a certificate; served by the gateways of every datacenter.
 pub const RENEW: &str = "/causeway.federation.v1.Directory/Renew";
+/// Replaces a datacenter's gossip key.
+pub const ROTATE_GOSSIP: &str = "/causeway.keyring.v1.Keyrings/Rotate";
+/// The methods that change a datacenter's gossip keys or its CA.
+pub const ROTATIONS: [&str; 2] = ["/causeway.keyring.v1.Keyrings/Operate", ROTATE_GOSSIP];
 /// The first call of a machine that joins, which has no certificate.
 pub const GREET: &str = "/causeway.acl.v1.Machines/Greet";
 /// Its second call.

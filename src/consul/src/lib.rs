@@ -34,6 +34,7 @@ use causeway_proto::channel::{Channel, Request};
 use causeway_proto::health::health_server::HealthServer;
 use causeway_proto::kv::kv_server::KvServer;
 use causeway_proto::meta::{Meta, direct_caller};
+use causeway_proto::method::{RENEW, ROTATIONS};
 use causeway_proto::query::queries_server::QueriesServer;
 use causeway_proto::rejection::{Reason, limit_reached};
 use causeway_proto::services::Services;
@@ -82,8 +83,8 @@ fn over_limit(datacenter: &str, limit: &'static str) -> Status {
     limit_reached(datacenter, limit, "gateway")
 }
 
-/// A channel that replaces the servers of a datacenter. `guard` adds access control; it runs inside
-/// the limits, which so cover the responses that it filters.
+/// A channel that replaces the servers of a datacenter. `guard` adds access control and answers
+/// [`ROTATIONS`]. It runs inside the limits, which so cover the responses that it filters.
 pub fn channel(consul: Consul, guard: impl FnOnce(Channel) -> Channel) -> Channel {
     let consul = Arc::new(consul);
     let service = service::Service(Arc::new(watch::Watches::new(Arc::clone(&consul))));
@@ -108,17 +109,22 @@ pub fn channel(consul: Consul, guard: impl FnOnce(Channel) -> Channel) -> Channe
     let requests: Arc<RequestBytes<String>> = Arc::default();
 
     Channel::from_fn(move |request: Request| {
-        let is_answered = SUPPORTED_METHODS
-            .iter()
-            .any(|family| request.uri().path().starts_with(family));
+        let (path, from) = (request.uri().path(), Meta::read(request.headers()).from);
+        // Local calls need no token, so they must not reach the keyring.
+        let is_answered = SUPPORTED_METHODS.iter().any(|it| path.starts_with(it))
+            || from.is_some() && ROTATIONS.contains(&path);
         let requests = Arc::clone(&requests);
         let answered = answered.clone();
         let consul = Arc::clone(&consul);
-        let from = Meta::read(request.headers()).from.unwrap_or_default();
-        let from = direct_caller(&from).to_owned();
+        let from = direct_caller(&from.unwrap_or_default()).to_owned();
         let slot = calls.try_reserve(from.clone(), 1, MAX_CALLS_PER_DATACENTER, MAX_CALLS);
 
         async move {
+            if request.uri().path() == RENEW {
+                // With any other reason, the caller would keep hoping for the CA key here.
+                let text = "it runs Consul, and renews no certificates";
+                return Ok(Reason::NoPath.status(text).into_http());
+            }
             if !is_answered {
                 return Ok(refused(&consul.datacenter).into_http::<Body>());
             }
@@ -183,6 +189,16 @@ mod tests {
     /// The channel without access control.
     fn channel(consul: Consul) -> Channel {
         super::channel(consul, std::convert::identity)
+    }
+
+    /// Otherwise a rotation without a CA key at any gateway never lists the certificates to create.
+    #[tokio::test]
+    async fn a_renewal_learns_that_the_ca_key_is_not_here() {
+        let channel = channel(Consul::new("dc3", "http://127.0.0.1:1", None).unwrap());
+        let request = http::Request::post(RENEW).header(FROM, "dc1");
+        let response = channel.call(request.body(Body::empty()).unwrap()).await;
+        let status = Status::from_header_map(response.unwrap().headers()).unwrap();
+        assert_eq!(Reason::from_status(&status), Reason::NoPath);
     }
 
     /// Requests that never end, of 20 MiB each.

@@ -1,11 +1,15 @@
 //! Wires the gateway of a datacenter that runs Consul: the channel that replaces the servers, and
 //! the access control in front of it.
 
+mod keyring;
+
 use causeway_agent::views::Views;
 use causeway_config::options::{ConfigError, table as t};
 use causeway_config::plan::Plan;
 use causeway_consul::{Consul, external};
-use causeway_proto::channel::Channel;
+use causeway_gossip::Gossip;
+use causeway_proto::channel::{Channel, Request};
+use causeway_proto::method::ROTATIONS;
 use causeway_server::access::acl::DownPolicy;
 use causeway_server::access::bridge::{Bridge, Settings};
 use causeway_server::access::exports::enforcer::Exports;
@@ -19,7 +23,9 @@ pub(super) struct ConsulMember {
     pub(super) channel: Channel,
     pub(super) exports: Exports,
     /// Leads to the gateway once it runs, for lookups of tokens.
-    pub(super) gateway: DeferredChannel,
+    gateway: DeferredChannel,
+    /// Leads to gossip once it runs, for rotations.
+    keyring: DeferredChannel,
 }
 
 impl ConsulMember {
@@ -54,14 +60,29 @@ impl ConsulMember {
             gateway: gateway.channel(),
         };
 
+        let keyring = DeferredChannel::default();
         let channel = causeway_consul::channel(agent, |consul| {
-            Bridge::guard(settings, exports.clone(), consul)
+            let keyring = keyring.channel();
+            let both = Channel::from_fn(move |request: Request| {
+                let is_rotation = ROTATIONS.contains(&request.uri().path());
+                let channel = if is_rotation { &keyring } else { &consul }.clone();
+                async move { channel.call(request).await }
+            });
+            Bridge::guard(settings, exports.clone(), both)
         });
         Ok(Some(Self {
             channel,
             exports,
             gateway,
+            keyring,
         }))
+    }
+
+    /// Connects the components that have started since.
+    pub(super) fn connect(&self, shared: &Shared, gossip: &Gossip, gateway: Channel) {
+        let keyring = keyring::channel(shared, gossip, gateway.clone());
+        self.keyring.set(keyring);
+        self.gateway.set(gateway);
     }
 }
 

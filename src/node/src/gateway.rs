@@ -24,6 +24,7 @@ use causeway_proto::channel::{Channel, Request};
 use causeway_proto::federation::DirectoryReply;
 use causeway_proto::member::tag;
 use causeway_proto::meta::Meta;
+use causeway_proto::method::ROTATE_GOSSIP;
 use causeway_proto::peer::{Peer, Role};
 use causeway_proto::verdict::Finding;
 use causeway_rpc::dial::Dialer;
@@ -99,9 +100,14 @@ pub(super) async fn start(
         gateway_plan.lan_port,
         "the servers of this datacenter (gateway.lan_port)",
     );
-    let channel = with_secret_replacement(
+    let keyring_call = match shared.consul {
+        None => (REPLACE_SECRETS_PATH, Role::Server),
+        Some(_) => (ROTATE_GOSSIP, Role::Gateway),
+    };
+    let channel = with_keyring(
         gateway.channel(),
         gossip.keyring_channel(),
+        keyring_call,
         &plan.datacenter,
     );
     let channel = lan_port::guarded(channel, tunnel_admission, &plan.datacenter);
@@ -188,23 +194,28 @@ pub fn examine_peers(plan: &Plan) -> Result<Vec<Finding>, ExamineError> {
 /// RPC that replaces secrets in the configuration of a node.
 const REPLACE_SECRETS_PATH: &str = "/causeway.keyring.v1.Keyrings/Replace";
 
-/// Adds [`REPLACE_SECRETS_PATH`] to the gateway's channel, for servers of its own datacenter only.
+/// Adds one method of the keyring to the gateway's channel, for one role of its own datacenter only.
 /// Such calls to other datacenters are forwarded.
-fn with_secret_replacement(gateway: Channel, keyring: Channel, own: &str) -> Channel {
+fn with_keyring(
+    gateway: Channel,
+    keyring: Channel,
+    (path, role): (&'static str, Role),
+    own: &str,
+) -> Channel {
     let own: Arc<str> = own.into();
     Channel::from_fn(move |request: Request| {
-        let by_server = || {
+        let has_role = || {
             request
                 .extensions()
                 .get::<Peer>()
-                .is_some_and(|peer| peer.has_role(Role::Server, &own))
+                .is_some_and(|peer| peer.has_role(role, &own))
         };
         let is_ours = || {
             Meta::read(request.headers())
                 .datacenter
                 .is_none_or(|to| *to == *own)
         };
-        let channel = if request.uri().path() == REPLACE_SECRETS_PATH && by_server() && is_ours() {
+        let channel = if request.uri().path() == path && has_role() && is_ours() {
             keyring.clone()
         } else {
             gateway.clone()
@@ -455,9 +466,10 @@ mod tests {
         let answers = |reason: Reason| {
             Channel::from_fn(move |_: Request| async move { Ok(reason.status("").into_http()) })
         };
-        let channel = with_secret_replacement(
+        let channel = with_keyring(
             answers(Reason::Unreachable),
             answers(Reason::Invalid),
+            (REPLACE_SECRETS_PATH, Role::Server),
             "dc1",
         );
         let server = Identity {

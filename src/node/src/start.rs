@@ -161,7 +161,7 @@ pub(super) async fn start(
     )
     .await?;
     if let (Some(member), Some(gateway)) = (&member, &gateway) {
-        member.gateway.set(gateway.channel());
+        member.connect(&shared, &gossip, gateway.channel());
     }
 
     let (agent, checks) = agent::start(
@@ -197,6 +197,8 @@ pub(super) async fn start(
     auto_encrypt::start(&shared, &agent, &servers, &gossip);
     auto_encrypt::accept_agents(&shared, &servers, &gossip);
     let channel = match &gateway {
+        // A Consul datacenter has no servers that could pass a renewal on.
+        Some(gateway) if member.is_some() => gateway.channel(),
         Some(gateway) if !plan.server => {
             route_via_gateway(gateway.channel(), servers.channel(), &plan.datacenter)
         }

@@ -5,8 +5,9 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::sync::Arc;
 
-use causeway_testkit::deployment::{Deployment, Machine};
+use causeway_testkit::deployment::{Deployment, Machine, Options};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use causeway_testkit::manual::code_block;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -14,6 +15,7 @@ use serde_json::{Value, json};
 
 use super::key;
 use super::mock_consul::MockConsul;
+use crate::ageing::await_words;
 
 /// Starts the gateway of the Consul datacenter `old`. Its file sets nothing about access control,
 /// as those for release 0.2.0 did not.
@@ -176,4 +178,120 @@ fn tokens_exports_and_certificates_protect_a_consul_datacenter() {
             Err(format!("{reply:?}"))
         }
     });
+}
+
+#[test]
+fn the_gateways_of_a_consul_datacenter_take_part_in_rotations() {
+    // The machines of dc2 become the gateways.
+    let deployment = Deployment::on_loopback("consul-rotations", &[1, 2]);
+    let (hub, gateways) = (deployment.server("dc1"), deployment.servers("dc2"));
+    let address = format!("{}:8443", hub.address);
+    let create = format!("causeway federation create dc1={address}");
+    deployment.create(&create, &Options::default());
+    let weak = deployment.create_token(r#"operator = "write" keyring = "write""#);
+    let consul = MockConsul::start(hub, "old");
+    consul.set("/v1/catalog/services", json!({"mail": []}));
+    let gossip_key = hub.run(&["keygen"]).trim().to_owned();
+    let files = [
+        "consul-agent-ca.pem",
+        "old-gateway-consul-0.pem",
+        "old-gateway-consul-0-key.pem",
+    ];
+    for machine in &gateways {
+        let [ca, cert, key] = files.map(|name| machine.config_dir.join(name));
+        let config = json!({
+            "datacenter": "old", "node_name": machine.name, "data_dir": machine.home.join("data"),
+            "bind_addr": machine.address, "client_addr": machine.address, "encrypt": gossip_key,
+            "ca_file": ca, "cert_file": cert, "key_file": key,
+            "gateway": {"listen": "none", "peers": [address], "consul": consul.url},
+        });
+        machine.write_config("gateway.json", &config);
+        let to = machine.config_dir.display();
+        hub.shell(&format!(
+            "cd dc1; causeway tls cert create -gateway -dc old; mv old-* {to}; cp consul-agent-ca.pem {to}"
+        ))
+        .unwrap();
+    }
+    let secrets = || {
+        let paths = gateways
+            .iter()
+            .flat_map(|it| files.map(|name| it.config_dir.join(name)));
+        Vec::from_iter(paths.map(|path| fs::read_to_string(path).unwrap()))
+    };
+    let old = secrets();
+
+    // Without a primary, any datacenter could vouch for its own token.
+    gateways[0].start();
+    let rotate = "causeway federation rotate gossip -datacenter old -timeout 0s";
+    await_words(hub, rotate, "the keyring of gossip");
+    gateways[0].kill();
+    for machine in &gateways {
+        machine.write_config("primary.json", &json!({"primary_datacenter": "dc1"}));
+        machine.start();
+    }
+    for machine in &gateways {
+        for other in &gateways {
+            await_words(
+                machine,
+                "causeway federation list -format=json",
+                &other.name,
+            );
+        }
+    }
+    await_words(hub, rotate, "does not gossip with the others");
+    let without_acl_write = format!("{rotate} -token {}", weak.secret);
+    await_words(hub, &without_acl_write, "Permission denied");
+    await_words(
+        hub,
+        "causeway keyring -list -datacenter old",
+        "the keyring of gossip",
+    );
+    let local = gateways[0]
+        .shell("causeway keyring -list -local-only")
+        .unwrap_err();
+    assert!(local.contains("runs Consul"), "{local}");
+
+    gateways[0].run(&["join", &gateways[1].address.to_string()]);
+    let done = hub
+        .shell("causeway federation rotate authority -key-stolen 2>&1")
+        .unwrap();
+    assert!(
+        done.contains("old: 2 members trust the new CA alone") && !done.contains("have kept"),
+        "{done}"
+    );
+    for (old, new) in old.iter().zip(secrets()) {
+        assert!(!new.contains(old.trim()));
+    }
+
+    let all = || gateways.iter().copied().chain([hub]);
+    all().for_each(Machine::kill);
+    all().for_each(Machine::start);
+    gateways[0].run(&["join", &gateways[1].address.to_string()]);
+    await_words(hub, "causeway catalog services -datacenter old", "mail");
+    hub.shell(&code_block("after-theft")).unwrap();
+    // Calls that wait for each other are hedged, and so reach both gateways.
+    std::thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| hub.run(&["federation", "rotate", "gossip", "-datacenter", "old"]));
+        }
+    });
+    for machine in &gateways {
+        let config = fs::read_to_string(machine.config_dir.join("gateway.json")).unwrap();
+        assert!(!config.contains(&gossip_key));
+        let exports = json!([
+            {"to": "dc1", "services": ["*"]},
+            {"to": "dc1", "methods": ["keyring"], "operations": ["read", "write"]},
+        ]);
+        machine.write_config("exports.json", &json!({ "exports": exports }));
+        machine.run(&["reload"]);
+    }
+
+    // A dead node of Consul does not need the gateways' key.
+    let dead = json!({"Node": "n", "CheckID": "serfHealth", "Status": "critical"});
+    consul.set("/v1/health/state/critical", json!([dead]));
+    await_words(
+        hub,
+        "causeway keyring -rotate keys.json -datacenter old",
+        "all 2 members use the new key",
+    );
 }

@@ -49,6 +49,11 @@ impl Tokens {
         self.cache.lock()
     }
 
+    /// Whether ACLs are enabled, and the calling datacenter cannot vouch for its own tokens.
+    pub(super) async fn are_verified(&self, call: &Meta) -> Result<bool, Status> {
+        Ok(self.settings.primary.is_some() && self.resolve(call).await?.is_some())
+    }
+
     /// Resolves the token of a call from another datacenter. While the primary is unreachable, only
     /// known tokens may continue.
     pub(super) async fn resolve(&self, call: &Meta) -> Result<Caller, Status> {

@@ -137,11 +137,18 @@ fn revoke(api: &Api, input: &Input) -> Result<ExitCode, ApiError> {
     let (mut done, mut code) = (serde_json::Map::new(), ExitCode::SUCCESS);
     for datacenter in datacenters {
         let path = format!("{PATH}?dc={}&{which}", escape(&datacenter, false));
-        let response = match api
-            .request("DELETE", &path, "")
-            .and_then(client::Answer::json)
-        {
+        let answer = api.request("DELETE", &path, "");
+        let is_refused = answer.as_ref().is_ok_and(|answer| answer.is_refused);
+        let response = match answer.and_then(client::Answer::json) {
             Ok(response) => response,
+            Err(_)
+                if is_refused
+                    && id.is_none()
+                    && api.block_on(api.is_consul_gateway(&datacenter)) =>
+            {
+                eprintln!("{datacenter}: runs Consul, and has no join tokens");
+                continue;
+            }
             Err(error) => {
                 code = fail(&format!("{datacenter}: not revoked: {error}"));
                 continue;

@@ -154,7 +154,12 @@ fn rotate(api: &Api, datacenter: &str, new: &str) -> Result<u32, String> {
         };
         if method != "POST" {
             let critical = format!("/v1/health/state/critical?dc={}", escape(datacenter, false));
-            let away = away(&pool, &api.read::<Vec<Check>>(&critical).map_err(reason)?);
+            let mut critical: Vec<Check> = api.read(&critical).map_err(reason)?;
+            // Consul's nodes do not use the key of their datacenter's gateway.
+            if !critical.is_empty() && api.block_on(api.is_consul_gateway(datacenter)) {
+                critical.clear();
+            }
+            let away = away(&pool, &critical);
             if !away.is_empty() {
                 return Err(format!(
                     "the old key stays in use for members that are down or have left, and could \
