@@ -3,7 +3,9 @@
 
 use std::fs;
 
-use causeway_testkit::harness::{Federation, Node, NodeKind, TEST_TIMEOUT, wait, wait_for_exit};
+use causeway_testkit::harness::{
+    Federation, Node, NodeKind, TEST_TIMEOUT, wait, wait_for_exit, wait_for_log,
+};
 use serde_json::{Value, json};
 
 fn voters(at: &Node) -> Result<Vec<String>, String> {
@@ -122,11 +124,7 @@ fn one_of_three_is_recovered_and_grown_again() {
         survivor.put("/v1/kv/kept/50", "value 50").ok().map(|_| ())
     });
     assert!(!file.exists(), "the file is gone once it was taken up");
-    assert!(
-        survivor.log().contains("recovering the Raft configuration"),
-        "{}",
-        survivor.log()
-    );
+    wait_for_log("recovering the Raft configuration", || survivor.log());
     for i in 0..=50 {
         assert_eq!(
             survivor.get(&format!("/v1/kv/kept/{i}?raw")).text(),

@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use causeway_testkit::harness::{Federation, Node, TEST_TIMEOUT, causeway, wait};
+use causeway_testkit::harness::{Federation, Node, TEST_TIMEOUT, causeway, wait, wait_for_log};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::Value;
@@ -144,16 +144,23 @@ fn one_trace_id_goes_through_both_datacenters() {
 
     // A warm query calls nobody and has no trace.
     let name = "dc2-agent.node.dc2.consul.";
+    // The log is written later, but in order, so a later query's line shows that it is complete.
+    let count_before = |later: &str| {
+        agent.lookup(later, RecordType::A);
+        wait_for_log(later, || agent.log());
+        answered(name).len()
+    };
     assert_eq!(
         agent.lookup(name, RecordType::A).code,
         ResponseCode::NoError
     );
-    let before = answered(name).len();
+    let before = count_before("first-mark.node.dc2.consul.");
     assert_eq!(
         agent.dig(name, RecordType::A).unwrap().code,
         ResponseCode::NoError
     );
-    assert_eq!((before > 0, answered(name).len()), (true, before));
+    let after = count_before("second-mark.node.dc2.consul.");
+    assert_eq!((before > 0, after), (true, before));
 
     let log = federation.node("dc2-server-1").log();
     let mut parsed = 0;

@@ -241,7 +241,7 @@ fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
         }
     });
     let warned = "restart to apply changes of these keys keys=telemetry.prometheus_retention_time";
-    assert!(node.log().contains(warned), "what is not taken up is said");
+    wait_for_log(warned, || node.log());
 }
 
 #[test]

@@ -20,7 +20,9 @@ use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
 use causeway_rpc::dial::Dialer;
 use causeway_testkit::deployment::{Deployment, Machine, Options, printed, succeeded};
-use causeway_testkit::harness::{Federation, Node, TEST_TIMEOUT, causeway, http, wait};
+use causeway_testkit::harness::{
+    Federation, Node, TEST_TIMEOUT, causeway, http, wait, wait_for_log,
+};
 use serde_json::{Value, json};
 
 const IDENTITY: &str = "causeway/federation/identity";
@@ -146,7 +148,7 @@ fn certificates_need_the_permission_to_write_acls() {
             "{arguments:?}: {refused}"
         );
     }
-    assert!(server.log().contains(r#"needs acl = "write""#));
+    wait_for_log(r#"needs acl = "write""#, || server.log());
 
     let administrator = deployment
         .create_token(r#"operator = "write" acl = "write""#)

@@ -6,7 +6,7 @@
 use std::fs;
 
 use causeway_testkit::deployment::{Deployment, Machine, Options, copy_directory, printed};
-use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, wait, wait_for_log};
 use serde_json::{Value, json};
 
 use self::Report::*;
@@ -493,11 +493,7 @@ fn a_server_without_space_for_snapshots_keeps_running() {
             Err(job().to_string())
         }
     });
-    assert!(
-        server.log().contains("cannot write a snapshot"),
-        "{}",
-        server.log()
-    );
+    wait_for_log("cannot write a snapshot", || server.log());
 
     let runs = job()["Runs"].as_u64();
     drop(full);

@@ -9,7 +9,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 
 use causeway_testkit::deployment::{Deployment, Machine, Options};
-use causeway_testkit::harness::{TEST_TIMEOUT, free_port, http, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, free_port, http, wait, wait_for_log};
 use serde_json::{Value, json};
 
 /// Waits until the caller's agent listens for a name, and returns the address.
@@ -167,7 +167,7 @@ fn registering_an_exported_service_opens_nothing_else() {
         to_elsewhere,
         "does not belong to an agent",
     );
-    assert!(server.log().contains("networks"), "{}", server.log());
+    wait_for_log("networks", || server.log());
 
     // No other datacenter writes these services, whatever its token.
     let refused = caller.put(
@@ -392,11 +392,7 @@ fn agents_of_the_earlier_release_connect_without_a_token_only_in_an_upgraded_dat
         wait("an answer", TEST_TIMEOUT, || answer(caller, at)),
         "dc1-agent"
     );
-    assert!(
-        gateway.log().contains("gateway.connect_without_token"),
-        "{}",
-        gateway.log()
-    );
+    wait_for_log("gateway.connect_without_token", || gateway.log());
 }
 
 #[test]

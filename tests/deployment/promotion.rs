@@ -7,7 +7,7 @@ use causeway_certs::certificates::Kind;
 use causeway_testkit::deployment::{
     Deployment, Machine, Options, PUBLIC, Uplink, printed, succeeded,
 };
-use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, wait, wait_for_log};
 use causeway_testkit::manual::code_block;
 use serde_json::{Value, json};
 
@@ -222,11 +222,7 @@ fn the_primary_is_lost_and_returns() {
         );
         is_complete.then_some(()).ok_or(shown)
     });
-    assert!(
-        one.log().contains("service-resolver/lonely"),
-        "{}",
-        one.log()
-    );
+    wait_for_log("service-resolver/lonely", || one.log());
     one.get("/v1/acl/token/self", after).ok().unwrap();
     write_rule(one, root, "back");
     await_rules(two, root, &["after", "back", "before"]);

@@ -6,7 +6,9 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use causeway_testkit::harness::{Federation, Node, NodeKind, TEST_TIMEOUT, causeway, http, wait};
+use causeway_testkit::harness::{
+    Federation, Node, NodeKind, TEST_TIMEOUT, causeway, http, wait, wait_for_log,
+};
 use serde_json::{Value, json};
 
 use super::start_datacenter;
@@ -190,7 +192,7 @@ fn tokens_of_the_agent_are_taken_up_by_a_reload_and_those_set_by_hand_are_kept()
         "over a reload"
     );
     let both = "token present in both the configuration and persisted token store, using the persisted token name=\"default\"";
-    assert!(agent.log().contains(both), "{}", agent.log());
+    wait_for_log(both, || agent.log());
 
     // An invalid file changes nothing.
     set(agent, &json!({ "default": "a b", "agent": second }));

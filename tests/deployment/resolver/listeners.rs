@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use causeway_testkit::deployment::Machine;
 use causeway_testkit::deployment::container;
-use causeway_testkit::harness::{TEST_TIMEOUT, dns, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, dns, wait, wait_for_log};
 use causeway_testkit::lab::Space;
 use causeway_testkit::manual::code_block;
 use hickory_proto::op::{Message, Query};
@@ -118,7 +118,7 @@ fn a_listener_serves_the_networks_that_both_datacenters_allow() {
     // The export for `connect` is not enough.
     await_refusal(host, &allowed, root, "listeners = true");
     assert_eq!(dig(&allowed, NAME, RecordType::A).unwrap().answers, []);
-    assert!(host.log().contains("a listener ends in the domain"));
+    wait_for_log("a listener ends in the domain", || host.log());
     let export = deployment.server("dc2").config_dir.join("listeners.hcl");
     fs::write(&export, code_block("listener-export")).unwrap();
     deployment.server("dc2").signal("HUP");
