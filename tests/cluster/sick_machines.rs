@@ -1,13 +1,12 @@
 //! A machine that returns changed, or belongs elsewhere, claims no more than it knows.
 
-use std::fs;
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
-use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
 use causeway_testkit::harness::{
     Dir, Node, NodeKind, TEST_TIMEOUT, causeway, free_port, signal, wait, wait_for_log,
+    write_script,
 };
 use serde_json::{Value, json};
 
@@ -165,8 +164,7 @@ fn a_renamed_host_starts_and_its_clone_does_not() {
     client.edit_config(|config| drop(config.as_object_mut().unwrap().remove("node_name")));
     let script = dir.0.join("on-host");
     let run = r#"exec unshare --uts sh -ec 'hostname "$HOST"; exec "$PROGRAM" "$@"' sh "$@""#;
-    fs::write(&script, format!("#!/bin/sh\n{run}\n")).unwrap();
-    fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+    write_script(&script, run);
     client.program = Some(script);
     let start_on = |client: &mut Node, host: &str| {
         client.env = vec![

@@ -97,10 +97,7 @@ pub fn free_port(ip: IpAddr) -> u16 {
     let begin = u16::try_from(std::process::id() % 40).unwrap() * 67;
     let mut ports = (0..COUNT)
         .map(|_| FIRST + NEXT.fetch_add(1, Ordering::Relaxed).wrapping_add(begin) % COUNT);
-    let free = |port: &u16| {
-        std::net::UdpSocket::bind((ip, *port)).is_ok()
-            && std::net::TcpListener::bind((ip, *port)).is_ok()
-    };
+    let free = |port: &u16| causeway_testkit::harness::is_port_free((ip, *port).into());
     ports.find(free).expect("a free port")
 }
 

@@ -4,14 +4,14 @@
 pub mod dns;
 mod executables;
 pub mod http;
+mod ports;
 pub mod ready;
 pub mod target;
 
 use std::fs;
-use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -23,7 +23,8 @@ use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-pub use self::executables::{causeway, consul, earlier_release};
+pub use self::executables::{causeway, consul, earlier_release, write_script};
+pub use self::ports::{free_port, free_ports, free_ports_with_others_at, is_port_free};
 
 /// Whether a gateway shows the link of another gateway in this status of a datacenter, since it has
 /// none of its own.
@@ -177,81 +178,6 @@ impl Drop for Dir {
             );
             assert!(std::thread::panicking(), "a task of an agent panicked");
         }
-    }
-}
-
-/// Blocks of ports below the system's ephemeral range.
-const BLOCK_COUNT: u16 = 190;
-const PORTS_PER_BLOCK: u16 = 100;
-
-/// Ports reserved for this test process. It listens on the first port of each block, which keeps
-/// other test processes out of that block.
-struct Ports {
-    reserved: Vec<TcpListener>,
-    /// Not yet handed out.
-    left: std::ops::Range<u16>,
-}
-
-static PORTS: Mutex<Ports> = Mutex::new(Ports {
-    reserved: Vec::new(),
-    left: 0..0,
-});
-
-impl Ports {
-    fn next_block(&mut self) {
-        let start = u16::try_from(std::process::id() % u32::from(BLOCK_COUNT)).unwrap();
-        let blocks =
-            (start..start + BLOCK_COUNT).map(|n| 11_000 + n % BLOCK_COUNT * PORTS_PER_BLOCK);
-        let mut free = blocks.filter_map(|first| {
-            Some((first, TcpListener::bind((Ipv4Addr::LOCALHOST, first)).ok()?))
-        });
-        let (first, reserved) = free.next().expect("a block of free ports");
-        self.reserved.push(reserved);
-        self.left = first + 1..first + PORTS_PER_BLOCK;
-    }
-}
-
-/// A port that is free for TCP and UDP. Each is handed out once.
-pub fn free_port() -> u16 {
-    free_ports(1)
-}
-
-/// The first of `count` consecutive free ports; `count` is less than [`PORTS_PER_BLOCK`].
-pub fn free_ports(count: u16) -> u16 {
-    let free = |port: u16| {
-        let at = (Ipv4Addr::LOCALHOST, port);
-        TcpListener::bind(at).is_ok() && UdpSocket::bind(at).is_ok()
-    };
-    let mut ports = PORTS.lock().unwrap();
-    loop {
-        if ports.left.len() < usize::from(count) {
-            ports.next_block();
-        }
-        let first = ports.left.start;
-        ports.left.start += count;
-        if (first..first + count).all(free) {
-            return first;
-        }
-    }
-}
-
-/// As [`free_ports`]; the ports that lie `distance` higher, a multiple of [`PORTS_PER_BLOCK`], are
-/// not handed out either.
-pub fn free_ports_with_others_at(count: u16, distance: u16) -> u16 {
-    loop {
-        let first = free_ports(count);
-        let mut ports = PORTS.lock().unwrap();
-        match TcpListener::bind((
-            Ipv4Addr::LOCALHOST,
-            first - first % PORTS_PER_BLOCK + distance,
-        )) {
-            Ok(reserved) => ports.reserved.push(reserved),
-            Err(_) => {
-                ports.next_block();
-                continue;
-            }
-        }
-        return first;
     }
 }
 

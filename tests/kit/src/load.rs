@@ -1,7 +1,6 @@
 //! Load for DNS, and Knot as its peer.
 
 use std::fs;
-use std::net::{TcpListener, UdpSocket};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -115,10 +114,6 @@ impl Knot {
         }
         let dir = Dir::new("knot");
         let port = free_port();
-        drop((
-            TcpListener::bind(("127.0.0.1", port)),
-            UdpSocket::bind(("127.0.0.1", port)),
-        ));
         let mut zone = String::from(
             "$ORIGIN consul.\n@ 0 SOA ns hostmaster 1 3600 600 86400 0\n@ 0 NS ns\nns 0 A 127.0.0.1\n",
         );

@@ -5,13 +5,12 @@
 
 use std::fs;
 use std::net::{Ipv4Addr, TcpStream};
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 
 use crate::deployment::{Deployment, Options, PUBLIC, Uplink, succeeded};
-use crate::harness::{Dir, TEST_TIMEOUT, causeway, wait};
+use crate::harness::{Dir, TEST_TIMEOUT, causeway, wait, write_script};
 use crate::lab::Space;
 use crate::manual::code_block;
 
@@ -291,8 +290,7 @@ impl Proxied {
             "exec unshare --mount sh -ec '{mounts}exec \"$0\" \"$@\"' '{}' \"$@\"",
             executable.display()
         );
-        fs::write(&path, format!("#!/bin/sh\n{run}\n")).unwrap();
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+        write_script(&path, &run);
         path
     }
 

@@ -70,3 +70,14 @@ pub fn earlier_release() -> PathBuf {
         )
         .into()
 }
+
+/// Creates an executable shell script. Another process writes it, because a child that another
+/// thread is starting would inherit the open file, which then could not be executed.
+pub fn write_script(path: &Path, commands: &str) {
+    let write = r#"printf '#!/bin/sh\n%s\n' "$0" >"$1" && chmod 755 "$1""#;
+    let status = Command::new("sh")
+        .args(["-c", write, commands])
+        .arg(path)
+        .status();
+    assert!(status.unwrap().success(), "cannot write {}", path.display());
+}
