@@ -1,6 +1,7 @@
 //! Access control: tokens, exports, logins, joining machines and agents' certificates.
 
 pub mod acl;
+pub(crate) mod audit;
 pub mod bridge;
 pub mod exports;
 pub(crate) mod frame;

@@ -2,10 +2,7 @@
 //! and `exports`.
 //!
 //! Its gateway applies both with the rules of the servers. It has no copy of the tokens, and asks
-//! the primary datacenter about each.
-//!
-//! Applies tokens and `exports` to the calls that other datacenters send to the gateway of a Consul
-//! datacenter.
+//! the primary datacenter about each. Its audit log records refusals and rotations.
 
 mod tokens;
 
@@ -13,9 +10,11 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use causeway_proto::access::DENIED;
+use causeway_proto::audit::{self, Event, Outcome, Pending, Record};
 use causeway_proto::channel::{Channel, Request, Response};
+use causeway_proto::journal::Author;
 use causeway_proto::meta::Meta;
-use causeway_proto::method::{self, Kind};
+use causeway_proto::method::{self, Kind, Method};
 use causeway_proto::rejection::Reason;
 use futures::StreamExt as _;
 use http::HeaderMap;
@@ -27,6 +26,7 @@ use tonic::body::Body;
 use self::tokens::{CACHE_TTL, Caller, Tokens};
 use crate::access::acl::authorize::{AccessDecision, Need, ReplyFilter, VisibleInstances};
 use crate::access::acl::{self, DownPolicy, Identity};
+use crate::access::audit::{author, changes_secrets, denial, short_name};
 use crate::access::exports::enforcer::Exports;
 use crate::access::exports::{self, Rights};
 use crate::access::frame::{put, take};
@@ -73,27 +73,37 @@ impl Bridge {
                 let Some(from) = meta.from.clone() else {
                     return consul.call(request).await;
                 };
-                Ok(Box::pin(bridge.answer(&consul, request, meta, &from))
-                    .await
-                    .unwrap_or_else(Status::into_http))
+                let Some(method) = method::find(request.uri().path()) else {
+                    return Ok(Reason::Denied.status(DENIED).into_http());
+                };
+                let answer = Box::pin(bridge.answer(&consul, method, request, &meta, &from)).await;
+                Ok(answer.unwrap_or_else(|status| {
+                    if Reason::from_status(&status) == Reason::Denied {
+                        audit::record(|| denial(method, bridge.author(&meta), status.message()));
+                    }
+                    status.into_http()
+                }))
             }
         })
     }
 
+    fn author(&self, meta: &Meta) -> Author {
+        author(meta, &self.datacenter, self.tokens.known_accessor(meta))
+    }
+
     async fn answer(
-        self: Arc<Self>,
+        self: &Arc<Self>,
         consul: &Channel,
+        method: &Method,
         request: Request,
-        meta: Meta,
+        meta: &Meta,
         from: &str,
     ) -> Result<Response, Status> {
-        let method =
-            method::find(request.uri().path()).ok_or_else(|| Reason::Denied.status(DENIED))?;
         let (parts, body) = request.into_parts();
         let body = body.collect().await?.to_bytes();
         self.exports.count(from)?;
         let is_rotation = method::ROTATIONS.contains(&method.path);
-        let is_behind_tokens = is_rotation && self.tokens.are_verified(&meta).await?;
+        let is_behind_tokens = is_rotation && self.tokens.are_verified(meta).await?;
 
         loop {
             let mut changes = self.exports.watch();
@@ -101,28 +111,45 @@ impl Bridge {
             let rights = rights.behind_tokens(is_behind_tokens);
             let admitted =
                 exports::authorize::authorize(method.path, &rights, &body, &self.store.state())?;
-            let (identity, filter) = self.authorize(method.path, &meta, &admitted.body).await?;
+            let (identity, filter) = self.authorize(method.path, meta, &admitted.body).await?;
             let sent = match filter {
                 Some(ReplyFilter::Inventory) => exports::authorize::itemized(&admitted.body)?,
                 _ => admitted.body.clone(),
             };
 
+            let pending = Pending::begin(|| {
+                let name = short_name(method);
+                changes_secrets(name, &sent)
+                    .then(|| Record::new(Event::Write, name, Vec::new(), self.author(meta)))
+            });
             let request = Request::from_parts(parts.clone(), Body::new(Full::new(sent)));
             let response = consul
                 .call(request)
                 .await
                 .map_err(|error| Reason::Unreachable.status(error.to_string()))?;
+            let refusal = Status::from_header_map(response.headers())
+                .filter(|status| status.code() != tonic::Code::Ok);
+            match refusal.as_ref().map(Reason::from_status) {
+                None => pending.finish(|record| record.outcome = Outcome::Ok),
+                Some(Reason::OutcomeUnknown | Reason::Deadline) => drop(pending),
+                Some(Reason::Denied) => {
+                    pending.discard();
+                    // Consul's own message could quote a secret.
+                    let reason = "the gateway's own credentials do not permit it";
+                    audit::record(|| denial(method, self.author(meta), reason));
+                }
+                Some(_) => pending.finish(|record| record.outcome = Outcome::Failed),
+            }
             // A rotation has taken effect, so it is neither repeated nor denied afterwards.
-            if is_rotation
-                || Status::from_header_map(response.headers())
-                    .is_some_and(|status| status.code() != tonic::Code::Ok)
-            {
+            if is_rotation || refusal.is_some() {
                 return Ok(response);
             }
             if method.kind == Kind::Stream {
                 let store = Arc::clone(&self.store);
                 let response = match identity {
-                    Some(identity) => response.map(|body| self.follow(body, meta, identity)),
+                    Some(identity) => {
+                        response.map(|body| Arc::clone(self).follow(body, meta.clone(), identity))
+                    }
                     None => response,
                 };
                 return Ok(exports::enforcer::follow(
@@ -134,7 +161,7 @@ impl Bridge {
             if changes.has_changed().unwrap_or(false) {
                 continue;
             }
-            let response = match self.authorize(method.path, &meta, &admitted.body).await? {
+            let response = match self.authorize(method.path, meta, &admitted.body).await? {
                 (Some(identity), Some(filter)) => {
                     acl::resolver::filter::filtered(response, filter, &identity.authorizer).await?
                 }

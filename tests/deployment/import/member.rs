@@ -180,6 +180,32 @@ fn tokens_exports_and_certificates_protect_a_consul_datacenter() {
     });
 }
 
+/// The operation, outcome, accessor ID and datacenter of each complete line in a node's audit log.
+fn audit_lines(machine: &Machine) -> Vec<Value> {
+    let command = format!("cat {}/audit-*.json", machine.home.display());
+    let fields = [
+        "/Operation",
+        "/Outcome",
+        "/Author/AccessorID",
+        "/Author/Datacenter",
+    ];
+    let text = machine.shell(&command).unwrap_or_default();
+    text.lines()
+        .filter_map(|line| serde_json::from_str::<Value>(line).ok())
+        .map(|line| json!(fields.map(|field| line.pointer(field))))
+        .collect()
+}
+
+fn await_audit(machines: &[&Machine], expected: &Value) {
+    wait(&format!("the audit line {expected}"), TEST_TIMEOUT, || {
+        let lines = Vec::from_iter(machines.iter().flat_map(|it| audit_lines(it)));
+        lines
+            .contains(expected)
+            .then_some(())
+            .ok_or_else(|| json!(lines).to_string())
+    });
+}
+
 #[test]
 fn the_gateways_of_a_consul_datacenter_take_part_in_rotations() {
     // The machines of dc2 become the gateways.
@@ -203,6 +229,7 @@ fn the_gateways_of_a_consul_datacenter_take_part_in_rotations() {
             "datacenter": "old", "node_name": machine.name, "data_dir": machine.home.join("data"),
             "bind_addr": machine.address, "client_addr": machine.address, "encrypt": gossip_key,
             "ca_file": ca, "cert_file": cert, "key_file": key,
+            "audit": {"path": machine.home.join("audit.json")},
             "gateway": {"listen": "none", "peers": [address], "consul": consul.url},
         });
         machine.write_config("gateway.json", &config);
@@ -241,6 +268,10 @@ fn the_gateways_of_a_consul_datacenter_take_part_in_rotations() {
     await_words(hub, rotate, "does not gossip with the others");
     let without_acl_write = format!("{rotate} -token {}", weak.secret);
     await_words(hub, &without_acl_write, "Permission denied");
+    await_audit(
+        &gateways,
+        &json!(["Keyrings/Rotate", "denied", weak.accessor, "dc1"]),
+    );
     await_words(
         hub,
         "causeway keyring -list -datacenter old",
@@ -293,5 +324,26 @@ fn the_gateways_of_a_consul_datacenter_take_part_in_rotations() {
         hub,
         "causeway keyring -rotate keys.json -datacenter old",
         "all 2 members use the new key",
+    );
+
+    let operator = hub.get("/v1/acl/token/self", &deployment.token("dc1"));
+    let operator = operator.json().unwrap()["AccessorID"].clone();
+    await_audit(
+        &gateways,
+        &json!(["Keyrings/Rotate", "ok", operator, "dc1"]),
+    );
+    await_audit(
+        &gateways,
+        &json!(["Keyrings/Operate", "ok", operator, "dc1"]),
+    );
+    consul.refuse("/v1/catalog/nodes", "403 Forbidden", "Permission denied");
+    await_words(
+        hub,
+        "causeway catalog nodes -datacenter old",
+        "Permission denied",
+    );
+    await_audit(
+        &gateways,
+        &json!(["Catalog/ListNodes", "denied", operator, "dc1"]),
     );
 }

@@ -28,9 +28,11 @@ const MAX_CACHED_RESULTS: usize = 4096;
 /// The identity of a token; `None`: ACLs are disabled.
 pub(super) type Caller = Option<Arc<Identity>>;
 
-/// Results with the time of their lookup, by the datacenter that was asked first and the token
-/// (`None`: anonymous).
-type Cache = HashMap<(String, Option<DerivedToken>), (Instant, Caller)>;
+/// The datacenter that is asked first, and the token (`None`: anonymous).
+type Key = (String, Option<DerivedToken>);
+
+/// Results with the time of their lookup.
+type Cache = HashMap<Key, (Instant, Caller)>;
 
 pub(super) struct Tokens {
     settings: Settings,
@@ -45,6 +47,25 @@ impl Tokens {
         }
     }
 
+    fn key(&self, call: &Meta) -> Key {
+        let token = match Credential::of(call) {
+            Credential::Anonymous => None,
+            Credential::Secret(secret) => {
+                Some(DerivedToken::new(secret, &self.settings.datacenter))
+            }
+            Credential::Derived(derived) => Some(derived),
+        };
+        let caller =
+            || direct_caller(call.from.as_deref().unwrap_or_default()).to_ascii_lowercase();
+        (self.settings.primary.clone().unwrap_or_else(caller), token)
+    }
+
+    /// The accessor ID of a call's token, if that has been looked up.
+    pub(super) fn known_accessor(&self, call: &Meta) -> Option<String> {
+        let key = self.key(call);
+        Some(self.cache().get(&key)?.1.as_ref()?.accessor.clone())
+    }
+
     fn cache(&self) -> MutexGuard<'_, Cache> {
         self.cache.lock()
     }
@@ -57,17 +78,7 @@ impl Tokens {
     /// Resolves the token of a call from another datacenter. While the primary is unreachable, only
     /// known tokens may continue.
     pub(super) async fn resolve(&self, call: &Meta) -> Result<Caller, Status> {
-        let token = match Credential::of(call) {
-            Credential::Anonymous => None,
-            Credential::Secret(secret) => {
-                Some(DerivedToken::new(secret, &self.settings.datacenter))
-            }
-            Credential::Derived(derived) => Some(derived),
-        };
-        let caller =
-            || direct_caller(call.from.as_deref().unwrap_or_default()).to_ascii_lowercase();
-        let key = (self.settings.primary.clone().unwrap_or_else(caller), token);
-
+        let key = self.key(call);
         let is_valid =
             |caller: &Caller| caller.as_ref().is_none_or(|identity| !is_expired(identity));
         let cached = self
@@ -81,7 +92,7 @@ impl Tokens {
             return Ok(caller.clone());
         }
 
-        let found = tokio::time::timeout(LOOKUP_TIMEOUT, self.look_up(&key.0, token)).await;
+        let found = tokio::time::timeout(LOOKUP_TIMEOUT, self.look_up(&key.0, key.1)).await;
         match found.unwrap_or_else(|_| Err(Reason::Deadline.status("the lookup timed out"))) {
             Ok(caller) => {
                 let mut cache = self.cache();

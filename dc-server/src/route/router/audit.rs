@@ -8,9 +8,8 @@ use causeway_proto::channel::Response;
 use causeway_proto::command::command::Command;
 use causeway_proto::event::FireRequest;
 use causeway_proto::journal::Author;
-use causeway_proto::keyring::{OperateRequest, Verb};
 use causeway_proto::machines::token_id;
-use causeway_proto::meta::{Meta, direct_caller};
+use causeway_proto::meta::Meta;
 use causeway_proto::method::{Kind, Method};
 use causeway_proto::rejection::Reason;
 use causeway_proto::txn::TxnReply;
@@ -19,16 +18,9 @@ use tonic::Status;
 use super::Router;
 use super::call::{Call, refusal};
 use crate::access::acl::{Credential, Identity};
+use crate::access::audit::{author, changes_secrets, denial, short_name};
 use crate::access::frame::message;
 use crate::consensus::audit::{describe, with_author};
-
-/// Longest recorded name of a calling datacenter. Valid names are no longer.
-const MAX_DATACENTER_CHARS: usize = 64;
-
-/// The name of a method without its package, such as `Kv/Apply`.
-fn short_name(method: &Method) -> &'static str {
-    method.path.rsplit('.').next().unwrap_or_default()
-}
 
 impl Router {
     /// The author of a call. Without `identity`, its token is looked up in this server's store.
@@ -39,18 +31,7 @@ impl Router {
                 let stored = self.acls.as_ref()?.local_identity(Credential::of(meta))?;
                 Some(stored.accessor.clone())
             });
-        let datacenter = meta
-            .from
-            .as_deref()
-            .map_or(&*self.datacenter, direct_caller);
-        let source = meta.source.as_deref().cloned().unwrap_or_default();
-        Author {
-            accessor_id: accessor.unwrap_or_default(),
-            datacenter: datacenter.chars().take(MAX_DATACENTER_CHARS).collect(),
-            node: source.node,
-            address: source.address.map(|ip| ip.to_string()).unwrap_or_default(),
-            is_internal: false,
-        }
+        author(meta, &self.datacenter, accessor)
     }
 
     /// Records an error of this server if it denies a permission.
@@ -69,14 +50,7 @@ impl Router {
     }
 
     fn audit_denial(&self, method: &Method, meta: &Meta, reason: &str) {
-        let name = short_name(method);
-        let is_write =
-            method.kind == Kind::Write || name == "Events/Fire" || name.starts_with("Keyrings/");
-        let event = if is_write { Event::Write } else { Event::Read };
-        audit::record(|| Record {
-            outcome: Outcome::Denied(reason.to_owned()),
-            ..Record::new(event, name, Vec::new(), self.author(meta, None))
-        });
+        audit::record(|| denial(method, self.author(meta, None), reason));
     }
 
     /// Passes an authorised call to the services, in the name of its author.
@@ -126,13 +100,8 @@ impl Router {
         let objects = |command| describe(&command, &state).map(|(_, objects)| objects);
         let object = |kind: &str, name: &str| format!("{kind} {name:.128}");
         match method {
-            "Operator/RemovePeer"
-            | "Operator/TransferLeader"
-            | "Keyrings/Replace"
-            | "Keyrings/Rotate" => Some(Vec::new()),
-            "Keyrings/Operate" => {
-                (message::<OperateRequest>(body).ok()?.verb() != Verb::List).then(Vec::new)
-            }
+            "Operator/RemovePeer" | "Operator/TransferLeader" => Some(Vec::new()),
+            _ if changes_secrets(method, body) => Some(Vec::new()),
             "Events/Fire" => {
                 let event = message::<FireRequest>(body).ok()?.event?;
                 Some(vec![format!("event {}", event.name)])
