@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use causeway_agent::resolver::runtime::fake::{entry, stage};
 use causeway_proto::channel::Channel;
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::{Reason, UNREACHABLE};
@@ -284,4 +285,41 @@ async fn a_small_read_does_not_hang_with_an_equal_one() {
     let mut first = Box::pin(send_request(&api, "GET", "/v1/kv/k"));
     assert!(futures::poll!(&mut first).is_pending());
     assert_eq!(send_request(&api, "GET", "/v1/kv/k").await.code, 404);
+}
+
+/// Without the header, a client would take the empty list for the end of the service.
+#[tokio::test]
+async fn an_empty_list_says_why_its_fallback_was_not_read() {
+    for (refusal, header) in [
+        (Some(Reason::Overloaded), "overloaded"),
+        (Some(Reason::Unreachable), "unreachable"),
+        (None, ""),
+    ] {
+        let stage = stage();
+        stage
+            .resolver
+            .define(&[entry("web", &["dc2"], false, "0s")]);
+        stage.set("dc1", 81, "critical");
+        stage.set("dc2", 82, "critical");
+        stage.fake.refuse("dc2", refusal);
+        let (mut context, _) = context(&Servers::new());
+        context.resolver = Some(stage.resolver.clone());
+        let api = Api::new(context);
+
+        // Until the fallback has responded, the reason is another one.
+        let end = Instant::now() + CHANGE_TIMEOUT;
+        loop {
+            let answer = send_request(&api, "GET", "/v1/health/service/web?passing&cached").await;
+            assert_eq!((answer.code, answer.text.trim()), (200, "[]"));
+            let reason = answer.header("x-causeway-reason");
+            if reason == header {
+                break;
+            }
+            assert!(
+                !reason.is_empty() && Instant::now() < end,
+                "{reason:?} for {refusal:?}"
+            );
+            tokio::task::yield_now().await;
+        }
+    }
 }

@@ -100,14 +100,10 @@ pub(super) async fn start(
         gateway_plan.lan_port,
         "the servers of this datacenter (gateway.lan_port)",
     );
-    let keyring_call = match shared.consul {
-        None => (REPLACE_SECRETS_PATH, Role::Server),
-        Some(_) => (ROTATE_GOSSIP, Role::Gateway),
-    };
     let channel = with_keyring(
         gateway.channel(),
         gossip.keyring_channel(),
-        keyring_call,
+        shared.consul.is_some(),
         &plan.datacenter,
     );
     let channel = lan_port::guarded(channel, tunnel_admission, &plan.datacenter);
@@ -196,12 +192,11 @@ const REPLACE_SECRETS_PATH: &str = "/causeway.keyring.v1.Keyrings/Replace";
 
 /// Adds one method of the keyring to the gateway's channel, for one role of its own datacenter only.
 /// Such calls to other datacenters are forwarded.
-fn with_keyring(
-    gateway: Channel,
-    keyring: Channel,
-    (path, role): (&'static str, Role),
-    own: &str,
-) -> Channel {
+fn with_keyring(gateway: Channel, keyring: Channel, runs_consul: bool, own: &str) -> Channel {
+    let (path, role) = match runs_consul {
+        false => (REPLACE_SECRETS_PATH, Role::Server),
+        true => (ROTATE_GOSSIP, Role::Gateway),
+    };
     let own: Arc<str> = own.into();
     Channel::from_fn(move |request: Request| {
         let has_role = || {
@@ -459,46 +454,70 @@ mod tests {
 
     use super::*;
 
+    /// Whether a gateway of dc1 passes a call to its keyring. `caller`: what its certificate says.
+    async fn reaches_keyring(
+        (runs_consul, path): (bool, &str),
+        caller: Option<(Role, &str)>,
+        to: Option<&str>,
+    ) -> bool {
+        let answers = |reason: Reason| {
+            Channel::from_fn(move |_: Request| async move { Ok(reason.status("").into_http()) })
+        };
+        let (gateway, keyring) = (answers(Reason::Unreachable), answers(Reason::Invalid));
+        let mut request = Request::new(tonic::body::Body::empty());
+        *request.uri_mut() = path.parse().unwrap();
+        Meta {
+            datacenter: to.map(str::to_owned),
+            ..Meta::default()
+        }
+        .write(request.headers_mut());
+        let identity = caller.map(|(role, datacenter)| Identity {
+            role,
+            datacenter: datacenter.into(),
+            domain: "consul".into(),
+        });
+        request.extensions_mut().insert(Peer {
+            identities: Vec::from_iter(identity),
+            ..Peer::in_process()
+        });
+        let channel = with_keyring(gateway, keyring, runs_consul, "dc1");
+        let answer = channel.call(request).await.unwrap();
+        let status = tonic::Status::from_header_map(answer.headers()).unwrap();
+        Reason::from_status(&status) == Reason::Invalid
+    }
+
     /// A gateway that handled another datacenter's rotation itself would report success while the
     /// old tokens remain in use there.
     #[tokio::test]
     async fn what_servers_send_to_another_datacenter_is_not_done_here() {
-        let answers = |reason: Reason| {
-            Channel::from_fn(move |_: Request| async move { Ok(reason.status("").into_http()) })
-        };
-        let channel = with_keyring(
-            answers(Reason::Unreachable),
-            answers(Reason::Invalid),
-            (REPLACE_SECRETS_PATH, Role::Server),
-            "dc1",
-        );
-        let server = Identity {
-            role: Role::Server,
-            datacenter: "dc1".into(),
-            domain: "consul".into(),
-        };
-        let passed_on = answers(Reason::Unreachable)
-            .call(Request::default())
-            .await
-            .unwrap();
+        let (call, server) = ((false, REPLACE_SECRETS_PATH), Some((Role::Server, "dc1")));
         for (to, is_done_here) in [(None, true), (Some("dc1"), true), (Some("dc2"), false)] {
-            let mut request = Request::new(tonic::body::Body::empty());
-            *request.uri_mut() = REPLACE_SECRETS_PATH.parse().unwrap();
-            Meta {
-                datacenter: to.map(str::to_owned),
-                ..Meta::default()
-            }
-            .write(request.headers_mut());
-            request.extensions_mut().insert(Peer {
-                identities: vec![server.clone()],
-                ..Peer::in_process()
-            });
-            let answer = channel.call(request).await.unwrap();
             assert_eq!(
-                answer.headers() != passed_on.headers(),
+                reaches_keyring(call, server, to).await,
                 is_done_here,
                 "{to:?}"
             );
+        }
+    }
+
+    #[tokio::test]
+    async fn only_one_role_of_the_own_datacenter_reaches_the_keyring() {
+        for (call, allowed) in [
+            ((false, REPLACE_SECRETS_PATH), Some(Role::Server)),
+            ((false, ROTATE_GOSSIP), None),
+            ((true, REPLACE_SECRETS_PATH), None),
+            ((true, ROTATE_GOSSIP), Some(Role::Gateway)),
+        ] {
+            assert!(!reaches_keyring(call, None, None).await, "{call:?}");
+            for role in [Role::Server, Role::Gateway, Role::Agent] {
+                let own = reaches_keyring(call, Some((role, "dc1")), None).await;
+                let other = reaches_keyring(call, Some((role, "dc2")), None).await;
+                assert_eq!(
+                    (own, other),
+                    (allowed == Some(role), false),
+                    "{call:?} by {role:?}"
+                );
+            }
         }
     }
 

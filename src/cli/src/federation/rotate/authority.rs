@@ -404,38 +404,44 @@ fn with_old_keys(
     both: &Succession,
 ) -> Vec<String> {
     let of = |datacenter: &String| {
-        let attempts = Cell::new(0);
-        let ask = || {
+        let names = unconfirmed(retries, || {
             api.reload_certificates();
-            let Err(error) = request_rotation(
-                api,
-                "authority",
-                datacenter,
-                both.step((Step::Confirm, &both.old_pem), datacenter)?,
-            ) else {
-                return Ok(None);
-            };
-            // The report has a line for each member.
-            let body = error.to_string();
-            let names = Vec::from_iter(
-                body.lines()
-                    .filter_map(|line| Some(line.strip_prefix("  ")?.split_once(": ")?.0)),
-            )
-            .join(", ");
-            attempts.set(attempts.get() + u32::from(!names.is_empty()));
-            match error {
-                RotationError::Failed(_) if attempts.get() < CONFIRM_ATTEMPTS => {
-                    Err(ApiError::Refused { code: 500, body })
-                }
-                _ => Ok(Some(if names.is_empty() { body } else { names })),
-            }
-        };
-        let names = retries
-            .retry("the private keys", is_transient, ask)
-            .unwrap_or_else(|error| Some(error.to_string()));
+            let step = both.step((Step::Confirm, &both.old_pem), datacenter)?;
+            request_rotation(api, "authority", datacenter, step)
+        });
         Some(format!("  {datacenter}: {}", names?.escape_debug()))
     };
     all.iter().filter_map(of).collect()
+}
+
+/// The members that `confirm` keeps reporting, or its error if that names none.
+fn unconfirmed(
+    retries: &Retries<'_>,
+    confirm: impl Fn() -> Result<String, RotationError>,
+) -> Option<String> {
+    let attempts = Cell::new(0);
+    let ask = || {
+        let Err(error) = confirm() else {
+            return Ok(None);
+        };
+        // The report has a line for each member.
+        let body = error.to_string();
+        let names = Vec::from_iter(
+            body.lines()
+                .filter_map(|line| Some(line.strip_prefix("  ")?.split_once(": ")?.0)),
+        )
+        .join(", ");
+        attempts.set(attempts.get() + u32::from(!names.is_empty()));
+        match error {
+            RotationError::Failed(_) if attempts.get() < CONFIRM_ATTEMPTS => {
+                Err(ApiError::Refused { code: 500, body })
+            }
+            _ => Ok(Some(if names.is_empty() { body } else { names })),
+        }
+    };
+    retries
+        .retry("the private keys", is_transient, ask)
+        .unwrap_or_else(|error| Some(error.to_string()))
 }
 
 /// Rotates the authority; see the module.
@@ -654,6 +660,22 @@ mod tests {
         );
         assert!(std::fs::symlink_metadata(&link).unwrap().is_symlink());
         std::fs::remove_dir_all(&dir).unwrap();
+    }
+
+    #[test]
+    fn a_member_is_named_only_if_it_stays_silent() {
+        let api = Api::new(&Input::default()).unwrap();
+        let retries = Retries::new(&api, std::time::Duration::from_secs(600));
+        for (silences, named) in [(1, None), (CONFIRM_ATTEMPTS, Some("web-1"))] {
+            let calls = Cell::new(0);
+            let confirm = || match calls.replace(calls.get() + 1) < silences {
+                true => Err(RotationError::Failed(
+                    "1/2 nodes reported failure\n  web-1: no response".into(),
+                )),
+                false => Ok("2".into()),
+            };
+            assert_eq!(unconfirmed(&retries, confirm).as_deref(), named);
+        }
     }
 
     #[test]
