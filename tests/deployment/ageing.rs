@@ -44,12 +44,6 @@ fn start(name: &str) -> Deployment {
     );
     deployment.start_agents(&Options::default());
     await_green(&deployment);
-    // The hub stores its members shortly after their first links. These are dc2 and dc3, in Base64.
-    await_words(
-        deployment.server("dc1"),
-        "causeway snapshot save - | causeway snapshot decode -",
-        "ZGMyCmRjMw==",
-    );
     deployment
 }
 
@@ -65,6 +59,12 @@ fn set_day(deployment: &Deployment, day: u32) {
 fn a_branch_that_is_away_for_days_stays_a_member() {
     let deployment = start("branch-away");
     let (hub, branch) = (deployment.server("dc1"), deployment.server("dc3"));
+    // The servers' list has dc2 and dc3, in Base64.
+    await_words(
+        hub,
+        "causeway snapshot save - | causeway snapshot decode -",
+        "ZGMyCmRjMw==",
+    );
     branch.kill();
     set_day(&deployment, 4);
     // Only the servers' list is left.

@@ -302,9 +302,24 @@ fn digest(statuses: &[GatewayStatus]) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use causeway_proto::federation::v1::{GatewayRecord, LinkStatus};
+    use causeway_proto::federation::v1::{Gateway, GatewayRecord, LinkStatus};
 
     use super::*;
+
+    impl History {
+        /// Records that these datacenters are linked, with one gateway each.
+        pub(crate) fn record_names(&mut self, names: &[&str]) {
+            let linked = |name: &&str| GatewayStatus {
+                record: Some(GatewayRecord {
+                    datacenter: (*name).to_owned(),
+                    gateways: vec![Gateway::default()],
+                    ..GatewayRecord::default()
+                }),
+                ..status(GatewayState::Linked, "quic", "")
+            };
+            self.record(1000, &Vec::from_iter(names.iter().map(linked)));
+        }
+    }
 
     fn status(state: GatewayState, path: &str, reason: &str) -> GatewayStatus {
         let record = GatewayRecord {

@@ -21,7 +21,7 @@ use super::History;
 
 /// File in the data directory: an encoded `DirectoryReply` that contains only changes and members.
 const FILE_NAME: &str = "wan-history.pb";
-/// Shortest interval between saves.
+/// Shortest interval between saves. A new member is saved at once, because a crash would lose it.
 const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Records changes until `stop`.
@@ -95,6 +95,7 @@ pub(crate) async fn save(
             continue;
         }
         let path = dir.join(FILE_NAME);
+        let member_count = lost_at_ms.len();
 
         let write = move || {
             let stored = DirectoryReply {
@@ -124,15 +125,28 @@ pub(crate) async fn save(
         tokio::select! {
             () = stop.cancelled() => {}
             () = tokio::time::sleep_until(next.into()) => {}
+            Ok(_) = history.wait_for(|history| history.members.len() > member_count) => {}
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use causeway_proto::federation::v1::{GatewayRecord, GatewayState};
-
     use super::*;
+
+    /// The paused clock advances only when no task has work left, which includes writing a file.
+    #[tokio::test(start_paused = true)]
+    async fn each_new_member_is_saved_without_a_delay() {
+        let dir = tempfile::tempdir().unwrap();
+        let (history, seen) = watch::channel(History::default());
+        tokio::spawn(save(seen, dir.path().into(), CancellationToken::new()));
+
+        for names in [&["dc2"][..], &["dc2", "dc3"]] {
+            history.send_modify(|history| history.record_names(names));
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            assert_eq!(Vec::from_iter(load(dir.path()).members.into_keys()), names);
+        }
+    }
 
     #[tokio::test]
     async fn the_history_survives_a_restart_and_a_damaged_file_is_ignored() {
@@ -142,18 +156,7 @@ mod tests {
         let (history, seen) = watch::channel(History::default());
         let stop = CancellationToken::new();
         let saving = tokio::spawn(save(seen, dir.clone(), stop.clone()));
-        let status = GatewayStatus {
-            record: Some(GatewayRecord {
-                datacenter: "dc2".into(),
-                ..GatewayRecord::default()
-            }),
-            state: GatewayState::Linked.into(),
-            path: "quic".into(),
-            ..GatewayStatus::default()
-        };
-        history.send_modify(|history| {
-            history.record(1000, &[status]);
-        });
+        history.send_modify(|history| history.record_names(&["dc2"]));
         // The latest changes are saved on shutdown.
         stop.cancel();
         tokio::time::timeout(Duration::from_secs(60), saving)

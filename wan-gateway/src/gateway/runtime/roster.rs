@@ -17,7 +17,8 @@ use tokio::time::{sleep, timeout};
 use crate::diagnostics::history::{History, MAX_MEMBERS};
 use crate::federation::shared_state::{ROOT, SharedState, StoreError};
 
-/// The shortest time between two exchanges with the servers.
+/// The shortest time between two exchanges with the servers. A new member is stored at once,
+/// because a crash would lose it.
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
 /// The longest one. A restore may have changed the stored list.
 const MAX_INTERVAL: Duration = Duration::from_secs(60);
@@ -88,7 +89,15 @@ pub(super) async fn keep(
         if roster != known && !notify(roster.clone()).await {
             return;
         }
-        sleep(MIN_INTERVAL).await;
+        let has_new_member = |history: &History| {
+            history
+                .members()
+                .any(|(name, _)| !roster.contains_key(name))
+        };
+        tokio::select! {
+            () = sleep(MIN_INTERVAL) => {}
+            Ok(_) = history.wait_for(has_new_member) => continue,
+        }
         if is_stored {
             let has_news = |history: &History| {
                 history.members().any(|(name, seen)| {
@@ -140,4 +149,27 @@ async fn exchange(
         .map(|(name, has_left)| format!("{name}{}", if *has_left { LEFT } else { "" }));
     let text = Vec::from_iter(lines).join("\n");
     Ok(text == stored || shared_state.put(&key, text.into_bytes(), index).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    /// The paused clock advances only when no task has work left.
+    #[tokio::test(start_paused = true)]
+    async fn each_new_member_is_stored_without_a_delay() {
+        let state = SharedState::memory();
+        let (history, seen) = watch::channel(History::default());
+        let stored = StoredRoster::new(state.clone());
+        tokio::spawn(keep(seen, stored, |_| async { true }.boxed()));
+
+        for names in [&["dc2"][..], &["dc2", "dc3"]] {
+            history.send_modify(|history| history.record_names(names));
+            sleep(Duration::from_millis(1)).await;
+            let entry = state.get(&format!("{ROOT}members")).await.unwrap();
+            assert_eq!(entry.unwrap().value, names.join("\n").as_bytes());
+        }
+    }
 }
