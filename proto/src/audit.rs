@@ -92,6 +92,11 @@ impl Pending {
         Self(is_enabled().then(build).flatten().map(Box::new))
     }
 
+    /// Whether the operation is audited.
+    pub fn is_audited(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// Reports the operation with the result that `complete` sets.
     pub fn finish(mut self, complete: impl FnOnce(&mut Record)) {
         if let Some(record) = &mut self.0 {

@@ -9,6 +9,7 @@ use causeway_testkit::harness::{TEST_TIMEOUT, causeway, earlier_release, wait, w
 use causeway_testkit::manual::code_block;
 use serde_json::{Value, json};
 
+use crate::ageing::await_words;
 use crate::health::SmallDisk;
 
 const VALUE: &str = "a-confidential-value";
@@ -335,6 +336,26 @@ fn failed_logins_and_deletions_are_logged_as_requested_and_without_secrets() {
     let deployment = start("audit-requests");
     log_failures_without_their_secrets(&deployment);
     log_a_deletion_of_all_keys_as_requested(&deployment);
+    log_the_results_of_rotations(&deployment);
+}
+
+/// The datacenter that rotates logs the result, although the operator's agent is in another one.
+fn log_the_results_of_rotations(deployment: &Deployment) {
+    let operator = deployment.server("dc1");
+    let rotate = "causeway federation rotate gossip -datacenter dc3 -timeout 0s";
+    let logged = |outcome| {
+        await_line(
+            deployment,
+            "dc3",
+            &["Keyrings/Rotate", outcome, &operator.name],
+        )
+    };
+    run(operator, rotate);
+    logged("\"ok\"");
+
+    deployment.agent("dc3").kill();
+    await_words(operator, rotate, "dc3-agent");
+    logged("\"failed\"");
 }
 
 fn log_failures_without_their_secrets(deployment: &Deployment) {

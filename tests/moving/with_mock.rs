@@ -323,6 +323,35 @@ fn a_write_reaches_consul_once_although_its_leader_dies() {
     assert_eq!(follower.get("/v1/kv/once?raw", APP), 1);
 }
 
+#[test]
+fn the_audit_log_has_the_results_of_the_writes_that_consul_applies() {
+    let site = Site::with_mock("move-audit", &size(1, 0));
+    let server = &site.new[0];
+    let audit = json!({"audit": {"path": server.home.join("audit.json")}});
+    server.write("dc1/audit.json", &audit);
+    server.stop("KILL");
+    server.restart();
+    site.wait_for_good_status();
+    site.step("start");
+
+    for (outcome, index, code) in [("ok", 0, 200), ("failed", 1, 409)] {
+        let path = format!("/v1/kv/single/{outcome}?cas={index}");
+        assert_eq!(server.put(&path, APP, &"1"), outcome == "ok");
+        let txn = json!([{"KV": {"Verb": "cas", "Key": format!("txn/{outcome}"), "Index": index}}]);
+        let answer = server.http("PUT", "/v1/txn", APP, &txn.to_string());
+        assert_eq!(answer.code, code, "{}", answer.text());
+
+        for prefix in ["single", "txn"] {
+            let search = format!("grep -h '/Apply.*key {prefix}/{outcome}.*}}$' audit-*.json");
+            let line = wait(&search, TEST_TIMEOUT, || run(&server.home, &search));
+            assert!(
+                line.contains(&format!(r#""Outcome":"{outcome}""#)),
+                "{line}"
+            );
+        }
+    }
+}
+
 /// Waits until a name has this many addresses.
 fn wait_for_addresses(at: &Machine, name: &str, count: usize) {
     wait(name, TEST_TIMEOUT, || {

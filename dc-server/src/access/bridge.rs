@@ -26,7 +26,7 @@ use tonic::body::Body;
 use self::tokens::{CACHE_TTL, Caller, Tokens};
 use crate::access::acl::authorize::{AccessDecision, Need, ReplyFilter, VisibleInstances};
 use crate::access::acl::{self, DownPolicy, Identity};
-use crate::access::audit::{author, changes_secrets, denial, short_name};
+use crate::access::audit::{author, changes_secrets, denial, finish_by_reply, short_name};
 use crate::access::exports::enforcer::Exports;
 use crate::access::exports::{self, Rights};
 use crate::access::frame::{put, take};
@@ -123,14 +123,14 @@ impl Bridge {
                     .then(|| Record::new(Event::Write, name, Vec::new(), self.author(meta)))
             });
             let request = Request::from_parts(parts.clone(), Body::new(Full::new(sent)));
-            let response = consul
+            let mut response = consul
                 .call(request)
                 .await
                 .map_err(|error| Reason::Unreachable.status(error.to_string()))?;
             let refusal = Status::from_header_map(response.headers())
                 .filter(|status| status.code() != tonic::Code::Ok);
             match refusal.as_ref().map(Reason::from_status) {
-                None => pending.finish(|record| record.outcome = Outcome::Ok),
+                None => response = finish_by_reply(pending, method, response).await?,
                 Some(Reason::OutcomeUnknown | Reason::Deadline) => drop(pending),
                 Some(Reason::Denied) => {
                     pending.discard();

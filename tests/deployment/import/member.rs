@@ -336,6 +336,12 @@ fn the_gateways_of_a_consul_datacenter_take_part_in_rotations() {
         &gateways,
         &json!(["Keyrings/Operate", "ok", operator, "dc1"]),
     );
+    let use_unknown_key = format!("causeway keyring -use {gossip_key} -datacenter old");
+    hub.shell(&use_unknown_key).unwrap_err();
+    await_audit(
+        &gateways,
+        &json!(["Keyrings/Operate", "failed", operator, "dc1"]),
+    );
     consul.refuse("/v1/catalog/nodes", "403 Forbidden", "Permission denied");
     await_words(
         hub,

@@ -18,7 +18,7 @@ use tonic::Status;
 use super::Router;
 use super::call::{Call, refusal};
 use crate::access::acl::{Credential, Identity};
-use crate::access::audit::{author, changes_secrets, denial, short_name};
+use crate::access::audit::{author, changes_secrets, denial, finish_by_reply, short_name};
 use crate::access::frame::message;
 use crate::consensus::audit::{describe, with_author};
 
@@ -75,7 +75,7 @@ impl Router {
         }
 
         match refusal(&response) {
-            None => pending.finish(|record| record.outcome = Outcome::Ok),
+            None => return Box::pin(finish_by_reply(pending, call.method, response)).await,
             // The call is retried.
             Some(Reason::NoLeader | Reason::Draining) => pending.discard(),
             Some(Reason::OutcomeUnknown | Reason::Deadline) => drop(pending),
