@@ -1,7 +1,6 @@
 //! Consensus among the servers of a datacenter: openraft with our own log, state machine and
 //! network.
 
-pub(crate) mod audit;
 #[cfg(test)]
 mod cluster_tests;
 mod election_timeout;

@@ -5,6 +5,7 @@
 //! answers it.
 
 pub mod access;
+mod audit;
 pub mod consensus;
 pub mod continuity;
 pub mod feature;

@@ -65,12 +65,6 @@ pub use watch::{Topic, Watch};
 use self::dedup::{EXPIRED, KEY_REUSED, Lookup};
 pub(crate) use self::dedup::{KeyedWrite, RequestDigest};
 
-tokio::task_local! {
-    /// The command that a client sent, while its task writes a transaction in that command's place.
-    /// The audit log records this one.
-    pub(crate) static REQUESTED: causeway_proto::command::command::Command;
-}
-
 /// Longest lock delay, milliseconds (Consul's `MaxLockDelay`, 60 s).
 pub const MAX_LOCK_DELAY_MS: u64 = 60_000;
 

@@ -336,7 +336,50 @@ fn failed_logins_and_deletions_are_logged_as_requested_and_without_secrets() {
     let deployment = start("audit-requests");
     log_failures_without_their_secrets(&deployment);
     log_a_deletion_of_all_keys_as_requested(&deployment);
+    log_conditions_that_the_leader_checks(&deployment);
     log_the_results_of_rotations(&deployment);
+}
+
+/// For these failures, the leader writes another command to the Raft log, or none.
+fn log_conditions_that_the_leader_checks(deployment: &Deployment) {
+    let (agent, root) = (deployment.agent("dc1"), &deployment.token("dc1"));
+    let [holder, ended, rival] = [(); 3].map(|()| {
+        let settings = r#"{"LockDelay": "60s", "Checks": []}"#;
+        let created: Value = put(agent, "/v1/session/create", root, settings)
+            .parse()
+            .unwrap();
+        created["ID"].as_str().unwrap().to_owned()
+    });
+    let acquire = |key, session| put(agent, &format!("/v1/kv/{key}?acquire={session}"), root, "");
+    assert_eq!(acquire("held", &holder).trim(), "true");
+    assert_eq!(acquire("delayed", &ended).trim(), "true");
+    put(agent, &format!("/v1/session/destroy/{ended}"), root, "");
+
+    for key in ["delayed", "held"] {
+        assert_eq!(acquire(key, &rival).trim(), "false");
+        let txn = json!([{"KV": {"Verb": "lock", "Key": key, "Session": rival}}]);
+        assert_eq!(agent.put("/v1/txn", root, &txn.to_string()).code, 409);
+    }
+    let path = "/v1/config/service-defaults/shop?cas=1";
+    assert_eq!(agent.http("DELETE", path, root, "").json().unwrap(), false);
+
+    // The lines are written in order, so the others precede this one.
+    put(agent, "/v1/kv/last", root, "");
+    await_line(deployment, "dc1", &["key last"]);
+    let log = audit_log(deployment, "dc1");
+    let missing = [
+        ("kv.lock", "key delayed"),
+        ("kv.lock", "key held"),
+        ("txn", "lock key delayed"),
+        ("txn", "lock key held"),
+        ("config.delete-cas", "service-defaults shop"),
+    ]
+    .map(|(operation, object)| {
+        format!(r#""failed","Operation":"{operation}","Objects":["{object}"]"#)
+    })
+    .into_iter()
+    .filter(|line| !log.contains(line));
+    assert_eq!(Vec::from_iter(missing), [""; 0], "{log}");
 }
 
 /// The datacenter that rotates logs the result, although the operator's agent is in another one.

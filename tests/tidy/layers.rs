@@ -173,6 +173,7 @@ const LAYERS: &[(&str, &str, &[&str])] = &[
         "route",
         &[
             "access",
+            "audit",
             "consensus",
             "continuity",
             "gateways",
@@ -184,6 +185,7 @@ const LAYERS: &[(&str, &str, &[&str])] = &[
         "dc-server",
         "rpc",
         &[
+            "audit",
             "heartbeat",
             "restore",
             "moving",
@@ -233,7 +235,8 @@ const LAYERS: &[(&str, &str, &[&str])] = &[
         &["continuity", "gateways", "store"],
     ),
     ("dc-server", "continuity", &["store"]),
-    ("dc-server", "consensus", &["store", "feature"]),
+    ("dc-server", "consensus", &["audit", "store", "feature"]),
+    ("dc-server", "audit", &["store"]),
     ("dc-server", "moving", &["store"]),
     ("dc-server", "gateways", &[]),
     ("dc-server", "heartbeat", &[]),

@@ -48,7 +48,8 @@ use super::service::{Follower, RaftService};
 use super::staleness::tracker::LeaderContact;
 use super::suspension::Suspension;
 use super::types::{Command, Instant, Peer, StoredMembership, Types};
-use super::{Fault, OpenError, audit};
+use super::{Fault, OpenError};
+use crate::audit;
 use crate::feature::{self, Levels};
 use crate::store::Store;
 
@@ -836,7 +837,7 @@ impl Consensus {
             .duration_since(std::time::UNIX_EPOCH)
             .unwrap_or_default();
         let author = audit::current_author();
-        let pending = audit::begin(command, &author, &self.store);
+        let pending = audit::begin(command.command.as_ref(), &author, &self.store);
         let stamp = command::Stamp {
             time_ms: as_ms(unix),
             author: Some(author),

@@ -18,6 +18,7 @@ use tonic::{Request, Response, Status};
 use validate::{ConfigError, check, check_kind};
 
 use super::{Log, Service, call_id, not_the_primary, time_left};
+use crate::audit::record_failure;
 use crate::store::Topic;
 
 /// Timeout for a write that is forwarded to the primary datacenter.
@@ -140,6 +141,7 @@ impl<L: Log> Config for Service<L> {
                 .find(|_| !name.is_empty());
             let holds = existing.is_some_and(|entry| entry.modify_index == request.cas_index);
             if !holds && !self.is_retry(call) {
+                record_failure(&Command::Config(request), &self.store);
                 return Ok(Response::new(ApplyReply { done: false }));
             }
             (request.verb, request.cas_index) = (Verb::Delete.into(), 0);

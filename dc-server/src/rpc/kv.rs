@@ -17,7 +17,8 @@ use tonic::{Request, Response, Status};
 
 use super::moving::Consul;
 use super::{Handlers, Limits, Log, Service, call_id, reserved};
-use crate::store::{KeyedWrite, MAX_KEY_BYTES, REQUESTED, Topic};
+use crate::audit::as_requested;
+use crate::store::{KeyedWrite, MAX_KEY_BYTES, Topic};
 
 /// Checks the size of a key and its value.
 pub(super) fn check(limits: &Limits, key: &str, value: &[u8]) -> Result<(), Status> {
@@ -101,7 +102,7 @@ impl<L: Log> Handlers<L> {
         let outcome = match rewritten {
             Some(rewritten) => {
                 let write = Box::pin(self.write(call, Command::Txn(rewritten.request)));
-                Box::pin(REQUESTED.scope(Command::Kv(request), write)).await?
+                as_requested(Command::Kv(request), write).await?
             }
             None => self.write(call, Command::Kv(request)).await?,
         };

@@ -22,6 +22,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use tonic::Status;
 
 use super::{Handlers, Log};
+use crate::audit::{as_requested, record_failure};
 use crate::store::{KeyedWrite, State, index_is_stale, lock_is_held};
 
 /// The number of queues among which the keys are divided.
@@ -120,8 +121,10 @@ impl<L: Log> Handlers<L> {
         let turn = self.wait_for_turn(&[&request.key]).await?;
         let Outcome { done, index, .. } = if turn.has_rival(&request.key, &request.session) {
             drop(turn);
-            self.write(call, failing_write(&request.key)).await?
+            let write = Box::pin(self.write(call, failing_write(&request.key)));
+            as_requested(Command::Kv(request), write).await?
         } else if self.has_lock_delay(&request.key).await && !self.is_retry(call) {
+            record_failure(&Command::Kv(request), &self.store);
             let index = turn.state.index();
             return Ok(ApplyReply { done: false, index });
         } else {
@@ -154,9 +157,11 @@ impl<L: Log> Handlers<L> {
             }
         }
         if !delayed.errors.is_empty() && !self.is_retry(call) {
+            record_failure(&Command::Txn(request), &self.store);
             return Ok(delayed);
         }
 
+        let requested = Command::Txn(request.clone());
         // An earlier operation may free the key, so only a dry run tells which acquisitions fail.
         for error in turn.state.txn_dry_run(&request).errors {
             let op = request.ops.get_mut(error.op_index as usize);
@@ -169,7 +174,8 @@ impl<L: Log> Handlers<L> {
                 entry.modify_index = NO_INDEX;
             }
         }
-        let outcome = turn.finish(self.write(call, Command::Txn(request))).await?;
+        let write = Box::pin(self.write(call, Command::Txn(request)));
+        let outcome = turn.finish(as_requested(requested, write)).await?;
 
         // A retry gets the reply of its first attempt, which may have replaced other operations.
         let mut reply = outcome.txn.unwrap_or_default();

@@ -11,7 +11,8 @@ use tonic::{Request, Response, Status};
 
 use super::moving::Consul;
 use super::{Log, Service, call_id, catalog, kv, reserved};
-use crate::store::{MAX_TXN_OPS, REQUESTED, has_writes};
+use crate::audit::as_requested;
+use crate::store::{MAX_TXN_OPS, has_writes};
 
 impl<L: Log> Service<L> {
     fn check_txn(&self, request: &TxnRequest) -> Result<(), Status> {
@@ -68,7 +69,7 @@ impl<L: Log> Txn for Service<L> {
             Some(rewritten) => {
                 let write = Box::pin(self.write_txn(call, rewritten.request));
                 (
-                    REQUESTED.scope(Command::Txn(request), write).await?,
+                    as_requested(Command::Txn(request), write).await?,
                     rewritten.origins,
                 )
             }

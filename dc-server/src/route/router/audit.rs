@@ -20,7 +20,7 @@ use super::call::{Call, refusal};
 use crate::access::acl::{Credential, Identity};
 use crate::access::audit::{author, changes_secrets, denial, finish_by_reply, short_name};
 use crate::access::frame::message;
-use crate::consensus::audit::{describe, with_author};
+use crate::audit::{describe, with_author};
 
 impl Router {
     /// The author of a call. Without `identity`, its token is looked up in this server's store.

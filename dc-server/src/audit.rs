@@ -6,18 +6,19 @@
 use causeway_proto::acl;
 use causeway_proto::audit::{self, Event, Pending, Record};
 use causeway_proto::catalog::{Check, Service};
+use causeway_proto::command::Outcome;
 use causeway_proto::command::command::Command as Kind;
-use causeway_proto::command::{Command, Outcome};
 use causeway_proto::journal::{Action, Author};
 use causeway_proto::moving::change::Change as Move;
 use causeway_proto::name::{FEDERATION_PREFIX, is_reserved_key};
 use causeway_proto::txn::op::Op;
 
 use crate::store::history::POSITIONS;
-use crate::store::{REQUESTED, State, Store, acl_change_of};
+use crate::store::{State, Store, acl_change_of};
 
 tokio::task_local! {
     static AUTHOR: Author;
+    static REQUESTED: Kind;
 }
 
 /// Attributes the commands that `work` proposes to an author.
@@ -25,19 +26,32 @@ pub(crate) fn with_author<F: Future>(author: Author, work: F) -> impl Future<Out
     AUTHOR.scope(author, work)
 }
 
-pub(super) fn current_author() -> Author {
+/// Records the command that a client sent, while `work` proposes another one in its place. If that
+/// one is replaced in turn, the client's command still counts.
+pub(crate) fn as_requested<F: Future>(command: Kind, work: F) -> impl Future<Output = F::Output> {
+    let requested = REQUESTED.try_with(Kind::clone).unwrap_or(command);
+    Box::pin(REQUESTED.scope(requested, work))
+}
+
+/// Records a command that the leader does not propose, because its condition does not hold.
+pub(crate) fn record_failure(command: &Kind, store: &Store) {
+    begin(Some(command), &current_author(), store)
+        .finish(|record| record.outcome = audit::Outcome::Failed);
+}
+
+pub(crate) fn current_author() -> Author {
     AUTHOR.try_with(Author::clone).unwrap_or(Author {
         is_internal: true,
         ..Author::default()
     })
 }
 
-pub(super) fn begin(command: &Command, author: &Author, store: &Store) -> Pending {
+pub(crate) fn begin(command: Option<&Kind>, author: &Author, store: &Store) -> Pending {
     Pending::begin(|| {
         let state = store.state();
         let (operation, objects) = REQUESTED
             .try_with(|requested| describe(requested, &state))
-            .unwrap_or_else(|_| describe(command.command.as_ref()?, &state))?;
+            .unwrap_or_else(|_| describe(command?, &state))?;
         Some(Record::new(
             Event::Write,
             &operation,
@@ -47,7 +61,7 @@ pub(super) fn begin(command: &Command, author: &Author, store: &Store) -> Pendin
     })
 }
 
-pub(super) fn finish(pending: Pending, outcome: &Outcome) {
+pub(crate) fn finish(pending: Pending, outcome: &Outcome) {
     pending.finish(|record| {
         record.index = outcome.index;
         record.outcome = match outcome {
