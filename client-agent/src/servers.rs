@@ -2,6 +2,7 @@
 
 mod answers;
 pub mod choose;
+mod floor;
 mod laggards;
 mod pool;
 

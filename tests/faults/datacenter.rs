@@ -219,6 +219,14 @@ impl Datacenter {
         self.change("add", &[(from, to)]);
     }
 
+    /// Closes the RPC port of a server for good. It still gossips, and calls the others.
+    pub fn block_rpc(&self, i: usize) {
+        let (net, port) = (self.net.as_ref().expect("namespaces"), self.node(i).rpc);
+        net.spaces[i].nft(&format!(
+            "table ip rpc {{\nchain input {{\ntype filter hook input priority 0\ntcp dport {port} drop\n}}\n}}"
+        ));
+    }
+
     /// Changes the set of blocked directions atomically.
     fn change(&self, verb: &str, pairs: &[(usize, usize)]) {
         if let Some(net) = &self.net {

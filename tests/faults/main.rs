@@ -34,3 +34,5 @@ mod linearizability;
 mod log_replay;
 #[cfg(target_os = "linux")]
 mod one_way_partition;
+#[cfg(target_os = "linux")]
+mod stale_reads;

@@ -49,15 +49,14 @@ impl Order {
         self.servers != before
     }
 
-    /// Moves a failed server behind all others, and returns whether the order changed. Late reports
-    /// about a server that is no longer the first are ignored, so that a burst of failures does not
-    /// rotate the order repeatedly.
+    /// Moves a failed server behind all others, and returns whether the order changed. It need not
+    /// be the first, since calls skip the servers that are behind.
     pub fn broke(&mut self, server: SocketAddr) -> bool {
-        if self.servers.first() != Some(&server) || self.servers.len() < 2 {
+        let Some(at) = self.servers.iter().position(|it| *it == server) else {
             return false;
-        }
-        self.servers.rotate_left(1);
-        true
+        };
+        self.servers[at..].rotate_left(1);
+        at + 1 < self.servers.len()
     }
 
     /// The order.
@@ -107,6 +106,17 @@ pub fn plan(uri: &Uri, headers: &HeaderMap) -> Plan {
         hedge,
         deadline,
     }
+}
+
+/// Whether a call is a stale read of this datacenter.
+pub(super) fn is_stale_read(plan: Plan, headers: &HeaderMap, datacenter: &str) -> bool {
+    let (consistency, target) = (
+        headers.get(meta::CONSISTENCY),
+        headers.get(meta::DATACENTER),
+    );
+    plan.kind == Some(Kind::Read)
+        && consistency.is_some_and(|it| it == meta::Consistency::Stale.as_str())
+        && target.is_none_or(|it| it == datacenter)
 }
 
 /// Whether the response says that the server is shutting down and did nothing, so that another one
@@ -179,6 +189,15 @@ mod tests {
         assert!(!order.broke(addr(1)), "there is no other");
         order.update(vec![], &mut rng);
         assert!(order.servers().is_empty());
+    }
+
+    #[test]
+    fn a_silent_server_behind_an_avoided_one_loses_its_place() {
+        let mut order = Order {
+            servers: [1, 2, 3].map(addr).into(),
+        };
+        order.broke(addr(2));
+        assert_eq!(order.servers(), [1, 3, 2].map(addr));
     }
 
     #[test]

@@ -2,19 +2,21 @@
 //!
 //! Such a server says so in gossip, which reaches it through the agents. During an ordinary election
 //! none does, and without a majority all do. Gossip takes seconds to notice a dead server, so an
-//! agent first asks the other one itself.
+//! agent first asks the other one itself. The [`Floor`] decides when stale reads return to the
+//! server in this process.
 #![allow(
     clippy::disallowed_methods,
-    reason = "draws the times at which agents move"
+    reason = "draws the times at which agents move, and dates answers"
 )]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use causeway_proto::channel::{Channel, Request, Response, TransportError};
+use causeway_proto::in_process::InProcess;
 use causeway_proto::member::{Member, Members, tag};
 use causeway_proto::status::LeaderRequest;
 use causeway_proto::status::status_client::StatusClient;
@@ -22,24 +24,31 @@ use futures::StreamExt;
 use http_body_util::{BodyStream, StreamBody};
 use parking_lot::RwLock;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::codegen::Body as _;
+
+use super::floor::Floor;
 
 /// Agents move at a random moment within this time, and ask again after it if they cannot.
 const MOVE_SPREAD: Duration = Duration::from_secs(2);
 /// The interval at which they move the calls that have fallen back to such a server.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(30);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Stale reads wait for the server in this process if it is less than this behind. Without a wait,
+/// steady writes would keep the other server ahead for ever.
+const CATCH_UP_TIME: Duration = Duration::from_secs(1);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The address of a server, or `None` for the one in this process.
 pub(super) type ServerKey = Option<SocketAddr>;
 
 #[derive(Default)]
 pub(super) struct Laggards {
-    /// The node name of the server in this process.
-    pub(super) own_name: OnceLock<String>,
+    /// The server in this process, with its node name.
+    pub(super) own: OnceLock<(String, Arc<dyn InProcess>)>,
+    floor: RwLock<Option<Floor>>,
     is_stranded: AtomicBool,
     avoided: RwLock<BTreeSet<ServerKey>>,
     /// Each token ends the views and the waiting reads at a server.
@@ -50,6 +59,70 @@ impl Laggards {
     /// Whether the other servers are to be asked first.
     pub(super) fn is_avoided(&self, server: ServerKey) -> bool {
         self.avoided.read().contains(&server)
+    }
+
+    /// The server in this process, unless another one is to be asked first.
+    pub(super) fn preferred_own(&self) -> Option<&dyn InProcess> {
+        let (_, own) = self.own.get()?;
+        (!self.is_avoided(None) && self.unreached_floor().is_none()).then_some(&**own)
+    }
+
+    /// Records that another server has answered a stale read with this index.
+    pub(super) fn raise_floor(&self, server: SocketAddr, index: u64) {
+        if self.own.get().is_some() && index > 0 {
+            let mut floor = self.floor.write();
+            let answer = Floor::new(server, index, Instant::now());
+            *floor = Some(floor.map_or(answer, |floor| floor.raised(answer)));
+        }
+    }
+
+    /// Suspends or resumes the floor, if it names this server.
+    pub(super) fn set_silent(&self, server: SocketAddr, is_silent: bool) {
+        if let Some(floor) = self.floor.write().as_mut().filter(|it| it.server == server) {
+            floor.is_silent = is_silent;
+        }
+    }
+
+    /// The floor, if it applies and the server in this process is still below it.
+    fn unreached_floor(&self) -> Option<Floor> {
+        let floor = (*self.floor.read())?;
+        let now = Instant::now();
+        if !floor.is_reached(self.own.get()?.1.progress(), now) {
+            return (!floor.is_silent).then_some(floor);
+        }
+        // Another answer may have raised it meanwhile.
+        self.floor.write().take_if(|current| *current == floor);
+        None
+    }
+
+    /// The server that a stale read should ask before the one in this process. This takes up to
+    /// [`CATCH_UP_TIME`], after which a server has either reached the floor or is too old.
+    pub(super) async fn server_ahead(&self) -> Option<SocketAddr> {
+        let floor = self.unreached_floor()?;
+        loop {
+            let now = Instant::now();
+            let progress = self.own.get()?.1.progress();
+            if floor.is_reached(progress, now) {
+                return None;
+            }
+            if progress.age >= CATCH_UP_TIME {
+                return Some(floor.server);
+            }
+            sleep(CATCH_UP_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Asks the server of the floor. Clients with short timeouts never find it silent, and no read
+    /// finds that it is back.
+    async fn review_floor(&self, servers: Vec<(ServerKey, Channel)>) {
+        let Some(Floor { server, .. }) = *self.floor.read() else {
+            return;
+        };
+        let is_silent = match servers.into_iter().find(|(key, _)| *key == Some(server)) {
+            Some((_, channel)) => has_leader(channel).await.is_none(),
+            None => true,
+        };
+        self.set_silent(server, is_silent);
     }
 
     /// Whether this process reaches no current server, although another gateway is one. Other datacenters should then ask there, if they have a link to it.
@@ -89,7 +162,8 @@ impl Laggards {
     fn notices(&self, members: &[Member]) -> BTreeMap<ServerKey, bool> {
         let mut all = BTreeMap::new();
         for server in members.iter().filter(|it| it.is_alive() && it.is_server()) {
-            let own = (self.own_name.get() == Some(&server.name)).then_some(None);
+            let is_own = self.own.get().is_some_and(|(name, _)| *name == server.name);
+            let own = is_own.then_some(None);
             let keys = own.into_iter().chain(server.rpc_addr().map(Some));
             all.extend(keys.map(|key| (key, server.tags.contains_key(tag::BEHIND))));
         }
@@ -135,6 +209,7 @@ impl Laggards {
                         sleep(REVIEW_INTERVAL).await;
                     } else {
                         self.avoided.write().clear();
+                        self.review_floor(servers()).await;
                         sleep(MOVE_SPREAD).await;
                     }
                 }
@@ -168,14 +243,16 @@ impl Laggards {
 /// Whether one of these servers answers, and has a leader with a majority.
 async fn is_any_current(servers: Vec<(ServerKey, Channel)>) -> bool {
     for (_, channel) in servers {
-        let reply = timeout(
-            ANSWER_TIMEOUT,
-            StatusClient::new(channel).leader(LeaderRequest {}),
-        )
-        .await;
-        if matches!(reply, Ok(Ok(reply)) if !reply.get_ref().address.is_empty()) {
+        if has_leader(channel).await == Some(true) {
             return true;
         }
     }
     false
+}
+
+/// Whether a server has a leader with a majority, or `None` if it does not answer.
+async fn has_leader(channel: Channel) -> Option<bool> {
+    let mut client = StatusClient::new(channel);
+    let reply = timeout(ANSWER_TIMEOUT, client.leader(LeaderRequest {})).await;
+    Some(!reply.ok()?.ok()?.get_ref().address.is_empty())
 }

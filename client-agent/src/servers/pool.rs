@@ -11,8 +11,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use causeway_proto::channel::{Channel, Request, Response, TransportError};
+use causeway_proto::in_process::InProcess;
 use causeway_proto::member::Members;
-use causeway_proto::meta::{self, IdempotencyKey};
+use causeway_proto::meta::{self, IdempotencyKey, ResponseMeta};
 use causeway_proto::method::{self, Kind};
 use causeway_proto::peer::Role;
 use causeway_proto::rejection::{Reason, limit_reached};
@@ -120,7 +121,7 @@ impl Servers {
         tokio::spawn(async move {
             let leave = follower
                 .laggards
-                .follow(members.clone(), || follower.candidates(None));
+                .follow(members.clone(), || follower.candidates(None, None));
             let update = async {
                 while members.changed().await.is_ok() {
                     let now = members.borrow_and_update().clone();
@@ -133,9 +134,17 @@ impl Servers {
         Self { inner }
     }
 
-    /// Names the server in this process, so that it can be left like any other.
-    pub fn set_own_name(&self, name: &str) {
-        self.inner.laggards.own_name.get_or_init(|| name.to_owned());
+    /// Sets the name and fast path of the server in this process, so that it can be left like any other.
+    pub fn set_own(&self, name: &str, server: Arc<dyn InProcess>) {
+        self.inner
+            .laggards
+            .own
+            .get_or_init(|| (name.to_owned(), server));
+    }
+
+    /// The fast path to the server in this process, unless [`Self::channel`] knows a better server.
+    pub fn in_process(&self) -> Option<&dyn InProcess> {
+        self.inner.laggards.preferred_own()
     }
 
     /// Sets the rate limit (`limits.rpc_rate`). Calls beyond it are refused with Consul's text.
@@ -241,7 +250,14 @@ impl Inner {
                 Ok(body) => body,
                 Err(refused) => return Ok(refused.into_http()),
             };
-            self.persist(&Template { parts, body, start }, plan).await
+            let is_stale_read = choose::is_stale_read(plan, &parts.headers, &self.datacenter);
+            let template = Template {
+                parts,
+                body,
+                start,
+                is_stale_read,
+            };
+            self.persist(&template, plan).await
         };
 
         match timeout_at(deadline, attempt).await {
@@ -259,8 +275,12 @@ impl Inner {
         }
     }
 
-    /// The servers to try for one call, in this order.
-    fn candidates(&self, kind: Option<Kind>) -> Vec<(Option<SocketAddr>, Channel)> {
+    /// The servers to try for one call, in this order. `ahead` comes first, unless it is avoided.
+    fn candidates(
+        &self,
+        kind: Option<Kind>,
+        ahead: Option<SocketAddr>,
+    ) -> Vec<(Option<SocketAddr>, Channel)> {
         let channels = self.channels.load();
         let local = self.local.iter().map(|channel| (None, channel.clone()));
         let others = channels
@@ -269,8 +289,10 @@ impl Inner {
         let mut all = Vec::from_iter(local.chain(others));
         // Probes and operators ask a server about itself.
         let is_about_itself = |key: &Option<_>| key.is_none() && kind == Some(Kind::Local);
-        all.sort_by_cached_key(|(key, _)| self.laggards.is_avoided(*key) && !is_about_itself(key));
-        all.truncate(MAX_ATTEMPTS);
+        all.sort_by_cached_key(|(key, _)| {
+            let is_avoided = self.laggards.is_avoided(*key) && !is_about_itself(key);
+            (is_avoided, *key != ahead)
+        });
         all
     }
 
@@ -283,9 +305,7 @@ impl Inner {
         let mut silent_since = None;
         loop {
             let began = Instant::now();
-            let answer = self
-                .try_all(self.candidates(plan.kind), template, plan, &mut doubt)
-                .await;
+            let answer = self.try_all(template, plan, &mut doubt).await;
             let may_repeat = answer
                 .as_ref()
                 .is_err_and(|broken| plan.repeatable || !broken.sent);
@@ -357,11 +377,16 @@ impl Inner {
     /// `doubt`: the first failure after which the request may have been executed.
     async fn try_all(
         &self,
-        candidates: Vec<(Option<SocketAddr>, Channel)>,
         template: &Template,
         plan: Plan,
         doubt: &mut Option<String>,
     ) -> Result<Response, TransportError> {
+        let ahead = match template.is_stale_read {
+            true => self.laggards.server_ahead().await,
+            false => None,
+        };
+        let mut candidates = self.candidates(plan.kind, ahead);
+        candidates.truncate(MAX_ATTEMPTS);
         let mut candidates = candidates.into_iter();
         let mut running: FuturesUnordered<BoxFuture<'static, Attempt>> = FuturesUnordered::new();
         let mut tried = Vec::with_capacity(MAX_ATTEMPTS);
@@ -419,6 +444,15 @@ impl Inner {
                         for silent in tried.iter().take_while(|a| **a != addr).flatten() {
                             self.broke(*silent);
                         }
+                        if let Some(passed) = ahead.filter(|_| addr != ahead) {
+                            self.laggards.set_silent(passed, true);
+                        }
+                        if let (Some(addr), Ok(response)) = (addr, &answer)
+                            && template.is_stale_read
+                        {
+                            let index = ResponseMeta::read(response.headers()).index;
+                            self.laggards.raise_floor(addr, index);
+                        }
                         return answer;
                     }
                     if let Some(addr) = addr {
@@ -440,6 +474,7 @@ struct Template {
     parts: http::request::Parts,
     body: Bytes,
     start: Instant,
+    is_stale_read: bool,
 }
 
 impl Template {

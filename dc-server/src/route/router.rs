@@ -104,7 +104,6 @@ pub struct Router {
     large: LargeReads,
     clients: ClientLimits,
     draining: watch::Receiver<bool>,
-    stays_behind: watch::Receiver<bool>,
     exports: Exports,
     replicas: Replicas,
     continuity: Arc<Continuity>,
@@ -143,7 +142,6 @@ impl Router {
         let waits = Arc::new(Semaphore::new(limits.waits));
         let remote = RemoteLimits::new(limits.calls / REMOTE_SHARE, limits.waits / REMOTE_SHARE);
         Self {
-            stays_behind: consensus.stays_behind(),
             consensus,
             services,
             gateways,
@@ -204,8 +202,7 @@ impl Router {
             return false;
         }
         let proof = match self.decide(method, meta, Caller::Inside) {
-            // The channel may know a better server.
-            Route::Here(Proof::None) => return !*self.stays_behind.borrow(),
+            Route::Here(Proof::None) => return true,
             Route::Here(proof) => proof,
             _ => return false,
         };

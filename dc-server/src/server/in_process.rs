@@ -2,7 +2,7 @@
 //!
 //! This is a second way into the server, beside [`Router::channel`]. The agent tries it first for
 //! four frequent calls: reading a key, writing a key, listing a service's instances, and registering.
-//! Each takes three steps:
+//! It does not while it prefers another server. Each call takes three steps:
 //!
 //! 1. The router checks the token against this server's own store, and never asks the primary.
 //! 2. [`Router::admits`] or [`Router::write`] decides, as for any call, whether this server answers.
@@ -21,7 +21,7 @@ use std::sync::Arc;
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::channel::Channel;
 use causeway_proto::health::{ServiceHealthReply, ServiceHealthRequest};
-use causeway_proto::in_process::{Attempt, InProcess};
+use causeway_proto::in_process::{Attempt, InProcess, Progress};
 use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::meta::{Meta, ResponseMeta};
 use causeway_proto::method::{self, Method};
@@ -99,6 +99,14 @@ impl InProcessCalls {
 }
 
 impl InProcess for InProcessCalls {
+    fn progress(&self) -> Progress {
+        let consensus = &self.node.consensus;
+        Progress {
+            age: consensus.age(consensus.leadership()),
+            index: self.node.store.state().index(),
+        }
+    }
+
     fn kv_get<'a>(
         &'a self,
         meta: &'a Meta,

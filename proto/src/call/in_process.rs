@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tonic::Status;
 
@@ -14,10 +15,22 @@ use crate::kv::{ApplyReply, ApplyRequest, Entry};
 /// A call in progress; `None`: not possible in this process, and nothing was done.
 pub type Attempt<'a, T> = Pin<Box<dyn Future<Output = Option<T>> + Send + 'a>>;
 
+/// How recent the data of a server is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Progress {
+    /// The index of the last entry that it has applied.
+    pub index: u64,
+    /// It has everything that was committed this long ago.
+    pub age: Duration,
+}
+
 /// Fast path for calls within this process. It returns exactly what the server's
 /// [`super::channel::Channel`] would, or `None` for calls that must go through the channel: those
 /// that block, are for another datacenter, need another server, or are not permitted.
 pub trait InProcess: Send + Sync + 'static {
+    /// How recent the data of the server is now.
+    fn progress(&self) -> Progress;
+
     /// Reads a key; without an entry if it does not exist.
     fn kv_get<'a>(
         &'a self,

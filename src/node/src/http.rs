@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use ::http::header::ACCESS_CONTROL_ALLOW_ORIGIN;
 use causeway_agent::metrics::Metrics;
+use causeway_agent::servers::Servers;
 use causeway_config::options::{ConfigError, table as t};
 use causeway_config::plan::{Listen, Plan};
 use causeway_gateway::Gateway;
@@ -23,7 +24,6 @@ use causeway_http::message::access::Access;
 use causeway_http::message::browser::{Browsers, names_of_agents};
 use causeway_http::web_ui::WebUi;
 use causeway_http::{Api, Context, Info, Listener, Reads};
-use causeway_proto::in_process::InProcess;
 use tokio::net::UnixListener;
 use tokio::runtime::Handle;
 
@@ -128,8 +128,8 @@ pub(super) struct Parts {
     pub(super) agent: Arc<Agent>,
     pub(super) gossip: Gossip,
     pub(super) gateway: Option<Arc<Gateway>>,
-    /// The server of this process, for in-process calls.
-    pub(super) server: Option<Arc<dyn InProcess>>,
+    /// For in-process calls to the server of this process.
+    pub(super) servers: Servers,
     pub(super) info: Arc<Info>,
     pub(super) metrics: Option<Arc<Metrics>>,
     pub(super) metrics_read: Arc<tokio::sync::Notify>,
@@ -150,7 +150,7 @@ pub(super) async fn start(shared: &Shared, parts: Parts) -> Result<Api, StartErr
         acls: agent.acls.clone(),
         tokens: Some(shared.acl.backend(&agent.views, &agent.sync)),
         // In-process calls bypass the rate limits of the channel.
-        memory: parts.server.filter(|_| !shared.limits.counts_calls()),
+        memory: Some(parts.servers).filter(|_| !shared.limits.counts_calls()),
         registry: Arc::new(adapters::RegistryAdapter {
             registry: agent.registry.clone(),
             sync: agent.sync.clone(),

@@ -7,7 +7,6 @@ use causeway_config::options::table as t;
 use causeway_config::plan::Plan;
 use causeway_config::plan::sources::Sources;
 use causeway_config::version;
-use causeway_proto::in_process::InProcess;
 use causeway_proto::member::tag;
 use causeway_rpc::dial::Dialer;
 use causeway_server::feature;
@@ -145,7 +144,9 @@ pub(super) async fn start(
         own,
         stop.clone(),
     );
-    servers.set_own_name(&plan.node_name);
+    if let Some(server) = &server {
+        servers.set_own(&plan.node_name, server.in_process());
+    }
     let calls = server.is_none().then(|| servers.clone());
     shared.limits.set(&limit_settings, calls.as_ref());
 
@@ -276,9 +277,7 @@ pub(super) async fn start(
         agent: agent.clone(),
         gossip: gossip.clone(),
         gateway: gateway.clone(),
-        server: server
-            .as_ref()
-            .map(|server| -> Arc<dyn InProcess> { server.in_process() }),
+        servers: servers.clone(),
         info,
         metrics,
         metrics_read,

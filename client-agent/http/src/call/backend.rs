@@ -12,6 +12,7 @@ use causeway_agent::events::Events;
 use causeway_agent::metrics::Metrics;
 use causeway_agent::registry::Local;
 use causeway_agent::resolver::runtime::Resolver;
+use causeway_agent::servers::Servers;
 use causeway_api::definition::{CheckDefinition, Secret, ServiceDefinition, Status};
 use causeway_api::render::Setting;
 use causeway_proto::access::Tokens;
@@ -306,8 +307,8 @@ pub type FollowLog =
 pub struct Context {
     /// To the servers of this datacenter.
     pub channel: Channel,
-    /// In-process calls to the server in this process; `None`: there is no server.
-    pub memory: Option<Arc<dyn InProcess>>,
+    /// Offers in-process calls to the server in this process; `None`: all calls use the channel.
+    pub memory: Option<Servers>,
     /// Services and checks of this agent.
     pub registry: Arc<dyn LocalRegistry>,
     /// LAN gossip.
@@ -364,6 +365,13 @@ pub struct Context {
     pub large_reads: Option<tokio::runtime::Handle>,
     /// The web interface; `None`: it is not served.
     pub web_ui: Option<Arc<WebUi>>,
+}
+
+impl Context {
+    /// The server in this process, if a call may try it before the channel.
+    pub(crate) fn in_process(&self) -> Option<&dyn InProcess> {
+        self.memory.as_ref()?.in_process()
+    }
 }
 
 impl std::fmt::Debug for Context {

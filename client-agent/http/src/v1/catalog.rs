@@ -117,7 +117,7 @@ pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
 
     // A server in this process writes if it can, else any other one.
     let written = async |request: RegisterRequest| {
-        if let Some(memory) = &call.ctx.memory
+        if let Some(memory) = call.ctx.in_process()
             && let Some(written) = memory.register(&meta, &request).await
         {
             return written.map(tonic::Response::new);

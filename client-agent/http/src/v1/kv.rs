@@ -89,7 +89,7 @@ async fn from_memory(
     options: &Options,
     key: &str,
 ) -> Option<(Option<Arc<Entry>>, ResponseMeta)> {
-    let (entry, answer) = call.ctx.memory.as_ref()?.kv_get(&options.meta, key).await?;
+    let (entry, answer) = call.ctx.in_process()?.kv_get(&options.meta, key).await?;
     options
         .max_stale
         .is_none_or(|max| answer.last_contact <= max)
@@ -191,7 +191,7 @@ fn portability_warning(key: &str) -> Option<String> {
 /// Writes through the server in this process if it can, else through any other one.
 async fn apply(call: &Call<'_>, meta: &Meta, request: ApplyRequest) -> Result<Reply, Failure> {
     let written = async {
-        if let Some(memory) = &call.ctx.memory
+        if let Some(memory) = call.ctx.in_process()
             && let Some(written) = memory.kv_apply(meta, &request).await
         {
             return written.map(tonic::Response::new);

@@ -1,3 +1,5 @@
+mod stale_reads;
+
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 

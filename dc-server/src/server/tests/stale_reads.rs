@@ -103,7 +103,6 @@ async fn who_hears_only_a_leader_without_a_quorum_grows_old() {
     // The write needed only three servers. A follower without data would ask the leader.
     let consensus = datacenter.running[&follower].server.consensus();
     until("the follower's data", || consensus.has_data().then_some(())).await;
-    // In-process calls would decline once the follower stays behind.
     let client = datacenter.client(follower);
     let stale = Meta {
         consistency: Consistency::Stale,

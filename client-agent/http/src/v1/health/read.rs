@@ -106,7 +106,7 @@ impl Read<'_> {
         &self,
         options: &mut Options,
     ) -> Result<(ServiceHealthReply, ResponseMeta), Failure> {
-        if let Some(memory) = &self.call.ctx.memory
+        if let Some(memory) = self.call.ctx.in_process()
             && let Some((reply, answer)) = memory.service_health(&options.meta, &self.request).await
             && options
                 .max_stale
