@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 
 use causeway_testkit::deployment::{Machine, printed};
-use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, free_ports, wait};
 use causeway_testkit::lab::{Space, cable};
 use hickory_proto::op::{Edns, Message, Query, ResponseCode};
 use hickory_proto::rr::rdata::opt::{ClientSubnet, EdnsCode, EdnsOption};
@@ -244,8 +244,11 @@ fn the_tunnel_works_beside_containers_and_leaves_ports_to_other_programs() {
     let address = wait("the address", TEST_TIMEOUT, || {
         caller.resolve("busy.service.dc2.consul")
     });
-    set("ip_local_port_range", "20000 20039");
-    for _ in 0..40 {
+    // The connections need every port of the range, so no service may listen in it.
+    let first = free_ports(40);
+    let last = first + 39;
+    set("ip_local_port_range", &format!("{first} {last}"));
+    for _ in first..=last {
         drop(caller.within(|| TcpStream::connect(address)).unwrap());
         let (mut socket, from) = listener.accept().unwrap();
         assert_ne!(from.ip(), Ipv4Addr::LOCALHOST);
