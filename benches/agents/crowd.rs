@@ -11,7 +11,6 @@ use causeway_certs::tls_config;
 use causeway_proto::peer::Identity;
 use causeway_testkit::harness::{NodeKind, wait};
 use causeway_testkit::usage;
-use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
@@ -36,10 +35,8 @@ fn until(agents: &[Arc<Agent>], what: &str, condition: impl Fn(&Agent) -> bool) 
 
 /// The number of connections that this process and the servers can have.
 fn max_connections(servers: usize) -> usize {
-    let mut limit = getrlimit(Resource::Nofile);
-    limit.current = limit.maximum;
-    setrlimit(Resource::Nofile, limit).unwrap();
-    let files = limit.maximum.map_or(65_536, |files| files.min(65_536)) as usize;
+    let limit = usage::raise_file_limit();
+    let files = limit.map_or(65_536, |files| files.min(65_536)) as usize;
     (files / 4 - 50) * servers.min(3)
 }
 

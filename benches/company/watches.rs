@@ -7,7 +7,6 @@ use std::time::Duration;
 use causeway_testkit::company::{Catalog, Company, Program, Readers, Size};
 use causeway_testkit::deployment::{Daemon, Deployment, Machine, Uplink};
 use causeway_testkit::{harness, usage};
-use rustix::process::{Resource, getrlimit, setrlimit};
 use serde_json::json;
 
 use super::{seconds_until, setting, start};
@@ -17,9 +16,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(20);
 
 /// The catalog to watch. This also gives the watchers the files that they need.
 fn size() -> Size {
-    let mut files = getrlimit(Resource::Nofile);
-    files.current = files.maximum;
-    setrlimit(Resource::Nofile, files).unwrap();
+    usage::raise_file_limit();
     Size {
         rules: 100,
         large: 10,

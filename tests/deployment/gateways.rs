@@ -1,5 +1,7 @@
 //! One working link is enough for all gateways of a datacenter.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::path::PathBuf;
 
 use causeway_testkit::deployment::{
@@ -412,4 +414,40 @@ fn a_killed_gateway_is_one_event() {
     wait_for_relay_path(false);
     let after = events_up_to("State", "unreachable");
     assert_eq!(after.len(), before + 1, "{after:#?}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn gateways_behind_a_balancer_get_connections_for_flows_and_can_crash() {
+    let deployment = Deployment::start("balanced-flows");
+    deployment.namespaces();
+    let (caller, name) = (deployment.agent("dc1"), "web.service.dc2.consul");
+    let gateways = deployment.servers("dc1");
+    for gateway in &gateways {
+        wait("a connection for flows", TEST_TIMEOUT, || {
+            caller.connect(name)?;
+            gateway.shell("grep 'flow connection established datacenter=.dc2.*quic' log")
+        });
+    }
+
+    // One of the gateways forwards the packets of the other two.
+    let address = caller.resolve(name).unwrap();
+    for gateway in gateways {
+        let connections = [(); 6].map(|()| {
+            let mut open = caller.within(|| TcpStream::connect(address)).unwrap();
+            open.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+            open.write_all(b"GET / HTTP/1.1\r\n").unwrap();
+            open
+        });
+        reaches(caller, "dc2");
+        gateway.kill();
+        for mut open in connections {
+            open.write_all(b"\r\n").unwrap();
+            let mut answer = String::new();
+            open.read_to_string(&mut answer).unwrap();
+            assert!(answer.ends_with("dc2-agent"), "{answer}");
+        }
+        gateway.start();
+        reaches(gateway, "dc2");
+    }
 }

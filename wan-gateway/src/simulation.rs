@@ -297,7 +297,7 @@ impl World {
                 }
                 Effect::SaveRemovals => self.gateways[i].save_removals(),
                 Effect::Examine { .. }
-                | Effect::DialTunnel(_)
+                | Effect::DialTunnel(..)
                 | Effect::EndFlows(_)
                 | Effect::EndUntrustedFlows(_) => {}
             }

@@ -253,10 +253,10 @@ impl Plan {
         }
 
         // Its own server, as tests count the calls that the datacenter's servers get.
-        let services = Some(channel(&own()));
+        let services = own();
         let extras = Extras {
             shared_state: self.shared_state.clone(),
-            services,
+            services: Some(channel(&services)),
             ..Extras::default()
         };
         let gateway = runtime
@@ -273,6 +273,7 @@ impl Plan {
             *listen = gateway.local_addr();
         }
         TestDatacenter {
+            services,
             gateway: Some(gateway),
             runtime: Some(runtime),
             toy,
@@ -284,6 +285,8 @@ impl Plan {
 
 /// A running datacenter.
 pub struct TestDatacenter {
+    /// Serves the flows that end at this gateway.
+    pub services: Arc<StubServer>,
     pub gateway: Option<Gateway>,
     runtime: Option<Runtime>,
     pub toy: Arc<StubServer>,

@@ -69,3 +69,12 @@ pub fn disk_mb(path: &Path) -> f64 {
     let entries = fs::read_dir(path).into_iter().flatten().flatten();
     own as f64 / 1e6 + entries.map(|entry| disk_mb(&entry.path())).sum::<f64>()
 }
+
+/// Lets this process open as many files as the system permits. Returns that number, if there is one.
+pub fn raise_file_limit() -> Option<u64> {
+    use rustix::process::{Resource, getrlimit, setrlimit};
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    setrlimit(Resource::Nofile, limit).unwrap();
+    limit.current
+}

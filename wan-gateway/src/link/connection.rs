@@ -153,7 +153,11 @@ fn parse_message(id: ConnId, bytes: &[u8]) -> Option<LinkEvent> {
         INVENTORY => Inventory::decode(body)
             .ok()
             .map(|inventory| LinkEvent::Inventory(id, inventory)),
-        FLOWS => Some(LinkEvent::TunnelRequested(id)),
+        FLOWS => {
+            let is_valid = |name: &&str| causeway_proto::name::node(name).is_ok();
+            let gateway = str::from_utf8(body).ok().filter(is_valid);
+            Some(LinkEvent::TunnelRequested(id, gateway.map(str::to_owned)))
+        }
         _ => None,
     }
 }
@@ -246,9 +250,9 @@ pub(crate) fn send_as_datagram(link: &Link, update: &LinkMessage) -> bool {
     }
 }
 
-/// Asks the peer, which dialled this link, to dial a connection for flows too.
-pub(crate) async fn request_tunnel_connection(link: Arc<Link>) {
-    send_message(link, vec![FLOWS], false).await;
+/// Asks the peer, which dialled this link, to dial a connection for flows to this gateway too.
+pub(crate) async fn request_tunnel_connection(link: Arc<Link>, gateway: &str) {
+    send_message(link, [&[FLOWS], gateway.as_bytes()].concat(), false).await;
 }
 
 /// Tells the peer not to wait for the connection that it has asked for.

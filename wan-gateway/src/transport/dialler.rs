@@ -50,7 +50,9 @@ impl Dialler {
 
     /// Dials a connection for flows.
     pub(crate) async fn dial_flows(&self, target: &DialTarget) -> Result<Transport, DialError> {
-        let config = self.tls.flows_client(target.expect.as_deref());
+        let config = self
+            .tls
+            .flows_client(target.expect.as_deref(), target.gateway.as_deref());
         let tls = ClientTls {
             quic: Arc::clone(&config),
             tcp: config,

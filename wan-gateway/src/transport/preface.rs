@@ -99,7 +99,7 @@ impl Preface {
         };
         Some(Self::Tls {
             gateway: named.and_then(ServerId::parse).or_else(by_name),
-            carries_flows: hello.alpn()?.eq([FLOWS_ALPN]),
+            carries_flows: hello.alpn()?.any(|entry| entry == FLOWS_ALPN),
         })
     }
 
@@ -149,9 +149,10 @@ mod tests {
 
     use super::*;
 
-    fn hello(name: &'static str, protocol: &[u8]) -> Vec<u8> {
+    fn hello(name: &'static str, protocols: &[&[u8]]) -> Vec<u8> {
         let mut config = causeway_certs::tls_config::https_client_unverified().unwrap();
-        Arc::make_mut(&mut config).alpn_protocols = vec![protocol.to_vec()];
+        Arc::make_mut(&mut config).alpn_protocols =
+            protocols.iter().map(|it| it.to_vec()).collect();
         let mut client = rustls::ClientConnection::new(config, name.try_into().unwrap()).unwrap();
         let mut bytes = Vec::new();
         client.write_tls(&mut bytes).unwrap();
@@ -161,6 +162,7 @@ mod tests {
     #[tokio::test]
     async fn a_preface_is_read_whole_and_damage_never_loses_a_byte() {
         let id = ServerId::of("s2");
+        let named = format!("{GATEWAY_PREFIX}{id}").into_bytes();
         let tls = |gateway, carries_flows| Preface::Tls {
             gateway,
             carries_flows,
@@ -171,15 +173,16 @@ mod tests {
         );
         let mut rng = StdRng::seed_from_u64(1);
         for (bytes, expected) in [
+            (hello("hub.test", &[&named]), tls(Some(id), false)),
             (
-                hello("hub.test", format!("{GATEWAY_PREFIX}{id}").as_bytes()),
+                hello("s2.gateway.dc1.consul", &[b"other"]),
                 tls(Some(id), false),
             ),
+            (hello("hub.test", &[FLOWS_ALPN]), tls(None, true)),
             (
-                hello("s2.gateway.dc1.consul", b"other"),
-                tls(Some(id), false),
+                hello("hub.test", &[FLOWS_ALPN, &named]),
+                tls(Some(id), true),
             ),
-            (hello("hub.test", FLOWS_ALPN), tls(None, true)),
             (
                 upgrade.into_bytes(),
                 Preface::Http {

@@ -30,6 +30,11 @@ pub(crate) const LAN_ALPN: &[u8] = b"causeway-lan/1";
 /// ALPN protocol of relayed links.
 pub(crate) const RELAY_ALPN: &[u8] = b"causeway-wan-relay/1";
 
+/// The ALPN entry that names this gateway.
+fn gateway_entry(gateway: &str) -> Vec<u8> {
+    format!("{GATEWAY_PREFIX}{}", ServerId::of(gateway)).into_bytes()
+}
+
 /// TLS configurations of a gateway's links. Both ends present a certificate for
 /// `gateway.<datacenter>.<domain>`.
 #[derive(Debug, Clone)]
@@ -84,9 +89,14 @@ impl Tls {
     }
 
     /// Client configuration for a connection that carries flows to this datacenter.
-    pub(crate) fn flows_client(&self, expect: Option<&str>) -> Arc<rustls::ClientConfig> {
+    pub(crate) fn flows_client(
+        &self,
+        expect: Option<&str>,
+        gateway: Option<&str>,
+    ) -> Arc<rustls::ClientConfig> {
         let mut config = self.client(expect).as_ref().clone();
         config.alpn_protocols = vec![FLOWS_ALPN.to_vec()];
+        config.alpn_protocols.extend(gateway.map(gateway_entry));
         Arc::new(config)
     }
 
@@ -117,8 +127,7 @@ impl Tls {
     ) -> Arc<rustls::ClientConfig> {
         let mut config = self.client(expect).as_ref().clone();
         config.alpn_protocols = vec![TCP_ALPN.to_vec()];
-        if let Some(id) = gateway.map(ServerId::of) {
-            let entry = format!("{GATEWAY_PREFIX}{id}").into_bytes();
+        if let Some(entry) = gateway.map(gateway_entry) {
             config
                 .alpn_protocols
                 .extend([ROUTED_TCP_ALPN.to_vec(), entry]);

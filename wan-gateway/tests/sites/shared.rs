@@ -5,15 +5,22 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use causeway_gateway_testkit::support::*;
+use causeway_gateway_testkit::wan::Wan;
 use causeway_proto::member::{Member, MemberStatus, tag};
+use causeway_proto::tunnel;
+use causeway_testkit::disturbance::assert_timely;
 use causeway_testkit::manual::code_block;
+use http_body_util::BodyExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
 
 /// Member of the LAN gossip for a gateway that accepts links `at` this address and advertises
 /// another one.
-fn member(name: &str, at: SocketAddr, advertised: SocketAddr) -> Member {
+fn member(name: &str, at: SocketAddr, advertised: impl std::fmt::Display) -> Member {
     let tags = [
         (tag::GATEWAY, "1".to_owned()),
         (tag::GATEWAY_LINKS, at.to_string()),
@@ -212,6 +219,122 @@ async fn gateways_are_reached_at_an_anycast_address() {
         up("g1") && up("g2")
     })
     .await;
+}
+
+/// The shared address leads to the first gateway. The second one has a flow for a datacenter that
+/// only dials out, and would wait in vain for a connection that ends at the first.
+async fn a_requested_connection_for_flows_arrives(host: &str, transport: &str) {
+    const FLOW_BYTES: usize = 100_000;
+    const CALL_BYTES: usize = 10_000;
+
+    let federation = Federation::new(&["a", "b"]);
+    let at = SocketAddr::from(([127, 0, 0, 1], free_port(Ipv4Addr::LOCALHOST.into())));
+    let wan = Wan::to(at).await;
+    wan.block_udp(transport == "tcp");
+    let shared = format!("{host}:{}", wan.addr.port());
+    let gateway = |name: &str| {
+        federation
+            .datacenter("a")
+            .with(|c| (c.node_name, c.advertise) = (name.to_owned(), vec![shared.clone()]))
+    };
+    let first = gateway("g1").with(|c| c.listen = Some(at)).start().await;
+    let second = gateway("g2").start().await;
+    let members = Arc::new(vec![
+        member("g1", at, &shared),
+        member("g2", second.addr(), &shared),
+    ]);
+    first.members.send_replace(Arc::clone(&members));
+    second.members.send_replace(members);
+    let plan = federation.datacenter("b").outbound_only();
+    let b = plan.with(|c| c.peers = vec![shared]).start().await;
+    until("a link to the second", || second.path("b") == transport).await;
+
+    let since = Instant::now();
+    let channel = second.channel();
+    let flow = channel.call(request(tunnel::OPEN, "b", vec![7; FLOW_BYTES]));
+    let echo = flow.await.unwrap().into_body().collect().await.unwrap();
+    assert_eq!(echo.to_bytes().len(), FLOW_BYTES);
+
+    // A status that counts this call would count the flow too, if that had used a link.
+    send_request(&channel, GET, "b", vec![7; CALL_BYTES])
+        .await
+        .unwrap();
+    let sent = || {
+        let datacenters = second.gateway().statuses();
+        let datacenters = datacenters.borrow();
+        let links = datacenters.iter().flat_map(|datacenter| &datacenter.links);
+        let bytes: u64 = links.filter_map(|link| link.rpc).map(|rpc| rpc.sent).sum();
+        usize::try_from(bytes).unwrap()
+    };
+    until("the call in the status", || sent() >= CALL_BYTES).await;
+    assert_timely(
+        sent() < FLOW_BYTES,
+        has_stalled(since),
+        format_args!("the flow used the link"),
+    );
+
+    b.channel()
+        .call(request(tunnel::OPEN, "a", "x"))
+        .await
+        .unwrap();
+    assert_timely(
+        first.services.begun.load(Ordering::SeqCst) == 1,
+        has_stalled(since),
+        format_args!("a flow that any gateway can serve was forwarded"),
+    );
+}
+
+#[test]
+fn a_connection_for_flows_reaches_the_gateway_that_asked_over_quic() {
+    repeat_if_stalled(async || a_requested_connection_for_flows_arrives("127.0.0.1", "quic").await);
+}
+
+/// With a host name in the address, the TLS server name does not name the gateway.
+#[test]
+fn a_connection_for_flows_reaches_the_gateway_that_asked_over_tcp() {
+    repeat_if_stalled(async || a_requested_connection_for_flows_arrives("localhost", "tcp").await);
+}
+
+/// Behind a balancer that proxies TCP, all callers have one address.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forwarded_connections_for_flows_leave_room_for_links() {
+    causeway_testkit::usage::raise_file_limit();
+    let federation = Federation::new(&["a"]);
+    let plan = federation.datacenter("a");
+    let first = plan.with(|c| c.node_name = "g1".into()).start().await;
+    let second = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let shared = first.addr();
+    first.members.send_replace(Arc::new(vec![
+        member("g1", shared, shared),
+        member("g2", second.local_addr().unwrap(), shared),
+    ]));
+
+    // Returns both ends of a connection, if the first gateway forwards it.
+    let forwarded = async |protocol: &str| {
+        let mut config = causeway_certs::tls_config::https_client_unverified().unwrap();
+        Arc::make_mut(&mut config).alpn_protocols = vec![protocol.into()];
+        let name = "g2.gateway.a.consul".try_into().unwrap();
+        let mut client = rustls::ClientConnection::new(config, name).unwrap();
+        let mut hello = Vec::new();
+        client.write_tls(&mut hello).unwrap();
+        let mut near = TcpStream::connect(shared).await.unwrap();
+        near.write_all(&hello).await.unwrap();
+        tokio::select! {
+            far = second.accept() => Some((near, far.unwrap())),
+            _ = near.read_u8() => None,
+        }
+    };
+    let test = async {
+        // The first gateway has to learn of the second.
+        while forwarded("causeway-wan-tcp/1").await.is_none() {}
+        let mut flows = Vec::new();
+        for _ in 0..300 {
+            flows.extend(forwarded("causeway-flows/1").await);
+        }
+        assert_eq!(flows.len(), 256);
+        assert!(forwarded("causeway-wan-tcp/1").await.is_some());
+    };
+    tokio::time::timeout(TEST_TIMEOUT, test).await.unwrap();
 }
 
 /// The configuration in this code block of the manual, for these gateways and a port of the

@@ -128,6 +128,9 @@ enum ConnectError {
 struct Connection {
     transport: Transport,
     datacenter: String,
+    /// Whether we dialled it for one of several gateways behind an address. Another one may have to
+    /// forward it, so our own flows avoid it.
+    is_detour: bool,
     /// Limit on streams of its datacenter.
     stream_permits: Arc<Semaphore>,
     /// Streams of the peer, and ours.
@@ -152,9 +155,12 @@ struct Peer {
 
 impl Peer {
     /// The best connection, if there are at least `enough`. Over QUIC a single one will do, unless
-    /// all [`MAX_CONNECTIONS`] are wanted.
+    /// all [`MAX_CONNECTIONS`] are wanted. Only then do detours count.
     fn best(&self, enough: usize) -> Option<Arc<Connection>> {
-        let up = || self.connections.iter().filter(|c| c.transport.is_open());
+        let counts = |c: &&Arc<Connection>| {
+            c.transport.is_open() && (!c.is_detour || enough == MAX_CONNECTIONS)
+        };
+        let up = || self.connections.iter().filter(counts);
         let cost = |c: &&Arc<Connection>| match c.transport.kind() {
             TransportKind::Quic => (0, 0, c.transport.rtt()),
             _ => (1, c.busy.load(Ordering::Relaxed), c.transport.rtt()),
@@ -322,7 +328,7 @@ impl Tunnel {
         let identities = self.0.parts.dialler.tls.identities(&transport.chain());
         let datacenter = self.0.parts.dialler.tls.datacenter_of(&identities);
         match datacenter.filter(|dc| *dc != self.0.parts.config.datacenter) {
-            Some(datacenter) => drop(self.0.add_connection(transport, datacenter)),
+            Some(datacenter) => drop(self.0.add_connection(transport, datacenter, false)),
             None => transport.close(CloseCode::Identity),
         }
     }
@@ -348,7 +354,7 @@ impl Tunnel {
     }
 
     /// Dials a connection for flows beside a link that we dialled, at the peer's request.
-    pub(crate) fn dial_for(&self, link: Arc<Link>) {
+    pub(crate) fn dial_for(&self, link: Arc<Link>, gateway: Option<String>) {
         let Some(quota) = self.0.requested_dials.try_reserve(
             link.datacenter.clone(),
             1,
@@ -360,7 +366,7 @@ impl Tunnel {
         let inner = Arc::clone(&self.0);
         let stop = self.0.parts.stop.clone();
         self.0.parts.tasks.spawn(async move {
-            let connecting = Box::pin(inner.connection_beside(&link, MAX_CONNECTIONS));
+            let connecting = Box::pin(inner.connection_beside(&link, MAX_CONNECTIONS, gateway));
             if let Some(Err(reason)) = stop.run_until_cancelled(connecting).await {
                 tracing::debug!(
                     datacenter = link.datacenter,
@@ -524,7 +530,7 @@ impl Inner {
         self.parts.tasks.spawn(async move {
             // An error leaves the flows on the existing one.
             let _ = stop
-                .run_until_cancelled(Box::pin(inner.connection_beside(&link, enough)))
+                .run_until_cancelled(Box::pin(inner.connection_beside(&link, enough, None)))
                 .await;
         });
     }
@@ -541,7 +547,7 @@ impl Inner {
                 return Ok(FlowPath::Link(link));
             }
             let connected = tokio::select! {
-                connected = Box::pin(self.connection_beside(&link, 1)) => connected,
+                connected = Box::pin(self.connection_beside(&link, 1, None)) => connected,
                 // The next one is dialled beside the link that answers.
                 () = replaceable(&link, &self.parts.routes) => continue,
             };
@@ -589,10 +595,14 @@ impl Inner {
 
     /// Returns a connection for flows between the gateways of this link. Unless there are `enough`,
     /// the end that can dial opens another one.
+    ///
+    /// `gateway` is the peer that has asked for it. For our own flows, any gateway behind the link's
+    /// address will do.
     async fn connection_beside(
         self: &Arc<Self>,
         link: &Arc<Link>,
         enough: usize,
+        gateway: Option<String>,
     ) -> Result<Arc<Connection>, ConnectError> {
         let datacenter = &link.datacenter;
         let (dialling, arrived) = {
@@ -608,7 +618,7 @@ impl Inner {
         if enough == 1 && self.uses_links(datacenter) {
             return Err(ConnectError::RecentFailure);
         }
-        let connected = self.connect_beside(link, &arrived).await;
+        let connected = self.connect_beside(link, gateway, &arrived).await;
         if connected.is_err() && enough == 1 {
             self.peers()
                 .entry(datacenter.clone())
@@ -622,6 +632,7 @@ impl Inner {
     async fn connect_beside(
         self: &Arc<Self>,
         link: &Arc<Link>,
+        gateway: Option<String>,
         arrived: &Notify,
     ) -> Result<Arc<Connection>, ConnectError> {
         let datacenter = &link.datacenter;
@@ -641,17 +652,19 @@ impl Inner {
                 addresses: vec![route.address.to_string()],
                 at: Some(route.via),
                 expect: Some(datacenter.clone()),
+                gateway,
                 transports,
                 deadline: DIAL_TIMEOUT,
                 ..DialTarget::default()
             };
             let transport = Box::pin(self.parts.dialler.dial_flows(&target)).await?;
-            return self.add_connection(transport, datacenter.clone());
+            let is_detour = target.gateway.is_some() && link.shares_address();
+            return self.add_connection(transport, datacenter.clone(), is_detour);
         }
 
         let (arrival, declined) = (arrived.notified(), link.flows_declined.notified());
         let request = async {
-            links::request_tunnel_connection(Arc::clone(link)).await;
+            links::request_tunnel_connection(Arc::clone(link), &self.parts.config.node_name).await;
             tokio::select! {
                 () = arrival => {}
                 () = declined => {}
@@ -667,6 +680,7 @@ impl Inner {
         self: &Arc<Self>,
         transport: Transport,
         datacenter: String,
+        is_detour: bool,
     ) -> Result<Arc<Connection>, ConnectError> {
         if self.parts.removed.load().contains(&datacenter) {
             transport.close(CloseCode::Removed);
@@ -684,6 +698,7 @@ impl Inner {
         let connection = Arc::new(Connection {
             transport,
             datacenter: datacenter.clone(),
+            is_detour,
             stream_permits,
             serving: AtomicUsize::new(0),
             busy: AtomicUsize::new(0),

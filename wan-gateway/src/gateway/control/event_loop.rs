@@ -572,10 +572,10 @@ impl ControlLoop {
                     .answer(now, id, question, &self.connections)
             }
             LinkEvent::Report(id, report) => self.examinations.receive_report(id, report),
-            LinkEvent::TunnelRequested(id) => {
+            LinkEvent::TunnelRequested(id, gateway) => {
                 if let Some(active) = self.connections.active.get(&id) {
                     self.context
-                        .emit(Effect::DialTunnel(Arc::clone(&active.link)));
+                        .emit(Effect::DialTunnel(Arc::clone(&active.link), gateway));
                 }
             }
             LinkEvent::Refused(id, bound) => {

@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_certs::tls_config::join::JOIN_ALPN;
-use causeway_util::quota::Quotas;
 use quinn::Endpoint;
 use tokio::sync::mpsc;
 
@@ -50,8 +49,6 @@ pub(super) struct Acceptor {
     pub(super) packet_forwarding: PacketForwarding,
     /// Client addresses slowed down for having too many links.
     pub(super) slowed: Arc<SlowedAddresses>,
-    /// TCP connections forwarded to gateways that share our address, by client address.
-    pub(super) forwarded: Arc<Quotas<IpAddr>>,
 }
 
 impl Acceptor {

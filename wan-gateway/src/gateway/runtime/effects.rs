@@ -102,7 +102,7 @@ impl EffectRunner {
                     let removals = Arc::clone(&self.context.removals);
                     tasks.spawn_blocking(move || removals.save_or_log());
                 }
-                Effect::DialTunnel(link) => self.tunnel.dial_for(link),
+                Effect::DialTunnel(link, gateway) => self.tunnel.dial_for(link, gateway),
                 Effect::EndFlows(datacenter) => self.tunnel.cut_off(&datacenter),
                 Effect::EndUntrustedFlows(datacenter) => self.tunnel.end_untrusted(&datacenter),
             }

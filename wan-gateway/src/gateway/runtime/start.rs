@@ -535,7 +535,6 @@ impl Common {
         };
         let acceptor = Acceptor {
             packet_forwarding: packet_forwarding.clone(),
-            forwarded: Arc::default(),
             slowed: Arc::clone(&self.slowed),
             tls: self.tls.clone(),
             context: self.context.clone(),

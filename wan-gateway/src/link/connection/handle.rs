@@ -314,8 +314,8 @@ pub(crate) enum LinkEvent {
     Renew(ConnId),
     Examine(ConnId, Question),
     Report(ConnId, Report),
-    /// The peer cannot dial, and asks for a connection for flows.
-    TunnelRequested(ConnId),
+    /// The peer cannot dial, and asks for a connection for flows to the gateway of this name.
+    TunnelRequested(ConnId, Option<String>),
     /// The peer exceeded a limit.
     Refused(ConnId, Bound),
     Closed(ConnId, DisconnectReason),

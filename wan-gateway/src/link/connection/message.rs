@@ -14,7 +14,9 @@ pub(super) const EXAMINE: u8 = 4;
 /// First byte of a one-way stream with a [`Report`].
 pub(super) const REPORT: u8 = 5;
 
-/// First byte of a one-way stream: dial a connection for flows beside this link.
+/// First byte of a one-way stream: dial a connection for flows beside this link. The sender's node
+/// name follows. Releases up to 0.5.0 send none, and must not be dialled by name: 0.5.0 would not
+/// set the socket options for flows on such a TCP connection.
 pub(super) const FLOWS: u8 = 6;
 /// First byte of a one-way stream with an [`Inventory`].
 pub(super) const INVENTORY: u8 = 7;

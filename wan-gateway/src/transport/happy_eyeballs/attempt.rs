@@ -143,7 +143,11 @@ impl Race<'_> {
     }
 
     fn carries_flows(&self) -> bool {
-        self.tls.tcp.alpn_protocols == [FLOWS_ALPN]
+        self.tls
+            .tcp
+            .alpn_protocols
+            .iter()
+            .any(|it| it == FLOWS_ALPN)
     }
 
     async fn tcp(&self, route: &Route) -> Result<Connection, DialError> {

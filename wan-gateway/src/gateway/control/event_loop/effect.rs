@@ -58,8 +58,8 @@ pub(crate) enum Effect {
     },
     /// Write the list of removed datacenters, which operators' commands write too.
     SaveRemovals,
-    /// Dial a connection for flows beside this link.
-    DialTunnel(Arc<Link>),
+    /// Dial a connection for flows beside this link, to the gateway of this name.
+    DialTunnel(Arc<Link>, Option<String>),
     /// End all flows with this datacenter.
     EndFlows(String),
     /// End those flows with this datacenter whose peer is no longer trusted.

@@ -1,13 +1,14 @@
 //! Accepts TCP connections: TLS from other gateways, and WebSockets from a reverse proxy.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use causeway_certs::tls_config::join::JOIN_ALPN;
 use causeway_rpc::serve::Prefixed;
+use causeway_util::quota::Quotas;
 use http::StatusCode;
 use socket2::SockRef;
 use tokio::io::AsyncReadExt;
@@ -31,7 +32,8 @@ use crate::transport::sockets::{ByteStream, connect, tune, tune_for_flows};
 use crate::transport::tls::FLOWS_ALPN;
 use crate::transport::{TransportKind, websocket};
 
-/// Concurrent TCP connections forwarded to other gateways; one client address may have a quarter.
+/// Concurrent TCP connections forwarded to other gateways, for links and for flows each. One client
+/// address may have a quarter.
 const MAX_FORWARDED_CONNECTIONS: usize = 1024;
 /// Delay after a failure to accept, most likely for lack of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -44,6 +46,10 @@ struct Port {
     tls: TlsAcceptor,
     in_flight: Arc<Handshakes>,
     lingering: Lingering,
+    /// Connections forwarded to gateways that share our address, by client address. Those for flows
+    /// count separately, so that they cannot keep links out.
+    forwarded_links: Arc<Quotas<IpAddr>>,
+    forwarded_flows: Arc<Quotas<IpAddr>>,
 }
 
 /// Where a connection goes once its first bytes are accepted.
@@ -51,7 +57,7 @@ enum Next {
     /// To the TLS handshake of this gateway.
     Handshake(TransportKind, HandshakeSlot),
     /// To another gateway of our datacenter, at this address.
-    Sibling(SocketAddr),
+    Sibling { to: SocketAddr, carries_flows: bool },
 }
 
 impl Acceptor {
@@ -62,6 +68,8 @@ impl Acceptor {
         listening: CancellationToken,
     ) {
         let port = Arc::new(Port {
+            forwarded_links: Arc::default(),
+            forwarded_flows: Arc::default(),
             // Limited by address: a client that sends nothing must not keep others out. The limit
             // allows for fifty datacenters that dial again and again from behind one address.
             in_flight: Handshakes::new(
@@ -144,10 +152,12 @@ impl Port {
         let first = first.freeze();
         let mut stream: Box<dyn ByteStream> = Box::new(Prefixed::new(first.clone(), socket));
         let refusal = match next {
-            Ok(Next::Sibling(to)) => match self.forward(&mut stream, from, to).await {
-                Ok(()) => return,
-                Err(refusal) => refusal,
-            },
+            Ok(Next::Sibling { to, carries_flows }) => {
+                match self.forward(&mut stream, from, to, carries_flows).await {
+                    Ok(()) => return,
+                    Err(refusal) => refusal,
+                }
+            }
             Ok(Next::Handshake(kind, slot)) => {
                 match self.prepare(&mut stream, from, kind, &slot).await {
                     Ok(()) => return Box::pin(self.link(stream, from, kind, slot)).await,
@@ -172,7 +182,8 @@ impl Port {
         from: &mut SocketAddr,
         mut slot: HandshakeSlot,
     ) -> Result<Next, Refusal> {
-        let (kind, gateway) = match step(&slot, Preface::read(socket, first)).await? {
+        let (kind, gateway, carries_flows) = match step(&slot, Preface::read(socket, first)).await?
+        {
             Preface::Tls { .. } if Preface::begins_request(first) => {
                 let reason = "the request is invalid, or has too many headers";
                 return Err(Refusal::new(StatusCode::BAD_REQUEST, reason));
@@ -184,7 +195,7 @@ impl Port {
                 if carries_flows {
                     tune_for_flows(&SockRef::from(&*socket));
                 }
-                (TransportKind::Tcp, gateway)
+                (TransportKind::Tcp, gateway, carries_flows)
             }
             Preface::ProxyProtocol => {
                 let reason = "gateways do not speak the PROXY protocol";
@@ -210,11 +221,14 @@ impl Port {
                     drop(slot);
                     slot = self.slot(*from).ok_or_else(Refusal::over_limit)?;
                 }
-                (TransportKind::WebSocket, gateway)
+                (TransportKind::WebSocket, gateway, false)
             }
         };
         let sibling = gateway.and_then(|id| self.acceptor.packet_forwarding.address(id));
-        Ok(sibling.map_or(Next::Handshake(kind, slot), Next::Sibling))
+        Ok(match sibling {
+            Some(to) => Next::Sibling { to, carries_flows },
+            None => Next::Handshake(kind, slot),
+        })
     }
 
     /// Waits for the caller's turn, and answers its request for a WebSocket.
@@ -260,8 +274,13 @@ impl Port {
         stream: &mut Box<dyn ByteStream>,
         from: SocketAddr,
         to: SocketAddr,
+        carries_flows: bool,
     ) -> Result<(), Refusal> {
-        let share = self.acceptor.forwarded.try_reserve(
+        let forwarded = match carries_flows {
+            true => &self.forwarded_flows,
+            false => &self.forwarded_links,
+        };
+        let share = forwarded.try_reserve(
             from.ip().to_canonical(),
             1,
             MAX_FORWARDED_CONNECTIONS / 4,
@@ -272,6 +291,9 @@ impl Port {
             let reason = "the gateway that the request names does not answer";
             return Err(Refusal::new(StatusCode::BAD_GATEWAY, reason));
         };
+        if carries_flows {
+            tune_for_flows(&SockRef::from(&sibling));
+        }
         if let Err(error) = tokio::io::copy_bidirectional(stream, &mut sibling).await {
             tracing::debug!(%from, %to, %error, "forwarded connection closed");
         }
