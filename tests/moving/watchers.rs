@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 
 use causeway_testkit::harness::TEST_TIMEOUT;
-use rustix::process::{Resource, getrlimit, setrlimit};
+use causeway_testkit::usage::raise_file_limit;
 use serde_json::{Value, json};
 
 use crate::machine::Machine;
@@ -29,10 +29,7 @@ fn write_all(agent: &Machine, value: &str) {
 
 impl<'a> Watchers<'a> {
     pub(crate) fn start(agent: &'a Machine) -> Self {
-        let mut limit = getrlimit(Resource::Nofile);
-        limit.current = limit.maximum;
-        setrlimit(Resource::Nofile, limit).unwrap();
-
+        raise_file_limit();
         write_all(agent, "b2xk");
         let mut watchers = Self {
             agent,
