@@ -50,12 +50,31 @@ impl Place {
     }
 }
 
+/// A share of [`MAX_READS`] for each datacenter that is using one.
+#[derive(Debug, Default)]
+struct Shares(Mutex<HashMap<String, Weak<Semaphore>>>);
+
+impl Shares {
+    fn of(&self, from: &str) -> Arc<Semaphore> {
+        let mut shares = self.0.lock();
+        if let Some(own) = shares.get(from).and_then(Weak::upgrade) {
+            return own;
+        }
+        shares.retain(|_, other| other.strong_count() > 0);
+        let own = Arc::new(Semaphore::new(share(MAX_READS)));
+        shares.insert(from.to_owned(), Arc::downgrade(&own));
+        own
+    }
+}
+
 /// The connections in use.
 #[derive(Debug)]
 pub(super) struct Connections {
     reads: Arc<Semaphore>,
-    /// The share of `reads` of each datacenter that is reading.
-    read_shares: Mutex<HashMap<String, Weak<Semaphore>>>,
+    read_shares: Shares,
+    /// These two limit the requests that wait for `read_shares` and `reads`.
+    queued_reads: Shares,
+    queued_watches: Shares,
     catalog_queries: Arc<Quotas<String>>,
     key_queries: Arc<Quotas<String>>,
     requests: Mutex<JoinSet<()>>,
@@ -65,7 +84,9 @@ impl Default for Connections {
     fn default() -> Self {
         Self {
             reads: Arc::new(Semaphore::new(MAX_READS)),
-            read_shares: Mutex::default(),
+            read_shares: Shares::default(),
+            queued_reads: Shares::default(),
+            queued_watches: Shares::default(),
             catalog_queries: Arc::default(),
             key_queries: Arc::default(),
             requests: Mutex::default(),
@@ -76,26 +97,26 @@ impl Default for Connections {
 impl Connections {
     /// Waits for a place for a request that does not block.
     pub(super) async fn for_read(&self, from: &str) -> Result<Place, Status> {
-        let own = self.read_share(from);
+        self.queue(&self.queued_reads, from).await
+    }
+
+    /// Waits for a place for the read of a watch.
+    pub(super) async fn for_watch(&self, from: &str) -> Result<Place, Status> {
+        self.queue(&self.queued_watches, from).await
+    }
+
+    /// Only a few requests of each kind join the common queue at a time. So the renewal of a session
+    /// does not wait behind thousands of watches, and each kind gets at least half of the turns.
+    async fn queue(&self, kind: &Shares, from: &str) -> Result<Place, Status> {
         let queue = async {
-            let own = own.acquire_owned().await.ok()?;
+            let _queued = kind.of(from).acquire_owned().await.ok()?;
+            let own = self.read_shares.of(from).acquire_owned().await.ok()?;
             Some((own, Arc::clone(&self.reads).acquire_owned().await.ok()?))
         };
         match tokio::time::timeout(QUEUE_TIMEOUT, queue).await {
             Ok(Some(permits)) => Ok(Place::new(permits)),
             _ => Err(over_limit(from, "consul")),
         }
-    }
-
-    fn read_share(&self, from: &str) -> Arc<Semaphore> {
-        let mut shares = self.read_shares.lock();
-        if let Some(own) = shares.get(from).and_then(Weak::upgrade) {
-            return own;
-        }
-        shares.retain(|_, other| other.strong_count() > 0);
-        let own = Arc::new(Semaphore::new(share(MAX_READS)));
-        shares.insert(from.to_owned(), Arc::downgrade(&own));
-        own
     }
 
     /// Takes a place for a blocking query, if one is free.
@@ -157,6 +178,41 @@ mod tests {
             taken.each_ref().map(|kinds| kinds.each_ref().map(Vec::len)),
             [[36, 24, 12], [12, 8, 4], [0, 0, 0]]
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn watches_can_use_all_connections_and_wait_no_longer_than_other_reads() {
+        let connections = Connections::default();
+        let take = || connections.for_watch("").now_or_never()?.ok();
+        let places = Vec::from_iter(std::iter::from_fn(take));
+        assert_eq!(places.len(), share(MAX_READS));
+
+        let began = tokio::time::Instant::now();
+        let burst = (0..100).map(|_| connections.for_watch(""));
+        for result in futures::future::join_all(burst).await {
+            assert_eq!(
+                result.err().unwrap().message(),
+                r#"this datacenter has reached the limit "consul" of this node; try again later"#
+            );
+        }
+        assert_eq!(began.elapsed(), QUEUE_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_burst_of_reads_leaves_half_of_the_turns_to_watches() {
+        let (connections, turns) = (Connections::default(), Mutex::new(Vec::new()));
+        let request = async |is_watch| {
+            let place = match is_watch {
+                true => connections.for_watch("").await,
+                false => connections.for_read("").await,
+            };
+            let _place = place.unwrap();
+            turns.lock().push(is_watch);
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        };
+        futures::future::join_all((0..600).map(|n| request(n >= 500))).await;
+        let last = turns.lock().iter().rposition(|is_watch| *is_watch);
+        assert!(last.unwrap() <= 200 + 2 * MAX_READS, "{last:?}");
     }
 
     #[tokio::test]

@@ -80,7 +80,11 @@ fn over_limit(datacenter: &str, limit: &'static str) -> Status {
         ("limit", limit.to_owned()),
     ];
     metrics::counter!("causeway_gateway_refused_total", &labels).increment(1);
-    limit_reached(datacenter, limit, "gateway")
+    match datacenter {
+        // The request is the gateway's own, or that of a server during a move.
+        "" => limit_reached("this datacenter", limit, "node"),
+        _ => limit_reached(datacenter, limit, "gateway"),
+    }
 }
 
 /// A channel that replaces the servers of a datacenter. `guard` adds access control and answers

@@ -50,6 +50,7 @@ impl Watches {
             meta,
             last_start: None,
             trigger: None,
+            has_lock: false,
             rereads: &[],
             detector: Arc::default(),
         }
@@ -98,9 +99,6 @@ impl Watches {
 /// The event at which a watch without a connection reads again.
 enum Trigger {
     Change(Change),
-    PollTurn,
-    /// The next poll, without a turn. The holder of a lock must hear of its loss within the lock
-    /// delay, however many other keys are watched.
     Poll,
 }
 
@@ -131,6 +129,9 @@ pub(super) struct Watch {
     last_start: Option<Instant>,
     /// `None`: no trigger covers the time since the last read.
     trigger: Option<Trigger>,
+    /// Whether the last response had a lock or a session. The watch then passes all others, since a
+    /// holder must hear of its loss within the lock delay, however many keys are watched.
+    has_lock: bool,
     /// The part of [`REREAD_DELAYS`] that is left for the last change.
     rereads: &'static [Duration],
     /// It is shared, so that it can be read while [`Watch::next`] runs.
@@ -141,6 +142,13 @@ impl Watch {
     /// Reads when the data may have changed since `index`, and after `wait` at the latest. The
     /// response may be the same as before. With the index 0 it does not wait.
     pub(super) async fn next(&mut self, index: u64, wait: Duration) -> Result<Found, Status> {
+        let found = self.wait_and_read(index, wait).await?;
+        self.has_lock = matches!(self.read.subject, Some(Subject::Keys))
+            && found.content.as_deref().is_some_and(has_lock_or_session);
+        Ok(found)
+    }
+
+    async fn wait_and_read(&mut self, index: u64, wait: Duration) -> Result<Found, Status> {
         *self.detector.lock() = Detector::Nothing;
         if let Some(last) = self.last_start {
             tokio::time::sleep_until(last + MIN_QUERY_INTERVAL).await;
@@ -157,7 +165,8 @@ impl Watch {
         let Some(subject) = self.read.subject.as_ref().filter(|_| index > 0) else {
             return consul.read(&self.read, &self.meta).await;
         };
-        if let Some(place) = consul.connections.for_blocking(subject, caller(&self.meta)) {
+        let from = caller(&self.meta);
+        if let Some(place) = consul.connections.for_blocking(subject, from) {
             drop(trigger);
             *self.detector.lock() = Detector::Query;
             let blocking = Some(Blocking { index, wait });
@@ -175,12 +184,10 @@ impl Watch {
                 Some(Trigger::Change(change)) => change.happened().await,
                 Some(Trigger::Poll) => {
                     sleep(POLL_INTERVAL).await;
-                    false
-                }
-                Some(Trigger::PollTurn) => {
-                    sleep(POLL_INTERVAL).await;
-                    let _turn = poll_turn.lock().await;
-                    sleep(POLL_SPACING).await;
+                    if !self.has_lock {
+                        let _turn = poll_turn.lock().await;
+                        sleep(POLL_SPACING).await;
+                    }
                     false
                 }
             }
@@ -191,14 +198,16 @@ impl Watch {
         *self.detector.lock() = Detector::Nothing;
 
         let mut next = match subject {
-            Subject::Keys => Trigger::PollTurn,
+            Subject::Keys => Trigger::Poll,
             _ => Trigger::Change(changes.next_of(consul, subject)),
         };
-        let found = consul.read(&self.read, &self.meta).await?;
+        let place = match self.has_lock {
+            true => consul.connections.for_read(from).await?,
+            false => consul.connections.for_watch(from).await?,
+        };
+        let found = consul.read_on(place, &self.read, &self.meta, None).await?;
         if let Trigger::Change(change) = &mut next {
             change.was_read(&found.meta);
-        } else if found.content.as_deref().is_some_and(has_lock_or_session) {
-            next = Trigger::Poll;
         }
         self.trigger = Some(next);
         if found.meta.index <= index {

@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use causeway_proto::view::view_event::Change as Event;
 use causeway_proto::view::{SubscribeRequest, TopicKind};
-use futures::StreamExt as _;
+use futures::{FutureExt as _, StreamExt as _};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::connections::Place;
+use crate::connections::{MAX_READS, Place};
 use crate::view;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -181,4 +181,48 @@ async fn the_holder_of_a_lock_does_not_wait_behind_other_watchers() {
     let meta = blocking(7, 2 * TEST_TIMEOUT);
     let found = timeout(TEST_TIMEOUT, watches.answer(Read::keys("a"), &meta)).await;
     assert_eq!(found.unwrap().unwrap().meta.index, 8);
+}
+
+#[tokio::test]
+async fn renewals_reads_and_holders_of_locks_pass_a_burst_of_watchers() {
+    let heads = Arc::new(Mutex::new(Vec::new()));
+    let seen = Arc::clone(&heads);
+    let (watches, _agent) = agent(move |head| {
+        seen.lock().push(head.to_owned());
+        Some((200, 8, r#"[{"Session":"s"}]"#.to_owned()))
+    })
+    .await;
+    // The holder has a blocking query at first, and then loses that connection.
+    let mut holder = watches.watch(Read::keys("lock"), Meta::default());
+    holder.next(7, Duration::ZERO).await.unwrap();
+    holder.last_start = None;
+    heads.lock().clear();
+    let consul = &watches.consul;
+    let _blocking = Vec::from_iter(std::iter::from_fn(|| {
+        consul.connections.for_blocking(&Subject::Keys, "")
+    }));
+    let mut places = Vec::from_iter(std::iter::from_fn(|| {
+        consul.connections.for_read("").now_or_never()?.ok()
+    }));
+
+    let (meta, plain) = (blocking(7, TEST_TIMEOUT), Meta::default());
+    let burst = (0..100).map(|_| Box::pin(watches.answer(Read::keys("burst"), &meta)));
+    let mut burst = Vec::from_iter(burst);
+    for watcher in &mut burst {
+        assert!(futures::poll!(watcher).is_pending());
+    }
+
+    // With one connection, the requests arrive in the order of the queue.
+    places.pop();
+    tokio::try_join!(
+        consul.send(http::Method::PUT, "/v1/session/renew/s", "".into()),
+        watches.answer(Read::keys("plain"), &plain),
+        holder.next(8, Duration::ZERO),
+        futures::future::try_join_all(burst),
+    )
+    .unwrap();
+    for target in ["/renew/s", "/kv/plain", "/kv/lock"] {
+        let ahead = heads.lock().iter().position(|head| head.contains(target));
+        assert!(ahead.unwrap() <= MAX_READS, "{target} is behind {ahead:?}");
+    }
 }
