@@ -136,7 +136,7 @@ fn a_wan_federation_moves_under_load() {
         patroni.switch_over();
 
         step("the loss of a lock among 3,000 watched keys");
-        let watchers = Watchers::start(&dc1.agents[0]);
+        let watchers = Watchers::start(&dc1.agents[0], 3000);
         let _first = compete(dc1, 0, "first");
         expect_holders(dc1, &["first"]);
         let _second = compete(dc1, 1, "second");

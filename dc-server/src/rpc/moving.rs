@@ -4,7 +4,7 @@
 //! [`crate::moving`] says why no write is lost.
 #![allow(
     clippy::disallowed_methods,
-    reason = "the status has the age of the mirror"
+    reason = "the status has the age of the mirror, and a query keeps its deadline"
 )]
 
 use std::sync::Arc;
@@ -14,13 +14,14 @@ use causeway_proto::access::{Access, Kind, Permission};
 use causeway_proto::command::command::Command;
 use causeway_proto::consul::{ConsulServers, Indexed, Sessions};
 use causeway_proto::member::MemberStatus;
-use causeway_proto::meta::{INDEX, Meta};
+use causeway_proto::meta::{AWAIT_HIGHER, INDEX, Meta, WAIT, grpc_timeout};
 use causeway_proto::moving::change::Change;
 use causeway_proto::moving::set_move_request::Action;
 use causeway_proto::moving::{self, End, Forward, MoveStatus, Phase, Transition};
 use causeway_proto::rejection::{NO_LEADER, Reason};
 use causeway_proto::session::{Session, SessionsReply};
 use causeway_proto::txn::{Op, TxnRequest, op};
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::{Handlers, Log, time_left};
@@ -43,6 +44,17 @@ fn command(change: Change) -> Command {
 
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Shortens the wait time and the timeout of a blocking query by the time that it has waited.
+fn deduct_wait<Q>(request: &mut Request<Q>, waited: Duration) {
+    let headers = request.metadata_mut().as_mut();
+    let rest = Meta::read(headers).wait_time(0.0).saturating_sub(waited);
+    // Zero would mean the default.
+    headers.insert(WAIT, millis(rest).max(1).into());
+    if let Some(timeout) = grpc_timeout(headers) {
+        request.set_timeout(timeout.saturating_sub(waited));
+    }
 }
 
 /// A response with sessions of Consul.
@@ -155,12 +167,14 @@ impl<L: Log> Handlers<L> {
     }
 
     /// Answers a read from Consul. `None`: the move has ended meanwhile, so the store must answer.
-    /// The request then no longer blocks.
+    /// Keys keep their indexes in the takeover, so the query of an unchanged key goes on waiting there.
+    /// Otherwise agents would repeat all of them at once, which delays the renewals of sessions.
     pub(super) async fn read_from_consul<Q, T, F: Future<Output = Indexed<T>>>(
         &self,
         request: &mut Request<Q>,
         read: impl FnOnce(Consul, Meta) -> F,
     ) -> Result<Option<Response<T>>, Status> {
+        let began = Instant::now();
         let headers = request.metadata().as_ref();
         let asked = Meta::read(headers);
         let wait = asked.wait_time(0.0);
@@ -192,7 +206,13 @@ impl<L: Log> Handlers<L> {
                 }
             }
         }
-        request.metadata_mut().remove(INDEX.as_str());
+        if self.store.state().move_phase() == Phase::Finished {
+            deduct_wait(request, began.elapsed());
+            // A lower index may be the sign of a restore in Consul that the query has not seen.
+            request.metadata_mut().remove(AWAIT_HIGHER.as_str());
+        } else {
+            request.metadata_mut().remove(INDEX.as_str());
+        }
         Ok(None)
     }
 
@@ -321,6 +341,33 @@ impl<L: Log> Handlers<L> {
         match consul {
             Ok(consul) => consul.has_lock_delay(key).await.unwrap_or(true),
             Err(_) => true,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_query_keeps_its_deadlines_through_the_takeover() {
+        // The wait time and the timeout in milliseconds, before and after a minute at Consul.
+        for (wait, timeout, expected) in [
+            (Some(90_000), Some(100_000), (30_000, Some(40_000))),
+            (None, None, (240_000, None)),
+            (Some(60_000), Some(50_000), (1, Some(0))),
+        ] {
+            let meta = Meta {
+                min_index: 7,
+                wait: wait.map(Duration::from_millis),
+                timeout: timeout.map(Duration::from_millis),
+                ..Meta::default()
+            };
+            let mut request = meta.request(());
+            deduct_wait(&mut request, Duration::from_secs(60));
+            let headers = request.metadata().as_ref();
+            let wait = millis(Meta::read(headers).wait_time(0.0));
+            assert_eq!((wait, grpc_timeout(headers).map(millis)), expected);
         }
     }
 }
