@@ -9,7 +9,7 @@ use crate::sources::{all_sources, manifest, members, root};
 /// never run.
 #[test]
 fn ignored_tests_say_what_they_need_and_none_skips() {
-    const NEEDS: [&str; 13] = [
+    const NEEDS: [&str; 14] = [
         "root",
         "a browser",
         "Node",
@@ -23,6 +23,7 @@ fn ignored_tests_say_what_they_need_and_none_skips() {
         "release 0.3.0",
         "release 0.4.0",
         "release 0.5.0",
+        "release 0.6.0",
     ];
     // A benchmark may leave out a rival that is not installed.
     let sources = all_sources().into_iter();

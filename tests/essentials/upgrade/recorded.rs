@@ -214,6 +214,11 @@ fn data_of_0_5_0_opens_whole_after_a_promotion_a_move_and_a_drain() {
     opens_whole("0.5.0");
 }
 
+#[test]
+fn data_of_0_6_0_opens_whole_after_a_promotion_a_move_and_a_drain() {
+    opens_whole("0.6.0");
+}
+
 /// Writes the archive of the release that `RELEASE` names, whose executable is `CAUSEWAY_OLD`. The
 /// move needs `CONSUL_BIN`. Nothing that the tests expect of an archive may expire.
 #[test]
