@@ -63,8 +63,8 @@ pub enum StartError {
     NoCertificate,
     /// An address cannot be listened on.
     #[error(
-        "DNS cannot listen on {addr} ({transport}): {source}; set {key} or addresses.dns to a \
-         free one"
+        "DNS cannot listen on {addr} ({transport}): {source}; {}",
+        causeway_util::listen::advice(source, key, "addresses.dns")
     )]
     Listen {
         /// The address.

@@ -23,6 +23,7 @@ pub mod files;
 pub mod filter;
 pub mod hash;
 pub mod hcl;
+pub mod listen;
 pub mod network;
 pub mod pattern;
 pub mod percent;

@@ -292,9 +292,13 @@ impl Node {
     pub fn check_ports(&self) -> Result<(), String> {
         let busy = |kind: &str, port: u16, e: std::io::Error| {
             format!(
-                "port {port} ({kind}), which {} needs, cannot be had: {e}; stop the process that \
-                 uses it, or choose others with -port-base, -http-port and -dns-port",
-                self.name
+                "port {port} ({kind}), which {} needs, cannot be had: {e}; {}",
+                self.name,
+                causeway_util::listen::advice(
+                    &e,
+                    "-port-base, -http-port or -dns-port",
+                    "the loopback interface"
+                )
             )
         };
         for port in [

@@ -24,6 +24,20 @@ pub struct Socket {
     pub protocol: Protocol,
 }
 
+impl Socket {
+    /// The configuration keys that set its address, for an error message.
+    pub fn address_keys(&self) -> &'static str {
+        match self.key {
+            "ports.serf_lan" => r#""bind_addr" or "serf_lan""#,
+            "ports.server" | "gateway.lan_port" => r#""bind_addr""#,
+            "gateway.listen" => r#""gateway.listen""#,
+            "ports.http" => r#""client_addr" or "addresses.http""#,
+            "ports.https" => r#""client_addr" or "addresses.https""#,
+            _ => r#""client_addr" or "addresses.dns""#,
+        }
+    }
+}
+
 impl Plan {
     /// All configured listeners, except UNIX sockets.
     pub fn sockets(&self) -> Vec<Socket> {
