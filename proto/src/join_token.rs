@@ -76,9 +76,18 @@ pub enum TokenError {
     /// It does not begin like a token.
     #[error(
         "this is no join token: one begins with \"causeway1.\" (`causeway federation token \
-         create` prints it). Name a file with -join-token-file"
+         create` prints it)"
     )]
     NoToken,
+    /// There is no text, as after a failed lookup of a secret.
+    #[error("it is empty: put the token there that `causeway federation token create` prints")]
+    Empty,
+    /// It has a token, but also other text.
+    #[error(
+        "it has more than the token, such as quotation marks or JSON: keep only the word that \
+         begins with \"causeway1.\""
+    )]
+    Wrapped,
     /// It is damaged.
     #[error("the token is incomplete or altered: copy all of it, in one line, and retry")]
     Altered,
@@ -130,7 +139,11 @@ impl Token {
     /// Decodes a token; surrounding spaces are ignored.
     pub fn parse(text: &str) -> Result<Self, TokenError> {
         let text = text.trim();
-        let body = text.strip_prefix(PREFIX).ok_or(TokenError::NoToken)?;
+        let body = text.strip_prefix(PREFIX).ok_or_else(|| match text {
+            "" => TokenError::Empty,
+            _ if text.contains(PREFIX) => TokenError::Wrapped,
+            _ => TokenError::NoToken,
+        })?;
         if text.len() > MAX_TEXT_BYTES {
             return Err(TokenError::Altered);
         }
@@ -210,6 +223,10 @@ mod tests {
             );
         }
         assert_eq!(Token::parse("hello"), Err(TokenError::NoToken));
+        assert_eq!(Token::parse(" \n"), Err(TokenError::Empty));
+        for wrapped in [format!("{text:?}"), format!(r#"{{"Token": {text:?}}}"#)] {
+            assert_eq!(Token::parse(&wrapped), Err(TokenError::Wrapped));
+        }
     }
 
     #[test]

@@ -11,6 +11,7 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use causeway_certs::material::read_authorities;
+use causeway_gateway::federation::join::token::TokenError;
 use causeway_gateway::federation::join::{
     JoinError, JoinGrant, Keys, Kind, Purpose, Token, redeem_through,
 };
@@ -339,7 +340,14 @@ fn read_token(input: &Input) -> Result<Token, FederationError> {
             ));
         }
     };
-    Ok(Token::parse(&text).map_err(JoinError::from)?)
+    Token::parse(&text).map_err(|error| {
+        FederationError::Usage(match (input.value("join-token-file"), error) {
+            (Some("-"), _) => format!("cannot use the token on standard input: {error}"),
+            (Some(path), _) => format!("cannot use the token in {path}: {error}"),
+            (None, TokenError::NoToken) => format!("{error}. Name a file with -join-token-file"),
+            (None, _) => format!("cannot use the token on the command line: {error}"),
+        })
+    })
 }
 
 /// Joins, and returns the instructions to print.

@@ -168,7 +168,9 @@ impl<'a> Server<'a> {
                 "cannot read the join token in {token_file}: {error}; set join.token of the chart"
             )
         })?;
-        let token = Token::parse(text.trim()).map_err(|error| error.to_string())?;
+        let token = Token::parse(&text).map_err(|error| {
+            format!("cannot use the token in {token_file}, from join.token of the chart: {error}")
+        })?;
         if token.purpose() != Purpose::Datacenter {
             return Err(
                 "the join token is not for a new datacenter; create it without -gateway and -renew"
