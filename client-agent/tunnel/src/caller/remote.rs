@@ -231,3 +231,37 @@ impl Remote<'_> {
         tunnel.decide_without_route(&host, &demand, deadline).await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use causeway_agent::views::fake::instance;
+    use causeway_proto::catalog::ServicePort;
+
+    use super::*;
+
+    #[test]
+    fn a_port_name_needs_its_own_address_if_its_number_has_another_use() {
+        let view = |ports: &[(&str, i32)]| {
+            let with_port = |&(name, port): &(&str, i32)| {
+                let mut entry = instance("n1", "10.0.0.1", name, "web", port);
+                entry.service.as_mut().unwrap().ports = vec![ServicePort {
+                    name: name.into(),
+                    port,
+                    ..ServicePort::default()
+                }];
+                Arc::new(entry)
+            };
+            ServiceView {
+                instances: ports.iter().map(with_port).collect(),
+            }
+        };
+        assert!(is_selected_by_number(
+            "http",
+            &view(&[("http", 80), ("admin", 81)])
+        ));
+        assert!(!is_selected_by_number(
+            "http",
+            &view(&[("http", 80), ("admin", 80)])
+        ));
+    }
+}
