@@ -10,6 +10,8 @@ use std::time::Duration;
 use causeway_proto::catalog::catalog_server::{Catalog, CatalogServer};
 use causeway_proto::catalog::*;
 use causeway_proto::channel::Channel;
+use causeway_proto::health::health_server::{Health, HealthServer};
+use causeway_proto::health::*;
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::{self, Reason};
 use causeway_proto::services::Services;
@@ -85,6 +87,7 @@ impl Fake {
 
     pub fn channel(&self) -> Channel {
         let services = Services::default().with(ViewsServer::new(self.clone()));
+        let services = services.with(HealthServer::new(self.clone()));
         Channel::new(services.with(CatalogServer::new(self.clone())))
     }
 
@@ -359,6 +362,39 @@ impl Catalog for Fake {
         &self,
         _: Request<DatacentersRequest>,
     ) -> Result<Response<DatacentersReply>, Status> {
+        Err(Status::unimplemented("test"))
+    }
+}
+
+#[tonic::async_trait]
+impl Health for Fake {
+    async fn checks_in_state(
+        &self,
+        request: Request<ChecksInStateRequest>,
+    ) -> Result<Response<ChecksReply>, Status> {
+        let state = request.into_inner().state;
+        let world = self.world.lock().unwrap();
+        let all = world.instances.get("dc1").into_iter().flatten();
+        let checks = all.flat_map(|(_, instance)| &instance.checks);
+        let checks = checks.filter(|it| it.status == state).cloned().collect();
+        Ok(Response::new(ChecksReply { checks }))
+    }
+    async fn service_health(
+        &self,
+        _: Request<ServiceHealthRequest>,
+    ) -> Result<Response<ServiceHealthReply>, Status> {
+        Err(Status::unimplemented("test"))
+    }
+    async fn node_checks(
+        &self,
+        _: Request<NodeChecksRequest>,
+    ) -> Result<Response<ChecksReply>, Status> {
+        Err(Status::unimplemented("test"))
+    }
+    async fn service_checks(
+        &self,
+        _: Request<ServiceChecksRequest>,
+    ) -> Result<Response<ChecksReply>, Status> {
         Err(Status::unimplemented("test"))
     }
 }

@@ -380,6 +380,45 @@ async fn addresses_back_to_names() {
     );
 }
 
+#[tokio::test]
+async fn a_reused_address_has_the_name_of_its_live_owner() {
+    let s = stage();
+    // The node, its address, the service, the service's address, and the critical check.
+    for (node, address, name, own, failed) in [
+        ("dead", "10.5.0.1", "a", "", "serfHealth"),
+        ("next", "10.5.0.1", "a", "", "disk"),
+        ("gone", "10.5.0.2", "b", "10.5.0.4", "serfHealth"),
+        ("lost", "10.5.0.3", "c", "", "serfHealth"),
+        ("host", "10.5.0.9", "pod", "10.5.0.3", ""),
+        ("host", "10.5.0.9", "old", "10.5.0.4", "service:old"),
+        ("host", "10.5.0.9", "new", "10.5.0.4", ""),
+        ("host", "10.5.0.9", "sick", "10.5.0.5", "service:sick"),
+    ] {
+        let mut one = instance(node, address, name, name, 80);
+        one.service.as_mut().unwrap().address = own.into();
+        one.checks.extend(
+            (!failed.is_empty()).then(|| causeway_proto::catalog::Check {
+                node: node.into(),
+                id: failed.into(),
+                service_id: failed.strip_prefix("service:").unwrap_or_default().into(),
+                ..super::fake::check("critical")
+            }),
+        );
+        s.fake.put("dc1", one);
+    }
+    for (last, expected) in [
+        (1, "next"),
+        (2, "gone"),
+        (3, "pod"),
+        (4, "new"),
+        (5, "sick"),
+    ] {
+        let owners = s.views.reverse_lookup([10, 5, 0, last].into(), soon());
+        let owners = owners.await.unwrap();
+        assert_eq!([owners.nodes, owners.services].concat(), [expected]);
+    }
+}
+
 /// Concurrent first lookups of one name get the same answer and share its two streams.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_crowd_at_a_cold_name() {

@@ -171,7 +171,7 @@ pub const FORMS: &[Form] = &[
         "<reversed address>.in-addr.arpa, .ip6.arpa",
         "1.0.0.10.in-addr.arpa.",
         &[RecordType::PTR],
-        "Nodes and services with this address.",
+        "Nodes and services with this address. Failed ones are left out if a live one has it.",
     ),
     form(
         "service, node, query, addr and [.<datacenter>[.dc]].<domain>",

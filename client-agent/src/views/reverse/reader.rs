@@ -8,15 +8,17 @@ use std::time::{Duration, Instant};
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::catalog::{ListNodesRequest, ServiceNodesRequest};
 use causeway_proto::channel::Channel;
+use causeway_proto::health::ChecksInStateRequest;
+use causeway_proto::health::health_client::HealthClient;
 use causeway_proto::meta::Meta;
 use futures::StreamExt;
 use tokio::sync::Mutex;
 
-use super::{Index, Owners, add, nodes};
+use super::{Failed, Index, Owners, add, nodes};
 use crate::views::view::NamesView;
 use crate::views::{MAX_MESSAGE_BYTES, ViewError, ViewValue};
 
-/// How long the addresses of nodes are cached.
+/// How long the addresses of nodes, and the failed checks, are cached.
 const NODES_TTL: Duration = Duration::from_secs(1);
 /// How long the addresses of services are cached; reading them takes one call for each service.
 const SERVICES_TTL: Duration = Duration::from_secs(5);
@@ -25,7 +27,7 @@ const MAX_SERVICES: usize = 4096;
 /// Maximum number of concurrent calls.
 const MAX_CONCURRENT_CALLS: usize = 16;
 
-type CachedIndex = Mutex<Option<(Instant, Arc<Index>)>>;
+type Cached<T> = Mutex<Option<(Instant, Arc<T>)>>;
 
 /// Access to the catalog of the agent's own datacenter.
 pub(in crate::views) struct Catalog<'a> {
@@ -37,12 +39,13 @@ pub(in crate::views) struct Catalog<'a> {
 /// Cached indexes. Their locks are held while reading, which coalesces concurrent lookups.
 #[derive(Default)]
 pub(in crate::views) struct Reverse {
-    nodes: CachedIndex,
-    services: CachedIndex,
+    nodes: Cached<Index>,
+    services: Cached<Index>,
+    failed: Cached<Failed>,
 }
 
 impl Reverse {
-    /// `names`: the list of all services, read only if no node has the address.
+    /// `names`: the list of all services, read only if no live node has the address.
     pub(in crate::views) async fn reverse_lookup(
         &self,
         ip: IpAddr,
@@ -50,26 +53,31 @@ impl Reverse {
         names: impl Future<Output = Result<ViewValue<NamesView>, ViewError>>,
     ) -> Result<Owners, ViewError> {
         let by_node = cached(&self.nodes, NODES_TTL, read_nodes(catalog)).await?;
-        if let Some(nodes) = by_node.get(&ip) {
-            return Ok(Owners {
-                nodes: nodes.clone(),
-                services: Vec::new(),
-            });
+        let failed = cached(&self.failed, NODES_TTL, read_failed(catalog)).await?;
+        let owners = |by_service: &Index, failed: &Failed| {
+            let nodes = super::names(&by_node, ip, failed);
+            let services = match nodes.is_empty() {
+                true => super::names(by_service, ip, failed),
+                false => Vec::new(),
+            };
+            Some(Owners { nodes, services }).filter(|owners| !owners.is_empty())
+        };
+        if let Some(live_nodes) = owners(&Index::new(), &failed) {
+            return Ok(live_nodes);
         }
         let by_service =
             cached(&self.services, SERVICES_TTL, read_services(catalog, names)).await?;
-        Ok(Owners {
-            nodes: Vec::new(),
-            services: by_service.get(&ip).cloned().unwrap_or_default(),
-        })
+        Ok(owners(&by_service, &failed)
+            .or_else(|| owners(&by_service, &Failed::default()))
+            .unwrap_or_default())
     }
 }
 
-async fn cached(
-    cell: &CachedIndex,
+async fn cached<T>(
+    cell: &Cached<T>,
     keep: Duration,
-    read: impl Future<Output = Result<Index, ViewError>>,
-) -> Result<Arc<Index>, ViewError> {
+    read: impl Future<Output = Result<T, ViewError>>,
+) -> Result<Arc<T>, ViewError> {
     let mut cell = cell.lock().await;
     if let Some((at, index)) = &*cell
         && at.elapsed() < keep
@@ -93,6 +101,18 @@ async fn read_nodes(catalog: &Catalog<'_>) -> Result<Index, ViewError> {
             .into_inner()
             .nodes,
     ))
+}
+
+async fn read_failed(catalog: &Catalog<'_>) -> Result<Failed, ViewError> {
+    let mut client =
+        HealthClient::new(catalog.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let request = ChecksInStateRequest {
+        state: "critical".to_owned(),
+        ..ChecksInStateRequest::default()
+    };
+    let reply = client.checks_in_state(catalog.meta.request(request)).await;
+    let reply = reply.map_err(|status| ViewError::of(catalog.datacenter, &status))?;
+    Ok(Failed::of(reply.into_inner().checks))
 }
 
 async fn read_services(
@@ -120,7 +140,7 @@ async fn read_services(
         .buffer_unordered(MAX_CONCURRENT_CALLS);
     while let Some(reply) = replies.next().await {
         let reply = reply.map_err(|status| ViewError::of(catalog.datacenter, &status))?;
-        add(&mut index, &reply.into_inner().instances);
+        add(&mut index, reply.into_inner().instances);
     }
     Ok(index)
 }
