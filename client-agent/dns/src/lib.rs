@@ -29,6 +29,8 @@ mod failover_tests;
 #[cfg(test)]
 mod golden_tests;
 #[cfg(test)]
+mod spread_tests;
+#[cfg(test)]
 mod tests;
 #[cfg(test)]
 mod zone_tests;

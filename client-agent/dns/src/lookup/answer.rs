@@ -419,10 +419,11 @@ impl ServiceLookup<'_> {
     }
 }
 
-/// A selected instance with its place in the view and its weight.
-type Numbered<'a> = (usize, &'a ServiceHealth, u16);
+/// A selected instance with its weight.
+type Weighted<'a> = (&'a ServiceHealth, u16);
 
-/// Records of a service. `first`: index of the instance that comes first; `None`: random.
+/// Records of a service. `first`: index of the instance that comes first, modulo their number;
+/// `None`: random.
 pub fn service(
     setup: &Setup,
     context: &QueryContext,
@@ -432,10 +433,9 @@ pub fn service(
     rng: &mut impl RngExt,
 ) -> Reply {
     let config = &setup.config;
-    let selected = lookup.matcher.select(lookup.dc, view).enumerate();
-    let mut instances: Vec<Numbered<'_>> = selected
-        .map(|(n, one)| (n, &**one.instance, one.weight))
-        .collect();
+    let selected = lookup.matcher.select(lookup.dc, view);
+    let mut instances: Vec<Weighted<'_>> =
+        selected.map(|one| (&**one.instance, one.weight)).collect();
     if instances.is_empty() {
         return if is_above_others(lookup, view) {
             no_data(setup, context)
@@ -458,16 +458,17 @@ pub fn service(
         reply.answers.extend(text.map(record));
         return reply;
     }
+
+    let count = instances.len();
+    instances.swap(
+        0,
+        first.map_or_else(|| rng.random_range(0..count), |first| first % count),
+    );
+    instances[1..].shuffle(rng);
+
     let ttl = config.ttl_of(lookup.name);
     if let Some(reply) = through_tunnel(setup, context, lookup, &instances, ttl) {
         return reply;
-    }
-
-    instances.shuffle(rng);
-    if let Some(first) = first.map(|f| f % instances.len())
-        && let Some(at) = instances.iter().position(|(n, ..)| *n == first)
-    {
-        instances.swap(0, at);
     }
     if context.qtype == RecordType::SRV {
         srv(setup, context, lookup, &instances, None)
@@ -482,7 +483,7 @@ fn through_tunnel(
     setup: &Setup,
     context: &QueryContext,
     lookup: ServiceLookup<'_>,
-    instances: &[Numbered<'_>],
+    instances: &[Weighted<'_>],
     ttl: u32,
 ) -> Option<Reply> {
     match lookup.addressing {
@@ -514,7 +515,7 @@ fn at_address(
     context: &QueryContext,
     lookup: ServiceLookup<'_>,
     (address, only_port): (Ipv4Addr, Option<u16>),
-    instances: &[Numbered<'_>],
+    instances: &[Weighted<'_>],
     ttl: u32,
 ) -> Reply {
     let mut reply = Reply::empty(ResponseCode::NoError);
@@ -529,23 +530,28 @@ fn at_address(
             let Some(target) = setup.addr_name(address.into(), lookup.dc) else {
                 return no_data(setup, context);
             };
-            // A port has the weight of all instances behind it.
+            // A port has the weight of all instances behind it, and the place of the first one.
+            let mut ports = Vec::new();
             let mut weights = BTreeMap::<u16, u32>::new();
-            for (_, instance, weight) in instances {
+            for (instance, weight) in instances {
                 let port = instance
                     .service
                     .as_ref()
                     .and_then(|service| u16::try_from(lookup.port(service)).ok());
                 if let Some(port) = port.filter(|port| *port > 0) {
-                    *weights.entry(only_port.unwrap_or(port)).or_default() += u32::from(*weight);
+                    let port = only_port.unwrap_or(port);
+                    if !weights.contains_key(&port) {
+                        ports.push(port);
+                    }
+                    *weights.entry(port).or_default() += u32::from(*weight);
                 }
             }
             let divisor = weights
                 .values()
                 .max()
                 .map_or(1, |max| max.div_ceil(u16::MAX.into()).max(1));
-            for (port, weight) in weights {
-                let weight = u16::try_from(weight.div_ceil(divisor)).unwrap_or(u16::MAX);
+            for port in ports {
+                let weight = u16::try_from(weights[&port].div_ceil(divisor)).unwrap_or(u16::MAX);
                 let data = RData::SRV(SRV::new(1, weight, port, target.clone()));
                 reply
                     .answers
@@ -632,9 +638,10 @@ pub fn prepared(
             .or_else(|_| selector.check_health(service, []))
             .ok()
     };
-    let instances = found.instances.iter().enumerate();
-    let instances: Vec<_> = instances
-        .map(|(n, instance)| (n, instance, weight(instance).unwrap_or(1)))
+    let instances: Vec<_> = found
+        .instances
+        .iter()
+        .map(|instance| (instance, weight(instance).unwrap_or(1)))
         .collect();
     let name = found.service.to_lowercase();
     let lookup = ServiceLookup {
@@ -664,7 +671,7 @@ fn addresses(
     setup: &Setup,
     context: &QueryContext,
     lookup: ServiceLookup<'_>,
-    instances: &[Numbered<'_>],
+    instances: &[Weighted<'_>],
     ttl: Option<u32>,
 ) -> Reply {
     let config = &setup.config;
@@ -680,7 +687,7 @@ fn addresses(
     let translate = setup.translates(lookup.dc);
     let mut seen = HashSet::new();
     let mut host = None;
-    for (_, instance, _) in instances {
+    for (instance, _) in instances {
         let (Some(service), Some(node)) = (&instance.service, &instance.node) else {
             continue;
         };
@@ -729,7 +736,7 @@ fn srv(
     setup: &Setup,
     context: &QueryContext,
     lookup: ServiceLookup<'_>,
-    instances: &[Numbered<'_>],
+    instances: &[Weighted<'_>],
     ttl: Option<u32>,
 ) -> Reply {
     let config = &setup.config;
@@ -743,7 +750,7 @@ fn srv(
     let mut seen = HashSet::new();
     let mut glued = HashSet::new();
 
-    for (_, instance, weight) in instances {
+    for (instance, weight) in instances {
         let (Some(service), Some(node)) = (&instance.service, &instance.node) else {
             continue;
         };

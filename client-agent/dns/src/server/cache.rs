@@ -2,7 +2,8 @@
 //! they write to.
 //!
 //! An entry is valid until the view that it was made from changes. It has the response in several
-//! random orders, which are served in turn.
+//! random orders, which are served in turn. The orders begin with one instance after the other, from
+//! a random start, because a few shuffles would not spread the load.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -31,6 +32,8 @@ struct Entry {
     any_case: bool,
     orders: Vec<Box<[u8]>>,
     target_orders: usize,
+    /// The instance with which the last new order began, modulo their number.
+    first: usize,
     next: usize,
     used: usize,
 }
@@ -60,6 +63,14 @@ impl Entry {
     }
 }
 
+/// An ordinary query whose response is not in the cache, but may be added to it.
+pub(super) struct CacheMiss<'a> {
+    pub(super) key: &'a [u8],
+    pub(super) query: &'a FastQuery<'a>,
+    /// The instance with which its response begins, modulo their number.
+    pub(super) first: usize,
+}
+
 /// Encoded responses by query.
 #[derive(Default)]
 pub(super) struct AnswerCache {
@@ -72,22 +83,23 @@ impl AnswerCache {
     /// Writes a cached response into `answer`.
     ///
     /// # Errors
-    /// No valid response is cached. Returns the number of orders that are.
+    /// No valid response is cached. Returns the instance with which a new one should begin, modulo
+    /// their number; `None`: any.
     pub(super) fn serve(
         &mut self,
         key: &[u8],
         query: &FastQuery<'_>,
         now: Instant,
         answer: &mut Vec<u8>,
-    ) -> Result<(), usize> {
+    ) -> Result<(), Option<usize>> {
         let Some(entry) = self.entries.get_mut(key) else {
-            return Err(0);
+            return Err(None);
         };
         if !entry.source.is_current() || entry.source.is_silent(now) {
             if let Some(old) = self.entries.remove(key) {
                 self.bytes = self.bytes.saturating_sub(key.len() + old.bytes());
             }
-            return Err(0);
+            return Err(None);
         }
         let complete = entry.orders.len() >= entry.target_orders
             && (entry.any_case || packet::is_lower(query.name));
@@ -99,14 +111,14 @@ impl AnswerCache {
             entry.source.touch(now);
             return Ok(());
         }
-        Err(entry.orders.len())
+        entry.first = entry.first.wrapping_add(1);
+        Err(Some(entry.first))
     }
 
     /// Adds a response, or another order of it. `compressed`: whether its names are.
     pub(super) fn insert(
         &mut self,
-        key: &[u8],
-        query: &FastQuery<'_>,
+        CacheMiss { key, query, first }: CacheMiss<'_>,
         reply: &Reply,
         source: Source,
         message: Vec<u8>,
@@ -150,6 +162,7 @@ impl AnswerCache {
                         any_case,
                         orders,
                         target_orders,
+                        first,
                         next: 0,
                         used: 0,
                     },
@@ -202,8 +215,11 @@ mod tests {
             addressing: None,
         };
         cache.insert(
-            key,
-            &QUERY,
+            CacheMiss {
+                key,
+                query: &QUERY,
+                first: 0,
+            },
             &Reply::empty(ResponseCode::NoError),
             source,
             vec![0; 100],
@@ -212,7 +228,7 @@ mod tests {
         assert_eq!(cache.serve(key, &QUERY, now, &mut answer), Ok(()));
         assert_eq!(
             cache.serve(key, &QUERY, now + Duration::from_secs(60), &mut answer),
-            Err(0)
+            Err(None)
         );
     }
 
@@ -234,8 +250,11 @@ mod tests {
                     addressing: None,
                 };
                 cache.insert(
-                    key,
-                    &QUERY,
+                    CacheMiss {
+                        key,
+                        query: &QUERY,
+                        first: 0,
+                    },
                     &Reply::empty(ResponseCode::NoError),
                     source,
                     vec![0; 100],

@@ -59,7 +59,7 @@ pub(crate) struct Handler<'a> {
     pub(crate) unix: u64,
     /// Upper limit for the payload size that a client announces over UDP; at least 512.
     pub(crate) max_udp_bytes: u16,
-    /// Index of the service instance that comes first; `None`: random.
+    /// Index of the service instance that comes first, modulo their number; `None`: random.
     pub(crate) first_instance: Option<usize>,
 }
 

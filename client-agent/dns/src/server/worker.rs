@@ -8,13 +8,14 @@ use causeway_agent::resolver::runtime::Resolver;
 use causeway_agent::views::Views;
 use hickory_net::xfer::Protocol;
 use hickory_proto::op::ResponseCode;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
-use super::cache::AnswerCache;
+use super::cache::{AnswerCache, CacheMiss};
 use super::request::{self, Handler, ParsedQuery};
 use crate::lookup::answer::Setup;
 use crate::message::packet;
-use crate::message::packet::{FastQuery, MAX_KEY_BYTES, Packet};
+use crate::message::packet::{MAX_KEY_BYTES, Packet};
 use crate::message::reply::{MAX_UDP, Reply};
 use crate::response_limit::{Admission, ClientLimit, LimitReason};
 
@@ -32,14 +33,6 @@ pub enum Outcome {
     Limited(LimitReason),
     /// The packet gets no response.
     Ignored,
-}
-
-/// An ordinary query whose response is not in the cache, but may be added to it.
-struct CacheMiss<'a> {
-    key: &'a [u8],
-    query: &'a FastQuery<'a>,
-    /// Number of orders of the response that are cached already.
-    cached_orders: usize,
 }
 
 /// A DNS worker.
@@ -164,11 +157,11 @@ impl Worker {
                 self.hits += 1;
                 Outcome::Answered
             }
-            Err(cached_orders) => {
+            Err(first) => {
                 let miss = CacheMiss {
                     key,
                     query: &fast,
-                    cached_orders,
+                    first: first.unwrap_or_else(|| self.rng.random_range(0..usize::MAX)),
                 };
                 self.handle_uncached(bytes, client, now, unix, max_bytes, Some(miss))
             }
@@ -193,7 +186,7 @@ impl Worker {
             now,
             unix,
             max_udp_bytes,
-            first_instance: miss.as_ref().map(|miss| miss.cached_orders),
+            first_instance: miss.as_ref().map(|miss| miss.first),
         };
         let request = request::parse(bytes, client, Protocol::Udp);
         let (parsed, ready) =
@@ -211,8 +204,7 @@ impl Worker {
 
         if let (Some(miss), Some(source)) = (miss, ready.source) {
             self.cache.insert(
-                miss.key,
-                miss.query,
+                miss,
                 &ready.reply,
                 source,
                 message,
