@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use causeway_testkit::harness::{
-    Federation, Node, NodeKind, TEST_TIMEOUT, causeway, wait, wait_for_log,
+    Federation, Node, NodeKind, TEST_TIMEOUT, causeway, dns, printed, wait, wait_for_log,
 };
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
@@ -242,6 +242,77 @@ fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
     });
     let warned = "restart to apply changes of these keys keys=telemetry.prometheus_retention_time";
     wait_for_log(warned, || node.log());
+}
+
+#[test]
+fn a_reload_applies_nothing_that_needs_a_restart() {
+    let (_held, mut node) = alone("options-restart", &json!({}));
+    node.start();
+    leads(&node);
+    let changes =
+        json!({"domain": "corp", "alt_domain": "example", "dns_config": {"node_ttl": "7s"}});
+    node.write_config(&config(&node, &changes));
+    node.put("/v1/agent/reload", "").ok().unwrap();
+    wait_for_log("these keys keys=domain, alt_domain", || node.log());
+    let ttl = |name| dns::query(node.dns, name, RecordType::A).map(|reply| reply.ttl);
+    wait("the new TTL in the old domain", TEST_TIMEOUT, || {
+        let found = ttl("one.node.consul")?;
+        (found == Some(7)).then_some(()).ok_or(format!("{found:?}"))
+    });
+    assert_eq!(
+        [ttl("one.node.corp"), ttl("one.node.example")],
+        [Ok(None), Ok(None)]
+    );
+}
+
+#[test]
+fn a_reused_address_has_the_name_of_its_live_node() {
+    let (_held, mut node) = alone("options-reverse", &json!({}));
+    node.start();
+    leads(&node);
+    for (name, status) in [("web-1", "critical"), ("web-2", "passing")] {
+        let body = json!({"Node": name, "Address": "192.0.2.7", "NodeMeta": {"external-node": "true"},
+            "Check": {"CheckID": "serfHealth", "Name": "gossip", "Status": status}});
+        node.put("/v1/catalog/register", &body.to_string())
+            .ok()
+            .unwrap();
+    }
+    let reply = dns::query(node.dns, "7.2.0.192.in-addr.arpa", RecordType::PTR).unwrap();
+    let names = Vec::from_iter(reply.answers.iter().map(ToString::to_string));
+    assert_eq!(names, ["web-2.node.dc1.consul."]);
+}
+
+#[test]
+fn an_error_names_a_missing_address_or_the_fault_of_a_token_file() {
+    let (held, node) = alone("options-causes", &json!({"client_addr": "192.0.2.1"}));
+    let fails = |args: &[&str], file: &Path| {
+        let mut command = Command::new(causeway());
+        let output = command
+            .args(args)
+            .arg(file)
+            .current_dir(&held.0)
+            .output()
+            .unwrap();
+        assert!(!output.status.success());
+        printed(&output)
+    };
+    let error = fails(&["agent", "-config-file"], &node.config_path());
+    assert!(error.contains(r#"correct "client_addr""#), "{error}");
+
+    let file = held.0.join("token");
+    for (content, cause) in [
+        ("", "it is empty"),
+        ("\"causeway1.abc\"", "it has more than the token"),
+        ("abc", "this is no join token"),
+    ] {
+        fs::write(&file, content).unwrap();
+        let error = fails(&["federation", "join", "-join-token-file"], &file);
+        assert!(
+            error.contains(&format!("{}: {cause}", file.display())),
+            "{error}"
+        );
+        assert!(!error.contains("Name a file"), "{error}");
+    }
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! Reloads the configuration: on SIGHUP, `PUT /v1/agent/reload`, `causeway reload`, and changes of
 //! its files (`auto_reload_config`).
 //!
-//! Everything is read and validated first: an invalid file changes nothing.
+//! Everything is read and validated first: an invalid file changes nothing. Options that need a
+//! restart keep their values, because the components get a plan that has those of the start.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -122,19 +123,32 @@ impl Reloader {
         let _turn = self.turn.lock().await;
         let shared = &*self.shared;
         let agent = &*self.agent;
-        let mut plan = self.sources.read()?;
-        let _ = certificates::disable_rpc_tls_if_https_only(&mut plan);
-        server::check_entries(&plan)?;
-        // Not reloadable, as in Consul: HTTP and DNS must agree.
-        let translate_wan_addrs = shared.plan.settings.bool(&t::TRANSLATE_WAN_ADDRS);
+        let mut on_disk = self.sources.read()?;
+        let _ = certificates::disable_rpc_tls_if_https_only(&mut on_disk);
+        server::check_entries(&on_disk)?;
+        let waiting = self.keys_needing_restart(&on_disk);
+        let standbys = on_disk.settings.list(&t::ACL_STANDBY_DATACENTERS);
+        let plan = if applies && !waiting.is_empty() {
+            match causeway_config::plan::plan(&on_disk.settings.for_reload(&shared.plan.settings)) {
+                Ok(mut plan) => {
+                    let _ = certificates::disable_rpc_tls_if_https_only(&mut plan);
+                    plan
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "reloaded nothing: the changes only work together");
+                    let restart = self.note_waiting(waiting).unwrap_or_default();
+                    return Ok(Some(format!(
+                        "{restart}; nothing was reloaded, because the other changes depend on those"
+                    )));
+                }
+            }
+        } else {
+            on_disk
+        };
         let (dns, broken_zones) = dns::resolved(&plan).await?;
         if let Some(error) = broken_zones.into_iter().next() {
             return Err(error.into());
         }
-        let dns = causeway_dns::Config {
-            translate_wan_addrs,
-            ..dns
-        };
         let filter = crate::log::filter(&plan.settings)?;
         let naming = telemetry::naming(&plan)?;
         let desired = LimitSettings::of(&plan)?;
@@ -224,7 +238,7 @@ impl Reloader {
             .write()
             .unwrap_or_else(PoisonError::into_inner)
             .clone_from(&plan.node_meta);
-        let standbys = plan.settings.list(&t::ACL_STANDBY_DATACENTERS);
+        // A removed standby must not get the next CA key, even before the restart.
         self.key_recipients
             .write()
             .unwrap_or_else(PoisonError::into_inner)
@@ -243,7 +257,7 @@ impl Reloader {
         }
         self.expected_servers
             .store(plan.bootstrap_expect, Ordering::Relaxed);
-        let restart = self.note_waiting(&plan);
+        let restart = self.note_waiting(waiting);
         // The response carries the notice, which this reload may have ended.
         self.update_notice().await;
         let warning = exports::replication_warning(&plan.settings, &plan.exports);
@@ -290,26 +304,26 @@ impl Reloader {
         }
     }
 
-    /// Logs the changed keys that need a restart, and returns a warning that names them.
-    fn note_waiting(&self, new: &Plan) -> Option<String> {
-        let started = &self.shared.plan.settings;
-        // Only used by the first start: later the keyring file has the key, and the servers the
-        // tokens.
-        let first = [
-            &t::ENCRYPT,
-            &t::ACL_TOKENS_INITIAL_MANAGEMENT,
-            &t::ACL_TOKENS_MASTER,
-            &t::ACL_INITIAL_TOKENS,
-        ];
-        let first = first.map(|def| def.key);
-        let keys = started
-            .changes_needing_restart(&new.settings)
-            .into_iter()
-            .map(|def| def.key);
-        let keys = keys.filter(|key| !first.contains(key));
-        let keys: Vec<&str> = keys
-            .chain(self.shared.materials.toggled_keys(new))
-            .collect();
+    /// The keys that have changed since the start, and that no reload applies.
+    fn keys_needing_restart(&self, new: &Plan) -> Vec<&'static str> {
+        let started = &self.shared.plan;
+        let changed = started.settings.changes_needing_restart(&new.settings);
+        // After the first start, the keyring file has the gossip key.
+        let keys = changed.into_iter().map(|def| def.key);
+        let mut keys = Vec::from_iter(keys.filter(|key| *key != t::ENCRYPT.key));
+        // A reload replaces certificates and keys, but it starts and stops nothing that uses them.
+        keys.extend(self.shared.materials.toggled_keys(new));
+        let signs = |plan: &Plan| plan.gateway.as_ref().map(|it| it.ca_key.is_some());
+        match (signs(started), signs(new)) {
+            (before, after) if before == after => {}
+            (Some(_), Some(_)) => keys.push(t::GATEWAY_CA_KEY_FILE.key),
+            _ => keys.push("gateway"),
+        }
+        keys
+    }
+
+    /// Logs the keys that need a restart, and returns a warning that names them.
+    fn note_waiting(&self, keys: Vec<&'static str>) -> Option<String> {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         if *waiting != keys && !keys.is_empty() {
             tracing::warn!(keys = %keys.join(", "), "restart to apply changes of these keys");

@@ -444,6 +444,21 @@ impl Settings {
             .collect()
     }
 
+    /// The settings that a reload applies: these, but with the values of `started` for all options
+    /// that need a restart.
+    pub fn for_reload(&self, started: &Self) -> Self {
+        let mut new = self.clone();
+        for def in table::ALL.iter().filter(|def| def.support == Support::Used) {
+            new.set.remove(def.key);
+            new.raw.retain(|(key, ..)| *key != def.key);
+            let value = started.set.get(def.key);
+            new.set.extend(value.map(|value| (def.key, value.clone())));
+            let raw = started.raw.iter().filter(|(key, ..)| *key == def.key);
+            new.raw.extend(raw.cloned());
+        }
+        new
+    }
+
     /// Whether a file or flag sets the option.
     pub fn is_set(&self, def: &Def) -> bool {
         self.set.contains_key(def.key)
@@ -577,6 +592,31 @@ impl Settings {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_reload_takes_each_option_that_needs_a_restart_from_the_start() {
+        let with = |def: &'static Def, value: Option<&str>| {
+            let mut settings = Settings::default();
+            if let Some(value) = value {
+                settings.merge(def, value.into(), "a file");
+            }
+            settings
+        };
+        let value = |settings: &Settings, def: &Def| {
+            let raw = Vec::from_iter(settings.raw(def).map(|(value, _)| value.clone()));
+            (settings.is_set(def), settings.get(def), raw)
+        };
+        for def in table::ALL {
+            for (before, after) in [(None, Some("b")), (Some("a"), Some("b")), (Some("a"), None)] {
+                let (started, on_disk) = (with(def, before), with(def, after));
+                let is_named = !started.changes_needing_restart(&on_disk).is_empty();
+                assert_eq!(is_named, def.support == Support::Used, "{}", def.key);
+                let expected = if is_named { &started } else { &on_disk };
+                let applied = on_disk.for_reload(&started);
+                assert_eq!(value(&applied, def), value(expected, def), "{}", def.key);
+            }
+        }
+    }
 
     /// Typical contents of users' files, with the results of Consul.
     #[test]

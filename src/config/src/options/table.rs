@@ -214,10 +214,10 @@ options! {
     ACL_ENABLE_TOKEN_PERSISTENCE = "acl.enable_token_persistence", Flag, "false", None, Used, "Persist tokens set by `PUT /v1/agent/token/` in `data_dir` (`acl-tokens.json`, readable by its owner only).";
     ACL_ENABLE_KEY_LIST_POLICY = "acl.enable_key_list_policy", Flag, "false", None, Used, "Require `list` on the prefix to list keys.";
     ACL_DISABLED_TTL = "acl.disabled_ttl", Duration, "2m", None, NoEffect, "Not needed: agents do not cache that access control is off.";
-    ACL_TOKENS_INITIAL_MANAGEMENT = "acl.tokens.initial_management", Text, "", None, Used, "Secret (a UUID) of a management token that the servers of the primary datacenter create once. If you delete the token, only a new secret creates another one.";
-    ACL_TOKENS_MASTER = "acl.tokens.master", Text, "", None, Used, "Old spelling of `acl.tokens.initial_management`, from before Consul 1.11.";
-    ACL_STANDBY_DATACENTERS = "acl.standby_datacenters", List, "", None, Used, "Datacenters that replicate tokens with their secrets, so that a promotion by force loses none. Set the same list, which includes the primary, on the servers of each of them.";
-    ACL_INITIAL_TOKENS = "acl.initial_tokens", Raw, "", None, Used, "Tokens that the servers of the primary datacenter create once, together with `acl.tokens.initial_management`. Blocks of `name`, `secret` (a UUID), `rules` and `datacenters` (where the rules apply; default: everywhere).";
+    ACL_TOKENS_INITIAL_MANAGEMENT = "acl.tokens.initial_management", Text, "", None, Reloadable, "Secret (a UUID) of a management token that the servers of the primary datacenter create once. If you delete the token, only a new secret creates another one.";
+    ACL_TOKENS_MASTER = "acl.tokens.master", Text, "", None, Reloadable, "Old spelling of `acl.tokens.initial_management`, from before Consul 1.11.";
+    ACL_STANDBY_DATACENTERS = "acl.standby_datacenters", List, "", None, Used, "Datacenters that replicate tokens with their secrets, so that a promotion by force loses none. Set the same list, which includes the primary, on the servers of each of them. A datacenter that is removed gets no new CA key from the next reload on.";
+    ACL_INITIAL_TOKENS = "acl.initial_tokens", Raw, "", None, Reloadable, "Tokens that the servers of the primary datacenter create once, together with `acl.tokens.initial_management`. Blocks of `name`, `secret` (a UUID), `rules` and `datacenters` (where the rules apply; default: everywhere).";
     ACL_TOKENS_AGENT = "acl.tokens.agent", Text, "", None, Reloadable, "Token for registering this node; needs `node:write`.";
     ACL_TOKENS_AGENT_RECOVERY = "acl.tokens.agent_recovery", Text, "", None, Reloadable, "Token for the API of this agent that works while no server can be reached.";
     ACL_TOKENS_AGENT_MASTER = "acl.tokens.agent_master", Text, "", None, Reloadable, "Old spelling of `acl.tokens.agent_recovery`, from before Consul 1.11.";
@@ -230,7 +230,7 @@ options! {
     LEGACY_ACL_DEFAULT_POLICY = "acl_default_policy", Text, "", None, Used, "Old spelling of `acl.default_policy`.";
     LEGACY_ACL_DOWN_POLICY = "acl_down_policy", Text, "", None, Used, "Old spelling of `acl.down_policy`.";
     LEGACY_ACL_TOKEN = "acl_token", Text, "", None, Reloadable, "Old spelling of `acl.tokens.default`.";
-    LEGACY_ACL_MASTER_TOKEN = "acl_master_token", Text, "", None, Used, "Old spelling of `acl.tokens.master`.";
+    LEGACY_ACL_MASTER_TOKEN = "acl_master_token", Text, "", None, Reloadable, "Old spelling of `acl.tokens.master`.";
     LEGACY_ACL_AGENT_TOKEN = "acl_agent_token", Text, "", None, Reloadable, "Old spelling of `acl.tokens.agent`.";
     LEGACY_ACL_AGENT_MASTER_TOKEN = "acl_agent_master_token", Text, "", None, Reloadable, "Old spelling of `acl.tokens.agent_master`.";
     LEGACY_ACL_REPLICATION_TOKEN = "acl_replication_token", Text, "", None, Reloadable, "Old spelling of `acl.tokens.replication`.";
@@ -407,7 +407,7 @@ options! {
     GATEWAY_CONSUL_SERVICES = "gateway.consul_services", List, "", None, Used, "Services of other datacenters that are kept in Consul's catalog as external ones, so that its clients find them: `db.service.dc1`, as DNS names them without the domain. Instances that answer are registered with their addresses for other datacenters. `gateway.consul_token` then needs `node:write` and `service:write`.";
     GATEWAY_CERT_FILE = "gateway.cert_file", Text, "", None, Reloadable, "PEM file with the certificate of the gateway. Default: `cert_file`.";
     GATEWAY_KEY_FILE = "gateway.key_file", Text, "", None, Reloadable, "PEM file with the private key of `gateway.cert_file`. Default: `key_file`.";
-    GATEWAY_CA_KEY_FILE = "gateway.ca_key_file", Text, "", None, Used, "PEM file with the private key of the CA in `ca_file`; lets this gateway create join tokens, certify new datacenters and renew certificates.";
+    GATEWAY_CA_KEY_FILE = "gateway.ca_key_file", Text, "", None, Reloadable, "PEM file with the private key of the CA in `ca_file`; lets this gateway create join tokens, certify new datacenters and renew certificates. Adding or removing the key needs a restart.";
     GATEWAY_PROXY = "gateway.proxy", Text, "", None, Reloadable, "HTTP CONNECT proxy for links, `http://user:password@host:port`; `none`: no proxy. Default: `HTTPS_PROXY` and `NO_PROXY` of the environment.";
     GATEWAY_NO_PROXY = "gateway.no_proxy", List, "", None, Reloadable, "Hosts, domains and networks that links reach without the proxy, as in `NO_PROXY`.";
     GATEWAY_WEBSOCKET_CA_FILE = "gateway.websocket_ca_file", Text, "", None, Reloadable, "PEM file with CAs for the HTTPS of `wss://` addresses, beside those of the system and `SSL_CERT_FILE`. They are trusted for nothing else.";
