@@ -11,6 +11,7 @@ mod locality;
 mod matrix;
 mod narrow_tokens;
 mod neighbours;
+mod outages;
 mod own_tokens;
 mod patroni;
 mod requests;

@@ -77,7 +77,7 @@ impl Authorizers {
     /// every datacenter.
     pub(crate) fn read_everywhere(&self, service: Option<&str>) -> bool {
         let reads_all = |authorizer: &Authorizer| {
-            let reads = |name| authorizer.service(name, Access::Read);
+            let reads = |name| authorizer.reads_service_as_spelt(name);
             authorizer.can_read_all(Kind::Node)
                 && service.map_or_else(|| authorizer.can_read_all(Kind::Service), reads)
         };

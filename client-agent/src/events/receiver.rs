@@ -120,7 +120,7 @@ impl Events {
     /// A new event with a random ID.
     pub fn draft(name: String, payload: Vec<u8>) -> Event {
         Event {
-            id: rand::random(),
+            id: super::ring::new_id(rand::random()),
             name,
             payload,
             version: VERSION,

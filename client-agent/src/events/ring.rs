@@ -18,6 +18,13 @@ pub fn index(event: &Event) -> u64 {
     (event.id >> 64) as u64 ^ event.id as u64
 }
 
+/// Makes an event's ID of random bits. Clients compute its [`index`] themselves, so the halves differ
+/// only in their last 46 bits. That gives at most 14 digits, which Lua prints without rounding.
+pub(super) fn new_id(random: u128) -> u128 {
+    const LAST_BITS: u128 = (1 << 46) - 1;
+    random >> 64 << 64 | (random >> 64) ^ (random & LAST_BITS)
+}
+
 impl Ring {
     /// Adds an event, in place of the oldest one if the buffer is full.
     pub fn push(&mut self, event: Arc<Event>) {

@@ -75,7 +75,6 @@ mod selection;
 mod takeover;
 #[cfg(test)]
 mod tests;
-mod variants;
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -102,7 +101,6 @@ pub use self::report::{Explanation, RemoteServices};
 use self::rules::RulesState;
 pub use self::selection::{Guard, Selection};
 pub use self::takeover::Obstacle;
-pub use self::variants::{Variant, Variants};
 use crate::resolver::{Request, RuleError, Rules, Target};
 use crate::views::{Inputs, LiveValue, Lookup, ServiceView, ViewError, ViewVersion, Views};
 
@@ -145,7 +143,6 @@ struct Inner {
     /// The agent's `dns_config.only_passing`.
     dns_only_passing: Arc<AtomicBool>,
     clients: Clients,
-    variants: Variants,
     started: Instant,
     tasks: Tasks,
     stop: CancellationToken,
@@ -220,7 +217,6 @@ impl Resolver {
             wake: Arc::default(),
             dns_only_passing: Arc::default(),
             clients: Clients::default(),
-            variants: Variants::default(),
             started,
             tasks: Tasks::new(),
             stop,
@@ -248,11 +244,6 @@ impl Resolver {
     /// The views that the decisions rest on.
     pub fn views(&self) -> &Views {
         &self.0.views
-    }
-
-    /// The answers that differ from the catalog's or from the decision's.
-    pub fn variants(&self) -> &Variants {
-        &self.0.variants
     }
 
     /// The current rules.

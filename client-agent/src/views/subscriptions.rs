@@ -349,6 +349,31 @@ impl Views {
             .map_or(Lookup::Cold, Lookup::Failed)
     }
 
+    /// A service without instances in place of the failure of its view, if the last known list of
+    /// names lacks it. No view is kept of such a service, so an outage has only that list.
+    pub(crate) fn last_known_absence(
+        &self,
+        dc: &str,
+        name: &str,
+        failure: ViewError,
+    ) -> Result<LiveValue<ServiceView>, ViewError> {
+        let (inner, now) = (&*self.0, Instant::now());
+        let names = inner.names.get(&key(dc, "")).and_then(|slot| slot.live());
+        let Some(names) = names.filter(|names| {
+            !matches!(failure, ViewError::Denied | ViewError::NoPath(_))
+                && names.value.find(name).is_none()
+                && names.index >= inner.written(&key(dc, name))
+        }) else {
+            return Err(failure);
+        };
+        names.view_version.touch(now);
+        match inner.check_age(now, dc, absent_service(&names)) {
+            Lookup::Warm(live) => Ok(live),
+            Lookup::Failed(error) => Err(error),
+            Lookup::Cold => Err(failure),
+        }
+    }
+
     /// As [`Views::cached_service`], and adds everything on which the result depends to `inputs`.
     pub fn tracked_service(
         &self,

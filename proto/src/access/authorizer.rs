@@ -43,6 +43,8 @@ struct RuleIndex {
     prefix: BTreeMap<String, Access>,
     /// Distinct lengths of the prefixes, longest first: a lookup costs one map access for each.
     lengths: Vec<usize>,
+    /// The names and prefixes that have capital letters, each after its lower case.
+    capitalised: Vec<(String, String)>,
 }
 
 impl RuleIndex {
@@ -93,12 +95,16 @@ impl Authorizer {
             let mut lengths: Vec<usize> = prefix.keys().map(String::len).collect();
             lengths.sort_unstable_by(|a, b| b.cmp(a));
             lengths.dedup();
+            let spellings = exact.keys().chain(prefix.keys());
+            let spellings = spellings.map(|name| (name.to_lowercase(), name.clone()));
+            let capitalised = spellings.filter(|(lower, name)| lower != name).collect();
             (
                 *kind,
                 RuleIndex {
                     exact,
                     prefix,
                     lengths,
+                    capitalised,
                 },
             )
         });
@@ -255,6 +261,25 @@ impl Authorizer {
         self.allows_name(Kind::Service, name, needed)
     }
 
+    /// Whether a service may be read, of which only the lower-case name is known. If rules spell that
+    /// name with capitals, it is probably registered so, and those spellings decide. Each instance must
+    /// still be checked by its registered name.
+    pub fn reads_service_as_spelt(&self, lower: &str) -> bool {
+        let rules = self.names.get(&Kind::Service).into_iter();
+        let mut spellings = rules
+            .flat_map(|rules| rules.capitalised.iter().map(move |name| (rules, name)))
+            .filter_map(|(rules, (start, spelt))| {
+                let rest = lower.strip_prefix(start)?;
+                (rest.is_empty() || rules.prefix.contains_key(spelt))
+                    .then(|| format!("{spelt}{rest}"))
+            })
+            .peekable();
+        match spellings.peek() {
+            Some(_) => spellings.all(|name| self.service(&name, Access::Read)),
+            None => self.service(lower, Access::Read),
+        }
+    }
+
     /// Sessions of this node.
     pub fn session(&self, node: &str, needed: Access) -> bool {
         self.allows_name(Kind::Session, node, needed)
@@ -295,6 +320,21 @@ mod tests {
 
     fn deny(text: &str) -> Authorizer {
         of(text, DefaultPolicy::Deny)
+    }
+
+    #[test]
+    fn rules_with_capitals_decide_for_a_name_in_lower_case() {
+        let token = deny(
+            r#"service_prefix "s" { policy = "read" } service "Secret" { policy = "deny" }
+               service "Billing" { policy = "read" } service_prefix "Team-" { policy = "read" }"#,
+        );
+        let names = [
+            "shop", "secret", "secrets", "billing", "billings", "team-a", "web",
+        ];
+        assert_eq!(
+            names.map(|name| token.reads_service_as_spelt(name)),
+            [true, false, true, true, false, true, false]
+        );
     }
 
     #[test]

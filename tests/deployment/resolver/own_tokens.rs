@@ -18,15 +18,15 @@ const READS_DB: &str = r#"service "db" { policy = "read" } node_prefix "" { poli
 const READS_SOME_NODES: &str =
     r#"service_prefix "" { policy = "read" } node_prefix "a-" { policy = "read" }"#;
 
-struct Stage {
-    deployment: Deployment,
+pub(super) struct Stage {
+    pub(super) deployment: Deployment,
     /// The DNS token of the agent in dc1. The anonymous token reads nothing.
-    dns: Token,
+    pub(super) dns: Token,
 }
 
 impl Stage {
     /// Both datacenters have `db` on the nodes `a-DATACENTER` and `b-DATACENTER`.
-    fn start(name: &str) -> Self {
+    pub(super) fn start(name: &str) -> Self {
         let deployment = Deployment::on_loopback(name, &[1, 1]);
         let [first, second] = ["dc1", "dc2"].map(|name| deployment.server(name).address);
         let options = Options {
@@ -54,7 +54,7 @@ impl Stage {
         stage
     }
 
-    fn write(&self, datacenter: &str, path: &str, body: &Value) -> Answer {
+    pub(super) fn write(&self, datacenter: &str, path: &str, body: &Value) -> Answer {
         let (server, token) = (
             self.deployment.server(datacenter),
             self.deployment.token("dc1"),
@@ -64,7 +64,7 @@ impl Stage {
         })
     }
 
-    fn set(&self, datacenter: &str, service: &str, status: &str) {
+    pub(super) fn set(&self, datacenter: &str, service: &str, status: &str) {
         for node in ["a", "b"].map(|letter| format!("{letter}-{datacenter}")) {
             let body = json!({
                 "Node": node, "Address": "192.0.2.1",
@@ -75,14 +75,14 @@ impl Stage {
         }
     }
 
-    fn get(&self, path: &str, token: &str) -> Answer {
+    pub(super) fn get(&self, path: &str, token: &str) -> Answer {
         self.deployment
             .agent("dc1")
             .get(&format!("/v1/{path}"), token)
     }
 
     /// The status or the instances of a response, with the headers that say where it comes from.
-    fn describe(&self, path: &str, token: &str) -> String {
+    pub(super) fn describe(&self, path: &str, token: &str) -> String {
         let mut answer = self.get(&path.replace("WATCH", ""), token);
         if path.contains("WATCH") && answer.code == 200 {
             let blocking = format!("index={}&wait=100ms", answer.index());

@@ -281,8 +281,11 @@ impl Read<'_> {
     /// The last known instances in place of a server's failure, if the client accepts them.
     pub(crate) async fn last_known(&self, failure: Failure) -> Result<Found, Failure> {
         let is = |reason: Reason| failure.reason == Some(reason.as_str());
-        let is_outage = is(Reason::Unreachable) || self.is_chosen && !is(Reason::Denied);
-        if !is_outage || !self.accepts_last_known() {
+        let is_outage = is(Reason::Unreachable) || self.is_chosen;
+        if is(Reason::Denied)
+            || !is_outage && failure.reason.is_none()
+            || !self.accepts_last_known()
+        {
             return Err(failure);
         }
         match self.look(false, &mut Inputs::default()).await {
@@ -290,7 +293,8 @@ impl Read<'_> {
                 if seen
                     .live()
                     .age(now())
-                    .is_none_or(|age| self.accepts_age(age))
+                    // Any failure is an outage if the view has lost its stream too.
+                    .map_or(is_outage, |age| self.accepts_age(age))
                     && self.is_allowed().await =>
             {
                 Ok(Found {

@@ -265,12 +265,24 @@ pub(crate) fn blocking(params: &Params, rules: &Reads) -> Result<(u64, Option<Du
         );
     }
     if !params.get("index").is_empty() {
-        index = params
-            .get("index")
-            .parse()
-            .map_err(|_| Failure::bad("Invalid index"))?;
+        index = parse_index(params.get("index")).ok_or_else(|| Failure::bad("Invalid index"))?;
     }
     Ok((index, wait))
+}
+
+/// Lua prints an index of more than 14 digits, as release 0.6.0 sent them, like `1.8141941858305e+14`.
+/// Its client must get a response, and with it a shorter index.
+fn parse_index(text: &str) -> Option<u64> {
+    let rounded = || {
+        let (mantissa, exponent) = text.split_once("e+")?;
+        let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+        let width = exponent
+            .parse::<usize>()
+            .ok()
+            .filter(|it| (14..20).contains(it))?;
+        format!("{whole}{fraction:0<width$}").parse().ok()
+    };
+    text.parse().ok().or_else(rounded)
 }
 
 /// Refuses an invalid `Cache-Control`, as Consul does on every read.

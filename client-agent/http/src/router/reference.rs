@@ -25,7 +25,9 @@ A path that ends in `/` is followed by a name. Responses and their fields are th
                     next one comes after a change, or after `wait`
   (`default_query_time`, at most `max_query_time`, and up to a sixteenth more). A query waits as \
                     long as the index of its result is not higher than
-  `index`; restoring a snapshot wakes it. `hash` waits for another `X-Consul-ContentHash`.
+  `index`; restoring a snapshot wakes it. An index has at most 14 digits. If it is lower than the \
+                    last one, continue with the lower one.
+  `hash` waits for another `X-Consul-ContentHash`.
 * **filter** is an expression in Consul's language (`Service.Tags contains \"a\"`, `and`, `or`, \
                     `not`, `matches`, ...).
 * **ns** and **partition**, or their headers, are refused with 400 by the paths marked so: there \

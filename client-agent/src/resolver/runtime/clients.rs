@@ -10,7 +10,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::time::sleep;
 use tokio_util::sync::DropGuard;
 
-use super::{Inner, NewChoices, Resolver, Variants};
+use super::{Inner, NewChoices, Resolver};
 
 /// Maximum number of tokens whose decisions are kept between requests. The least recently used one
 /// is evicted, unless a request is using it.
@@ -85,7 +85,6 @@ impl Inner {
             wake: Arc::clone(&self.wake),
             dns_only_passing: Arc::clone(&self.dns_only_passing),
             clients: Clients::default(),
-            variants: Variants::default(),
             started: self.started,
             tasks: Tasks::new(),
             stop: stop.clone(),

@@ -24,7 +24,8 @@ use super::clients::ClientResolver;
 use super::{REOPEN_DELAY, Resolver, Selection};
 use crate::acl::{Authorizers, TokenState};
 use crate::resolver::{Plan, Request, RuleError};
-use crate::views::{Inputs, LiveValue, Lookup, ServiceView, ViewError, Views};
+use crate::views::view::NamesView;
+use crate::views::{Inputs, LiveValue, Lookup, ServiceView, ViewError, ViewValue, Views};
 
 #[derive(Debug, Clone)]
 enum Token {
@@ -54,6 +55,30 @@ pub struct Sought<'a> {
     pub is_chosen: bool,
     /// Whether the client must be told if its token hides instances.
     pub reports_hidden: bool,
+}
+
+/// Why the agent's view of a service may serve a client.
+#[derive(Debug, Clone, Copy)]
+enum Proof {
+    /// The service is in this datacenter, so the client's permissions filter the view.
+    Filtered,
+    /// The service's datacenter lists it to the client.
+    Listed,
+    /// That datacenter is unreachable. Its default policy is not known, so only a rule counts.
+    Rule,
+}
+
+impl Proof {
+    /// Whether it holds for all instances. As at the servers, their registered names decide.
+    fn covers(self, client: &Authorizers, sought: Sought<'_>, view: &ServiceView) -> bool {
+        let token = client.at(Some(sought.datacenter));
+        let mut services = view.instances.iter().flat_map(|one| &one.service);
+        match self {
+            Self::Filtered => true,
+            Self::Listed => services.all(|it| token.service(&it.name, Access::Read)),
+            Self::Rule => services.all(|it| token.has_rule_for(Kind::Service, &it.name)),
+        }
+    }
 }
 
 /// The content of a view, for one token.
@@ -198,7 +223,7 @@ impl Reader {
             !tests_nodes
                 && !plan.names_other_services()
                 && agent.read_everywhere(Some(service))
-                && client.at(None).service(service, Access::Read)
+                && client.at(None).reads_service_as_spelt(service)
                 // A healthy datacenter must not be left for one in which the client sees nothing.
                 && (!plan.is_steered() || client.read_everywhere(Some(service)))
         })
@@ -254,11 +279,12 @@ impl Reader {
                 return Ok(None);
             };
             if let Some(agent) = agent.filter(|agent| self.reads_all(agent, sought))
-                && (is_local || self.is_listed(views, client, sought, deadline).await)
+                && let Some(proof) = self.proof(views, client, sought, deadline).await
             {
                 let found = read(shared, sought, deadline, inputs).await.ok();
                 // The servers may apply narrower permissions of the agent before it learns of them.
                 let found = found.filter(|found| !found.live.filtered);
+                let found = found.filter(|found| proof.covers(client, sought, &found.live.value));
                 // The agent's rule may be for another spelling than the registered one.
                 let has_all = is_local && agent.at(None).can_read_all(Kind::Service);
                 if let Some(found) = found.filter(|found| has_all || !found.is_empty()) {
@@ -279,33 +305,43 @@ impl Reader {
     fn reads_all(&self, token: &Authorizers, sought: Sought<'_>) -> bool {
         let place = Some(sought.datacenter).filter(|name| *name != self.shared.datacenter());
         let token = token.at(place);
-        token.service(sought.service, Access::Read)
+        token.reads_service_as_spelt(sought.service)
             && match place {
                 None => token.can_read_all(Kind::Node),
                 Some(_) => token.has_rule_for_all(Kind::Node),
             }
     }
 
-    /// Whether another datacenter shows a client all instances of a service. `own`: its views.
-    async fn is_listed(
+    /// Why the agent's view of a service may serve a client; `None`: it may not. `own`: its views.
+    async fn proof(
         &self,
         own: &Views,
         client: &Authorizers,
         sought: Sought<'_>,
         deadline: Instant,
-    ) -> bool {
-        if !self.reads_all(client, sought) {
-            return false;
+    ) -> Option<Proof> {
+        if sought.datacenter == self.shared.datacenter() {
+            return Some(Proof::Filtered);
         }
-        let place = Some(sought.datacenter);
-        match own.service_names(place, deadline).await {
-            Ok(names) => names.value.find(sought.service).is_some(),
+        if !self.reads_all(client, sought) {
+            return None;
+        }
+        match own.service_names(Some(sought.datacenter), deadline).await {
+            Ok(names) => names.value.find(sought.service).map(|_| Proof::Listed),
             Err(error) => {
-                matches!(error.reason(), Reason::Unreachable | Reason::Deadline)
-                    && sought.is_chosen
-                    && client.at(place).has_rule_for(Kind::Service, sought.service)
+                let is_outage = matches!(error.reason(), Reason::Unreachable | Reason::Deadline);
+                (is_outage && sought.is_chosen).then_some(Proof::Rule)
             }
         }
+    }
+
+    /// The services that another datacenter shows to the token, if the agent has that list in memory.
+    /// Otherwise it starts to follow the list.
+    pub async fn known_names(&self, datacenter: &str) -> Option<ViewValue<NamesView>> {
+        let names = self
+            .own_views()?
+            .service_names(Some(datacenter), Instant::now());
+        names.await.ok()
     }
 
     /// Opens the views that can answer during an outage, after another datacenter's server has.
@@ -343,7 +379,12 @@ async fn read(
     } = sought;
     let (live, is_hit) = match views.tracked_service(datacenter, service, inputs) {
         Lookup::Warm(live) => (live, true),
-        Lookup::Failed(error) => return Err(error),
+        Lookup::Failed(error) => {
+            let live = views.last_known_absence(datacenter, service, error)?;
+            inputs.add_version(&live.view_version, live.version);
+            inputs.expire_at(Instant::now() + REOPEN_DELAY);
+            (live, true)
+        }
         Lookup::Cold => {
             let live = Box::pin(views.live_service(datacenter, service, deadline)).await?;
             // The next read finds the view open, and tracks all that it depends on.

@@ -29,7 +29,7 @@ const FAILURE_LOG_DELAY: Duration = Duration::from_secs(5);
 /// How long an agent that has just started waits for its servers before it uses the saved rules.
 const SAVED_RULES_DELAY: Duration = Duration::from_millis(500);
 /// Number of turns that an agent can start at. Indexes have room for twice as many.
-const STARTING_TURNS: u64 = 4096;
+const STARTING_TURNS: u64 = 480;
 
 /// How far the agent has come with reading the rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use causeway_agent::resolver::runtime::Variant;
 use causeway_agent::resolver::runtime::{ListedService, Reader, Resolver};
 use causeway_agent::views::{Inputs, ViewError};
 use causeway_api::render::{Rendering, ServiceNodeJson};
@@ -15,13 +14,11 @@ use futures::StreamExt;
 
 use super::names::{Conditions, Names, Tagged, read_names};
 use crate::call::Call;
-use crate::call::turns::{
-    delay_if_foreign, fingerprint, has_turn, inner_index, outer_index, update_variant,
-};
+use crate::call::turns::{self, Asked, Watcher, fingerprint, has_turn};
 use crate::call::view::now;
 use crate::message::failure::Failure;
 use crate::message::params::Options;
-use crate::message::reply::{INDEX, Reply};
+use crate::message::reply::Reply;
 
 /// Maximum number of names that are looked up at the same time.
 const MAX_CONCURRENT: usize = 256;
@@ -102,7 +99,10 @@ async fn until_listing(resolver: &Resolver) {
 
 impl List<'_> {
     async fn answer(&self, options: &Options) -> Result<Reply, Failure> {
-        let known = options.meta.min_index;
+        let watcher = Watcher {
+            call: self.call,
+            meta: &options.meta,
+        };
         let end = self.call.now + options.meta.wait_time(0.0);
         let read = |index| {
             let mut options = options.clone();
@@ -119,40 +119,32 @@ impl List<'_> {
         let mut has_waited = false;
         loop {
             let added = self.additions(&own, Lookups::new()).await;
-            let additions = (!added.names.is_empty()).then(|| fingerprint(&added.names));
-            let turn = self.turn(options, additions);
-            let index = outer_index(own.index(), turn);
-            if has_waited || inner_index(known, turn).is_none_or(|seen| seen < own.index()) {
-                delay_if_foreign(known, turn, end).await;
-                let reply = own
-                    .reply(self.call, self.conditions, &added.names)?
-                    .header(INDEX, &index.to_string());
+            let asked = Asked {
+                index: options.meta.min_index,
+                turn: self.resolver.rules().first_turn,
+                is_diverted: true,
+                target: None,
+            };
+            let seen = watcher.seen(&asked);
+            let list = turns::List {
+                index: own.index(),
+                additions: Some(fingerprint(&added.names)),
+                ..turns::List::default()
+            };
+            if has_waited || seen.index < list.index || seen.additions != list.additions {
+                let reply = own.reply(self.call, self.conditions, &added.names)?;
+                let reply = watcher.finish(reply, (&asked, seen), list, end).await;
                 return Ok(match added.error.filter(ViewError::is_transient) {
                     Some(error) => reply.reason(error.reason().as_str()),
                     None => reply,
                 });
             }
             own = tokio::select! {
-                changed = read(inner_index(known, turn).unwrap_or_default()) => changed?,
+                changed = read(seen.index) => changed?,
                 // The servers check the token again.
                 () = self.until_changed(&own, added) => read(0).await?,
             };
             has_waited = true;
-        }
-    }
-
-    /// The turn of a list whose additions have this fingerprint.
-    fn turn(&self, options: &Options, additions: Option<u64>) -> u64 {
-        let first = self.resolver.rules().first_turn;
-        let update = |change: &dyn Fn(&mut Variant)| {
-            first + update_variant(self.call, &options.meta, self.resolver, change).1
-        };
-        let is_new = update(&|_| {}) == first;
-        let turn = update(&|variant| variant.additions = additions);
-        // The client has this turn from before a restart, when it may have stood for other names.
-        match is_new && turn > first && inner_index(options.meta.min_index, turn).is_some() {
-            true => update(&|variant| variant.falls += 1),
-            false => turn,
         }
     }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use causeway_agent::views::view::NamesView;
 use causeway_api::filter_fields;
 use causeway_api::render::ServiceNodeJson;
 use causeway_proto::catalog::catalog_client::CatalogClient;
@@ -147,6 +148,16 @@ async fn by_instance(
     Ok((list, answer))
 }
 
+fn has(names: &NamesView, name: &str) -> bool {
+    names.find(&name.to_lowercase()).is_some()
+}
+
+/// Whether a cached list has other services than the view of all names.
+fn differs(list: &ServicesReply, names: &NamesView, conditions: &Conditions) -> bool {
+    !list.services.keys().all(|name| has(names, name))
+        || conditions.node_meta.is_empty() && list.services.len() < names.iter().count()
+}
+
 pub(super) async fn read_names(
     call: &Call<'_>,
     mut options: Options,
@@ -199,11 +210,27 @@ pub(super) async fn read_names(
         });
         let resolver = call.ctx.resolver.as_ref().filter(|_| options.remote());
         let stale_limit = resolver.map(|resolver| resolver.views().stale_limit());
-        let (found, age) = call
-            .ctx
-            .response_cache
-            .services(key, call.headers, stale_limit, fetch)
-            .await?;
+        let cache = &call.ctx.response_cache;
+        let get = |max_age| cache.services(key.clone(), call.headers, max_age, fetch.clone());
+        let (mut found, mut age) = get(stale_limit).await?;
+
+        // A change of `exports` ends no blocking query, but the view of the names follows it.
+        if let (Some(resolver), Some(datacenter)) = (resolver, &options.meta.datacenter)
+            && let reader = resolver.reader(options.meta.token.as_deref()).await
+            && let Some(names) = reader.known_names(datacenter).await
+            && age.is_some()
+            && differs(&found.0, &names.value, conditions)
+        {
+            let fresh = match names.age {
+                None => get(Some(Duration::ZERO)).await.ok(),
+                Some(_) => None,
+            };
+            (found, age) = fresh.unwrap_or_else(|| {
+                let mut list = (*found).clone();
+                list.0.services.retain(|name, _| has(&names.value, name));
+                (Arc::new(list), age)
+            });
+        }
         return Ok(Names {
             found,
             options,

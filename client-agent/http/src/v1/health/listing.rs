@@ -9,6 +9,7 @@ use causeway_proto::health::ServiceHealthRequest;
 use causeway_proto::meta::Consistency;
 
 use crate::call::Call;
+use crate::call::turns::{Watcher, index_of_parts};
 use crate::call::view::{Found, Read, now};
 use crate::message::failure::Failure;
 use crate::message::params::Options;
@@ -32,15 +33,14 @@ pub(super) struct Listing {
 }
 
 impl Listing {
-    /// The sum of the indexes of its parts, so that a blocking query returns when either changes.
+    /// The catalog's index.
     pub(super) fn index(&self) -> u64 {
         // Without instances, views and servers have different indexes.
         let local = self
             .bypassed
-            .iter()
+            .as_ref()
             .filter(|local| !local.instances.is_empty());
-        let local = local.map(|local| local.answer.index).sum();
-        self.serving.answer.index.max(1).saturating_add(local)
+        index_of_parts(self.serving.answer.index, local.map(|it| it.answer.index))
     }
 
     /// The fingerprint of the agent's corrections, or 0.
@@ -74,6 +74,13 @@ impl<'a> Query<'a> {
             reader,
             options,
             end,
+        }
+    }
+
+    pub(super) fn watcher(&self) -> Watcher<'_> {
+        Watcher {
+            call: self.call,
+            meta: &self.options.meta,
         }
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_agent::resolver::Request;
-use causeway_agent::resolver::runtime::{Obstacle, Reader, Resolver, Selection, Variant};
+use causeway_agent::resolver::runtime::{Obstacle, Reader, Resolver, Selection};
 use causeway_proto::meta::MAX_WAIT;
 use causeway_proto::rejection::Reason;
 use http::HeaderName;
@@ -13,11 +13,11 @@ use http::HeaderName;
 use super::listing::{Listing, Query};
 use super::steering::{for_client, until_steered_elsewhere};
 use crate::call::Call;
-use crate::call::turns::{delay_if_foreign, has_turn, inner_index, outer_index, update_variant};
+use crate::call::turns::{Asked, List, Seen};
 use crate::call::view::now;
 use crate::message::failure::Failure;
 use crate::message::params::Options;
-use crate::message::reply::{INDEX, Reply};
+use crate::message::reply::Reply;
 
 /// Timeout for choosing the datacenter that answers.
 const CHOICE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,43 +46,43 @@ pub(super) async fn query(
     let reader = reader_for(shared, request, &options).await;
     let query = Query::new(call, Some(&reader), options);
 
-    let (mut failovers, mut is_due) = (0, false);
+    let (mut failovers, mut is_due, mut last_index) = (0, false, None);
     while failovers < MAX_FAILOVERS {
         let (decided, resolver) = reader.decide(request, now() + CHOICE_TIMEOUT).await?;
         let (selection, ways) = for_client(call, resolver, &decided, query.is_watch()).await;
-        let own_target = (selection.target.id != decided.target.id).then_some(&selection.target.id);
-        let seen = update_variant(call, &query.options.meta, shared, |variant| {
-            variant.target = own_target.cloned()
-        });
-        let min_index = query.options.meta.min_index;
-        let known = match turn(&query, &selection, &seen) {
-            _ if is_due || seen.0.is_unread => 0,
-            // An index is valid only for the target and the turn that it came from.
-            Some(turn) => inner_index(min_index, turn).unwrap_or_default(),
-            None => min_index,
+        let asked = Asked {
+            index: query.options.meta.min_index,
+            turn: selection.turn(),
+            is_diverted: selection.is_diverted(),
+            target: (selection.target.id != decided.target.id).then(|| selection.target.id.clone()),
         };
+        let mut seen = query.watcher().seen(&asked);
+        if is_due {
+            seen.index = 0;
+        }
 
-        let sent = (&selection, seen.0.additions);
+        let sent = (&selection, seen.additions);
         let listing = tokio::select! {
             biased;
-            listing = query.read(&selection, known, seen.0.corrections) => listing,
-            () = resolver.wait_for_change(&selection), if known > 0 => continue,
-            () = until_steered_elsewhere(call, resolver, &decided, sent, ways), if known > 0 => {
+            listing = query.read(&selection, seen.index, seen.corrections) => listing,
+            () = resolver.wait_for_change(&selection), if seen.index > 0 => continue,
+            () = until_steered_elsewhere(call, resolver, &decided, sent, ways), if seen.index > 0 => {
                 is_due = true;
                 continue;
             }
         };
-        if Box::pin(has_moved(&query, resolver, &selection, &listing)).await? {
+        let index = listing.as_ref().ok().map(Listing::index);
+        let is_new = std::mem::replace(&mut last_index, index) != index;
+        if Box::pin(has_moved(&query, resolver, &selection, &listing, is_new)).await? {
             failovers += 1;
             continue;
         }
-        let seen = (known, seen.0.falls);
         return Box::pin(respond(
             &query,
-            (shared, resolver),
+            resolver,
             selection,
             listing,
-            seen,
+            (&asked, seen),
         ))
         .await;
     }
@@ -138,12 +138,14 @@ fn can_serve(selection: &Selection, listing: &Listing) -> bool {
 }
 
 /// Whether a list is out of date before it is sent. If it has no suitable instance, this waits for
-/// another target to take over.
+/// another target to take over. `is_new`: whether the last read had another index. If not, the client's
+/// token hides the instances that the agent sees, and one more read would not show them either.
 async fn has_moved(
     query: &Query<'_>,
     resolver: &Resolver,
     selection: &Selection,
     listing: &Result<Listing, Failure>,
+    is_new: bool,
 ) -> Result<bool, Failure> {
     let is_arriving =
         |selection: &Selection| resolver.obstacle(selection) == Some(Obstacle::Arriving);
@@ -178,18 +180,19 @@ async fn has_moved(
     let (steered, _) = for_client(query.call, resolver, &next, false).await;
     Ok(
         next.change_count.is_some() && steered.target.id != selection.target.id
-            || query.is_watch() && gone_at.is_some_and(|index| resolver.is_back(selection, index)),
+            || query.is_watch()
+                && is_new
+                && gone_at.is_some_and(|index| resolver.is_back(selection, index)),
     )
 }
 
-/// Renders a list. `known`: the inner index that the client has, or 0. `falls`: [`Variant::falls`]
-/// when the query began.
+/// Renders a list, with its index.
 async fn respond(
     query: &Query<'_>,
-    (shared, resolver): (&Resolver, &Resolver),
+    resolver: &Resolver,
     selection: Selection,
     listing: Result<Listing, Failure>,
-    (known, falls): (u64, u64),
+    begun: (&Asked, Seen),
 ) -> Result<Reply, Failure> {
     let is_unread = listing.is_err();
     let (mut listing, shown) = match listing {
@@ -206,38 +209,15 @@ async fn respond(
         });
     }
 
-    let min_index = query.options.meta.min_index;
-    let has_fallen = listing.index() < known && known != min_index;
-    let (mut reply, address) = query.render(&shown, &listing).await?;
-    let variant = update_variant(query.call, &query.options.meta, shared, |variant| {
-        variant.additions = address.or(variant.additions);
-        (variant.corrections, variant.is_unread) = (listing.corrections(), is_unread);
-        // All clients that wait for the same list count its fall once.
-        variant.falls = variant.falls.max(falls + u64::from(has_fallen));
-    });
-
-    if let Some(turn) = turn(query, &selection, &variant) {
-        delay_if_foreign(min_index, turn, query.end).await;
-        reply = reply.header(INDEX, &outer_index(listing.index(), turn).to_string());
-    }
+    let (mut reply, additions) = query.render(&shown, &listing).await?;
     if selection.change_count.is_some() {
         reply = reply.header(DATACENTER, &shown.target.id.datacenter);
     }
-    Ok(reply)
-}
-
-/// The turn that the indexes of a response carry; `None`: they are the catalog's own.
-fn turn(
-    query: &Query<'_>,
-    selection: &Selection,
-    (variant, changes): &(Variant, u64),
-) -> Option<u64> {
-    // A client that has followed a failover keeps getting indexes with a turn, so that they do not
-    // fall when the service comes back.
-    let is_needed = selection.is_diverted()
-        || has_turn(query.options.meta.min_index)
-        || variant.corrections != 0
-        // Its first address is no change.
-        || variant.additions.is_some() && *changes > 1;
-    is_needed.then(|| selection.turn() + changes)
+    let list = List {
+        index: listing.index(),
+        corrections: listing.corrections(),
+        additions,
+        is_unread,
+    };
+    Ok(query.watcher().finish(reply, begun, list, query.end).await)
 }
