@@ -1,9 +1,11 @@
 //! The real Ansible runs the playbook of `packaging` with the manual's inventory.
 //!
 //! Each machine has namespaces with its own `/etc`, `/var/lib` and host name, which Ansible enters through
-//! its Python interpreter. Only systemd is replaced, by a script that runs the units' commands.
+//! its shell. Only systemd is replaced, by a script that runs the units' commands.
 
 use std::fs;
+use std::net::TcpListener;
+use std::os::unix::fs::symlink;
 use std::process::Command;
 
 use causeway_testkit::deployment::{Deployment, Machine, Uplink, succeeded};
@@ -44,83 +46,294 @@ fn run_on(machine: &Machine, script: &str) -> Result<String, String> {
     )
 }
 
-#[test]
-#[ignore = "on request: .ci/nightly automation"]
-fn the_playbook_deploys_once_and_survives_rotations() {
-    let mut deployment = Deployment::empty("ansible");
-    deployment.add_datacenter("dc1", &private(1, 3), &Uplink::Routed);
-    deployment.add_datacenter("dc2", &private(2, 1), &Uplink::Routed);
-    let _pipes = Vec::from_iter(deployment.machines.iter().map(prepare));
-    let (hub, control) = (deployment.server("dc1"), &deployment.dir.0);
-    let inventory = code_block("ansible-inventory");
-    fs::create_dir(control.join("host_vars")).unwrap();
-    for machine in &deployment.machines {
-        let variables = json!({"ansible_connection": "local", "ansible_python_interpreter": machine.home.join("python")});
-        fs::write(
-            control.join(format!("host_vars/{}.json", machine.name)),
-            variables.to_string(),
-        )
-        .unwrap();
-    }
-    std::os::unix::fs::symlink(repository().join("packaging"), control.join("packaging")).unwrap();
-    std::os::unix::fs::symlink(causeway(), control.join("causeway")).unwrap();
+/// Three servers in dc1, one in dc2, and a client in each, which the playbook has deployed.
+struct Fleet {
+    _pipes: Vec<fs::File>,
+    deployment: Deployment,
+}
 
-    // Returns the number of machines on which something has changed.
-    let play = |inventory: &str| {
+impl Fleet {
+    fn deploy(name: &str) -> Self {
+        let mut deployment = Deployment::empty(name);
+        deployment.add_datacenter("dc1", &private(1, 3), &Uplink::Routed);
+        deployment.add_datacenter("dc2", &private(2, 1), &Uplink::Routed);
+        let control = &deployment.dir.0;
+        fs::create_dir(control.join("host_vars")).unwrap();
+        for machine in &deployment.machines {
+            let variables = json!({
+                "ansible_connection": "local",
+                "ansible_shell_executable": machine.home.join("shell"),
+                "ansible_python_interpreter": "python3",
+            });
+            let path = control.join(format!("host_vars/{}.json", machine.name));
+            fs::write(path, variables.to_string()).unwrap();
+        }
+        symlink(repository().join("packaging"), control.join("packaging")).unwrap();
+        symlink(causeway(), control.join("causeway")).unwrap();
+
+        let fleet = Self {
+            _pipes: deployment.machines.iter().map(prepare).collect(),
+            deployment,
+        };
+        assert_eq!(fleet.play(&inventory()), 6);
+        fleet.await_service("web");
+        fleet
+    }
+
+    fn run(&self, inventory: &str, arguments: &str) -> Result<String, String> {
+        let control = &self.deployment.dir.0;
         fs::write(control.join("inventory.yml"), inventory).unwrap();
         let script = format!(
-            "cd {}; export PATH=$PWD:$PATH ANSIBLE_HOME=$PWD/ansible ANSIBLE_REMOTE_TMP=$PWD/ansible/tmp LC_ALL=C.UTF-8\n{}",
+            "cd {}; export PATH=$PWD:$PATH ANSIBLE_HOME=$PWD/ansible ANSIBLE_REMOTE_TMP=$PWD/ansible/tmp LC_ALL=C.UTF-8\n{} {arguments}",
             control.display(),
-            code_block("ansible-run")
+            code_block("ansible-run").trim_end()
         );
-        let output = hub
-            .shell(&script)
-            .unwrap_or_else(|output| panic!("{output}"));
-        let recap = output.split_once("PLAY RECAP").unwrap().1;
-        assert_eq!(
-            recap.matches("failed=0").count(),
-            deployment.machines.len(),
-            "{output}"
-        );
+        let result = self.deployment.server("dc1").shell(&script);
+        let (Ok(output) | Err(output)) = &result;
         eprintln!("{output}");
-        deployment.machines.len() - recap.matches("changed=0 ").count()
-    };
-    let await_service = |name: &str| {
+        result
+    }
+
+    /// Returns the number of machines on which something has changed.
+    fn play(&self, inventory: &str) -> usize {
+        let output = self
+            .run(inventory, "")
+            .unwrap_or_else(|_| panic!("the playbook failed"));
+        let recap = output.split_once("PLAY RECAP").unwrap().1;
+        let machines = self.deployment.machines.len();
+        assert_eq!(recap.matches("failed=0").count(), machines);
+        machines - recap.matches("changed=0 ").count()
+    }
+
+    /// Returns the output of a run that must fail.
+    fn fail(&self, inventory: &str, arguments: &str) -> String {
+        self.run(inventory, arguments)
+            .expect_err("the playbook succeeded")
+    }
+
+    fn on(&self, machine: &str, script: &str) -> String {
+        run_on(self.deployment.machine(machine), script).unwrap()
+    }
+
+    /// The names of the machines on which a script succeeds.
+    fn those(&self, script: &str) -> Vec<&str> {
+        let machines = self.deployment.machines.iter();
+        machines
+            .filter(|machine| run_on(machine, script).is_ok())
+            .map(|machine| machine.name.as_str())
+            .collect()
+    }
+
+    fn stopped(&self) -> Vec<&str> {
+        self.those("! systemctl is-active causeway")
+    }
+
+    /// The machines whose agents were started since the last call, even without success.
+    fn started(&self) -> Vec<&str> {
+        self.those("test -s /var/lib/starts; : >/var/lib/starts")
+    }
+
+    /// The machines that have this text in the settings that their next start would read.
+    fn configured_with(&self, text: &str) -> Vec<&str> {
+        self.those(&format!(
+            "grep -rq --include settings.json {text} /etc/causeway"
+        ))
+    }
+
+    fn await_service(&self, name: &str) {
+        let script = format!(
+            "causeway health; causeway catalog nodes -service {name}; causeway catalog nodes -datacenter dc2"
+        );
         wait(name, TEST_TIMEOUT, || {
-            let nodes = run_on(
-                hub,
-                &format!(
-                    "causeway health; causeway catalog nodes -service {name}; causeway catalog nodes -datacenter dc2"
-                ),
-            )?;
+            let nodes = run_on(self.deployment.server("dc1"), &script)?;
             (nodes.contains("dc1-agent") && nodes.contains("dc2-agent"))
                 .then_some(())
                 .ok_or(nodes)
         });
-    };
+    }
 
-    assert_eq!(play(&inventory), 6);
-    await_service("web");
-    assert_eq!(play(&inventory), 0);
-    run_on(
+    /// Occupies a port of a machine.
+    fn occupy(&self, machine: &str, port: u16) -> TcpListener {
+        let machine = self.deployment.machine(machine);
+        machine.within(|| TcpListener::bind(("127.0.0.1", port)).unwrap())
+    }
+}
+
+const NONE: [&str; 0] = [];
+const SERVERS: [&str; 4] = [
+    "dc1-server-1",
+    "dc1-server-2",
+    "dc1-server-3",
+    "dc2-server-1",
+];
+/// For runs that are expected to wait in vain.
+const IMPATIENT: &str = "-e causeway_health_timeout=20";
+
+fn inventory() -> String {
+    code_block("ansible-inventory")
+}
+
+fn with_server_settings(settings: &str) -> String {
+    let heading = "    causeway_servers:\n";
+    let variables = format!("      vars: {{ causeway_settings: {{ {settings} }} }}\n");
+    inventory().replace(heading, &format!("{heading}{variables}"))
+}
+
+#[test]
+#[ignore = "on request: .ci/nightly automation"]
+fn the_playbook_deploys_once_and_survives_rotations() {
+    let fleet = Fleet::deploy("ansible");
+    let hub = "dc1-server-1";
+    assert_eq!(fleet.play(&inventory()), 0);
+    fleet.on(
         hub,
         "for what in gossip tokens authority; do causeway federation rotate $what; done",
-    )
-    .unwrap();
-    assert_eq!(play(&inventory), 0);
+    );
+    assert_eq!(fleet.play(&inventory()), 0);
 
     // The settings restart the servers, and the new service needs a new join token.
-    let changed = inventory.replace("name: web", "name: shop").replace(
+    let changed = inventory().replace("name: web", "name: shop").replace(
         "  vars:\n",
         "  vars:\n    causeway_settings: { log_level: warn }\n",
     );
-    assert_eq!(play(&changed), 5);
-    await_service("shop");
+    fleet.started();
+    fleet.run(&changed, "--check").unwrap();
+    assert_eq!(fleet.started(), NONE);
+    assert_eq!(fleet.play(&changed), 5);
+    fleet.await_service("shop");
 
     // The runbook for a theft deletes the ACL token of a running machine.
     let accessor = causeway_proto::machines::acl_accessor("dc1", "dc1-agent");
-    run_on(hub, &format!("causeway acl token delete -id {accessor}")).unwrap();
-    assert_eq!(play(&changed), 1);
-    run_on(hub, &format!("causeway acl token read -id {accessor}")).unwrap();
-    await_service("shop");
+    fleet.on(hub, &format!("causeway acl token delete -id {accessor}"));
+    assert_eq!(fleet.play(&changed), 1);
+    fleet.on(hub, &format!("causeway acl token read -id {accessor}"));
+    fleet.await_service("shop");
+}
+
+#[test]
+#[ignore = "on request: .ci/nightly automation"]
+fn a_typo_in_the_settings_of_servers_restarts_nothing() {
+    let fleet = Fleet::deploy("ansible-typo");
+    fleet.started();
+    for (settings, key) in [
+        ("log_levl: debug", "log_levl"),
+        // This port is wrong only because the generated file uses it for HTTPS.
+        ("ports: { dns: 8501 }", "8501"),
+    ] {
+        let output = fleet.fail(&with_server_settings(settings), "");
+        assert_eq!(fleet.stopped(), NONE);
+        assert_eq!(fleet.started(), NONE);
+        assert_eq!(fleet.configured_with(key), NONE);
+        assert!(output.contains(key) && output.contains("were not installed"));
+    }
+    fleet.play(&inventory());
+    assert_eq!(fleet.started(), NONE);
+}
+
+#[test]
+#[ignore = "on request: .ci/nightly automation"]
+fn a_mistake_in_the_services_stops_no_client() {
+    let fleet = Fleet::deploy("ansible-clients");
+    fleet.started();
+    let clients = "--limit causeway_clients";
+    let output = fleet.fail(&inventory().replace("port: 80", "prot: 80"), clients);
+    assert_eq!(fleet.stopped(), NONE);
+    assert_eq!(fleet.started(), NONE);
+    assert_eq!(fleet.configured_with("prot"), NONE);
+    assert!(output.contains("services.prot"));
+
+    // These settings are valid, but the first client cannot start with them.
+    let _taken = fleet.occupy("dc1-agent", 8700);
+    let moved = inventory()
+        .replace("node_meta:", "ports: { dns: 8700 }, node_meta:")
+        .replace(
+            "causeway_services:",
+            "causeway_settings: { ports: { dns: 8700 } }, causeway_services:",
+        );
+    let output = fleet.fail(&moved, clients);
+    assert_eq!(fleet.stopped(), NONE);
+    assert_eq!(fleet.started(), ["dc1-agent"]);
+    assert_eq!(fleet.configured_with("8700"), NONE);
+    assert!(output.contains("The previous files are back"));
+
+    // A client in the same batch finishes its restart.
+    fleet.fail(&moved, &format!("{clients} -e causeway_client_batch=2"));
+    assert_eq!(fleet.stopped(), NONE);
+    assert_eq!(fleet.configured_with("8700"), ["dc2-agent"]);
+    fleet.await_service("web");
+}
+
+#[test]
+#[ignore = "on request: .ci/nightly automation"]
+fn a_server_that_fails_with_valid_settings_gets_the_previous_ones_back() {
+    let fleet = Fleet::deploy("ansible-start");
+    fleet.started();
+    let _taken = fleet.occupy("dc1-server-2", 8700);
+    let output = fleet.fail(&with_server_settings("ports: { dns: 8700 }"), "");
+    assert_eq!(fleet.stopped(), NONE);
+    assert_eq!(fleet.started(), SERVERS[..2]);
+    assert_eq!(fleet.configured_with("8700"), SERVERS[..1]);
+    assert!(output.contains("in use") && output.contains("The previous files are back"));
+    fleet.await_service("web");
+
+    // With this setting, a server starts, but does not answer where the operator's commands ask.
+    let output = fleet.fail(&with_server_settings("ports: { https: 8702 }"), IMPATIENT);
+    assert_eq!(fleet.started(), SERVERS[..1]);
+    assert_eq!(fleet.configured_with("8702"), NONE);
+    assert!(output.contains("did not become a healthy voter"));
+    fleet.await_service("web");
+}
+
+#[test]
+#[ignore = "on request: .ci/nightly automation"]
+fn the_next_run_finishes_an_interrupted_one_but_not_while_a_server_is_down() {
+    let fleet = Fleet::deploy("ansible-interrupted");
+    let changed = with_server_settings("log_level: warn");
+    fleet.started();
+    fleet.on("dc1-server-1", "touch /var/lib/interrupt");
+    fleet.fail(&changed, "");
+    assert_eq!(fleet.configured_with("warn"), SERVERS[..1]);
+    assert_eq!(fleet.started(), NONE);
+
+    // The third server is down and cannot start, whether or not the run includes it.
+    fleet.on("dc1-server-3", "systemctl stop causeway");
+    let taken = fleet.occupy("dc1-server-3", 8600);
+    assert!(fleet.fail(&changed, "").contains("so it is down"));
+    assert_eq!(fleet.started(), ["dc1-server-3"]);
+    let output = fleet.fail(&changed, &format!("{IMPATIENT} --limit '!dc1-server-3'"));
+    assert!(output.contains("does not have 3 healthy voters"));
+    assert_eq!(fleet.started(), NONE);
+
+    drop(taken);
+    assert_eq!(fleet.play(&changed), 4);
+    assert_eq!(fleet.started(), SERVERS);
+    assert_eq!(fleet.play(&changed), 0);
+}
+
+#[test]
+#[ignore = "on request: .ci/nightly automation"]
+fn the_playbook_repairs_a_datacenter_without_a_leader() {
+    const ISOLATED: &str = r#"{"bind_addr": "127.0.0.1"}"#;
+    let fleet = Fleet::deploy("ansible-repair");
+    let hub = &SERVERS[..3];
+    for server in hub {
+        fleet.on(server, "systemctl stop causeway");
+    }
+    // Two servers run but cannot reach each other, and the third cannot start.
+    for (server, settings) in hub
+        .iter()
+        .zip([ISOLATED, ISOLATED, r#"{"log_levl": "warn"}"#])
+    {
+        let script = format!("echo '{settings}' >/etc/causeway/dc1/settings.json");
+        fleet.on(
+            server,
+            &format!("{script}; systemctl start causeway || true"),
+        );
+    }
+    assert_eq!(fleet.stopped(), ["dc1-server-3"]);
+    fleet.started();
+
+    assert_eq!(fleet.play(&inventory()), 3);
+    assert_eq!(fleet.started(), hub);
+    fleet.await_service("web");
 }

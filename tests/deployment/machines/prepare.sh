@@ -13,7 +13,7 @@ install -d -g 60123 -m 0770 etc/causeway
 install -d -o 60123 -g 60123 -m 0750 lib/causeway
 install -m 0644 "$repository/packaging/causeway.hcl" etc/causeway/
 cp "$repository/src/cli/causeway.service" lib/
-touch lib/bin/causeway log
+touch lib/bin/causeway lib/starts log
 mkfifo lib/stdin
 
 cat >enter <<END
@@ -22,7 +22,21 @@ exec nsenter --net=/run/netns/$namespace unshare --mount --uts sh -ec '
   hostname $name; mount --bind $PWD/etc /etc; mount --bind $PWD/lib /var/lib; mount --bind $executable /var/lib/bin/causeway
   LOG=$PWD/log PATH=/var/lib/bin:/usr/sbin:/usr/bin:/sbin:/bin exec "\$@"' sh "\$@"
 END
-printf '#!/bin/sh\nexec %s/enter python3 "$@"\n' "$PWD" >python
+printf '#!/bin/sh\nexec %s/enter sh "$@"\n' "$PWD" >shell
+
+# Runs a command in the background. As for a unit of Type=notify, it succeeds when the command reports that it is ready.
+cat >lib/bin/await-ready <<'END'
+#!/usr/bin/env python3
+import os, select, socket, subprocess, sys
+notices = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+notices.bind("\0ready")
+child = subprocess.Popen(sys.argv[1:], env=os.environ | {"NOTIFY_SOCKET": "@ready"}, close_fds=False)
+with open("pid", "w") as file:
+    print(child.pid, file=file)
+while not select.select([notices], [], [], 0.1)[0]:
+    if child.poll() is not None:
+        sys.exit(1)
+END
 
 cat >lib/bin/systemctl <<'END'
 #!/bin/bash
@@ -30,23 +44,33 @@ cd /var/lib
 unit=/etc/systemd/system/causeway.service
 [ -e $unit ] || unit=/var/lib/causeway.service
 # The agent holds the lock for as long as it runs.
+is_active() { ! flock -n lock true; }
 start() {
   commands=$(sed -n 's/^ExecStartPre=//p; s|^ExecStart=\(/usr/bin/\)\?|exec |p' $unit)
   exec 9>lock
   flock 9
-  STATE_DIRECTORY=/var/lib/causeway CAUSEWAY_END_WITH_STDIN=1 setpriv --reuid causeway --regid causeway --clear-groups \
-    --inh-caps +net_bind_service --ambient-caps +net_bind_service sh -ec "$commands" <stdin >>"$LOG" 2>&1 &
-  echo $! >pid
+  echo >>starts
+  STATE_DIRECTORY=/var/lib/causeway CAUSEWAY_END_WITH_STDIN=1 await-ready setpriv --reuid causeway --regid causeway --clear-groups \
+    --inh-caps +net_bind_service --ambient-caps +net_bind_service sh -ec "$commands" <stdin >>"$LOG" 2>&1
 }
+stop() { ! is_active || kill -INT "$(cat pid)"; flock lock true; }
+# With this file, a test interrupts the playbook's command just before the next restart.
+if [ "$1" = restart ] && [ -e interrupt ]; then
+  rm interrupt
+  kill -KILL $PPID
+  exit 1
+fi
 case $1 in
-  show) echo LoadState=loaded; flock -n lock echo ActiveState=inactive || echo ActiveState=active ;;
+  show) echo LoadState=loaded; is_active && echo ActiveState=active || echo ActiveState=inactive ;;
+  is-active) is_active ;;
   is-enabled) [ -e enabled ] && echo enabled ;;
   enable) touch enabled ;;
-  start) start ;;
-  stop) kill -INT "$(cat pid)"; flock lock true ;;
-  restart) kill -INT "$(cat pid)"; start ;;
+  start) is_active || start ;;
+  stop) stop ;;
+  restart) stop; start ;;
   daemon-reload) ;;
   *) echo "unknown: $*" >&2; exit 1 ;;
 esac
 END
-chmod +x enter python lib/bin/systemctl
+printf '#!/bin/sh\ntail -n 15 "$LOG"\n' >lib/bin/journalctl
+chmod +x enter shell lib/bin/{await-ready,journalctl,systemctl}

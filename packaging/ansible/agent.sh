@@ -1,0 +1,207 @@
+#!/bin/bash
+# Puts the playbook's files into effect on one machine: agent.sh STEP
+#
+# These steps are not Ansible tasks, because Ansible abandons all machines of a batch as soon as one of them fails, and
+# might leave an agent stopped. A step that changes something prints a line that starts with "Changed:".
+#
+# The playbook sets these variables:
+#   DIRECTORY  The agent's configuration directory.
+#   STATE      A directory that outlasts an interrupted run. It has these entries:
+#                wanted/    The files that the inventory asks for.
+#                previous/  The files that they have replaced, until the agent is known to work.
+#                pending    This file exists while the agent needs a restart.
+#   SERVERS    On a server, the number of servers that the inventory has in its datacenter.
+#   TIMEOUT    On a server, the number of seconds to wait for a healthy datacenter.
+set -euo pipefail
+shopt -s dotglob nullglob
+# The agent resolves relative paths from here.
+cd /
+
+fail() {
+  printf '%s\n' "$@" >&2
+  exit 1
+}
+
+# Repeats a command until it succeeds, for up to $1 seconds.
+within() {
+  local deadline=$((SECONDS + $1))
+  until "${@:2}"; do
+    ((SECONDS < deadline)) || return 1
+    sleep 1
+  done
+}
+
+is_running() { systemctl is-active --quiet causeway; }
+
+# Prints where a file is installed.
+target() {
+  case $1 in
+    */causeway.service) echo /etc/systemd/system/causeway.service ;;
+    *) echo "$DIRECTORY/${1##*/}" ;;
+  esac
+}
+
+is_installed() {
+  for file in "$STATE"/wanted/*; do cmp -s "$file" "$(target "$file")" || return 1; done
+}
+
+needs_restart() { [[ -e $STATE/pending ]] || ! is_installed; }
+
+# Checks the wanted settings together with the other files of the directory.
+validate() {
+  rm -rf "$STATE/trial"
+  mkdir "$STATE/trial"
+  ln -s "$DIRECTORY"/* "$STATE/trial"
+  ln -sf "$STATE/wanted/settings.json" "$STATE/trial"
+  causeway validate -quiet "$STATE/trial" ||
+    fail "The new settings were not installed. Correct causeway_settings or causeway_services."
+}
+
+# Installs the files of $STATE/$1, and removes those that it lacks.
+install_from() {
+  for file in "$STATE"/wanted/*; do
+    local source=$STATE/$1/${file##*/} path
+    path=$(target "$file")
+    if [[ -e $source ]]; then
+      cp -p "$source" "$path.part"
+      mv "$path.part" "$path"
+    else
+      rm -f "$path"
+    fi
+  done
+}
+
+install_wanted() {
+  ! is_installed || return 0
+  touch "$STATE/pending"
+  # A new machine has nothing to go back to.
+  if [[ ! -e $STATE/previous ]] && { is_running || [[ -e $DIRECTORY/settings.json ]]; }; then
+    mkdir -p "$STATE/previous.part"
+    for file in "$STATE"/wanted/*; do
+      [[ ! -e $(target "$file") ]] || cp -p "$(target "$file")" "$STATE/previous.part"
+    done
+    mv "$STATE/previous.part" "$STATE/previous"
+  fi
+  install_from wanted
+  echo "Changed: the new files are installed."
+}
+
+restart_unit() { systemctl daemon-reload && systemctl restart causeway; }
+
+finish() { rm -rf "$STATE/previous" "$STATE/pending"; }
+
+# Fails with the message $1, after an attempt to run the agent with its previous files.
+roll_back() {
+  journalctl --unit causeway --lines 10 --output cat --no-pager >&2 || true
+  [[ -e $STATE/previous ]] || fail "$1 There are no previous files to put back."
+  install_from previous
+  restart_unit || fail "$1 It does not start with the previous files either, so it is down."
+  finish
+  fail "$1 The previous files are back, and it runs with them."
+}
+
+restart() {
+  validate
+  install_wanted
+  restart_unit || roll_back "The agent did not start."
+  echo "Changed: the agent was started with the new files."
+}
+
+# Runs a command of Causeway against this server, and keeps what it has printed.
+ask() {
+  # shellcheck disable=SC1091  # The file is generated.
+  answer=$(. "$DIRECTORY/env" && causeway "$@" 2>&1)
+}
+
+# The probe for pods asks exactly this, and works on every server.
+is_healthy_voter() { ask kubernetes ready; }
+
+# Succeeds if the datacenter stays healthy for $1 seconds. A single report of the leader can be older than a restart.
+stays_healthy() {
+  local end=$((SECONDS + $1))
+  while true; do
+    ask operator autopilot state || return 1
+    grep -Eq '^Healthy: +true' <<<"$answer" || return 1
+    # A server that has left, or has never joined, is missing from the report.
+    (($(grep -Ec '^ +Status: +(leader|voter)' <<<"$answer") >= SERVERS)) || return 1
+    ((SECONDS < end)) || return 0
+    sleep 1
+  done
+}
+
+join() {
+  local output
+  output=$(causeway federation join -out "$DIRECTORY" -join-token-file "$DIRECTORY/join-token") || return
+  if [[ $output != *'Nothing has changed'* ]]; then
+    touch "$STATE/pending"
+    echo "Changed: the machine has joined."
+  fi
+  echo "$output"
+}
+
+case $1 in
+  check)
+    # Without the files of a join, correct settings can be refused. Such a machine is checked before its first start.
+    if is_running || [[ -e $DIRECTORY/server.json || -e $DIRECTORY/agent.json ]]; then validate; fi
+    # There is no need to wait if no agent runs or the installed files are broken, and a client's join reads them.
+    if ! is_running || ! causeway validate -quiet "$DIRECTORY"; then install_wanted; fi
+    ;;
+
+  join) join ;;
+
+  join-while-stopped)
+    if is_running; then
+      trap 'systemctl start causeway' EXIT
+      systemctl stop causeway
+    fi
+    # An agent that has not left keeps its name until gossip reports it as failed.
+    within 60 join
+    ;;
+
+  start-server)
+    ! is_running || exit 0
+    restart
+    finish
+    ;;
+
+  repair-server)
+    needs_restart || exit 0
+    # An election, or a server that has just started, is no reason for a repair.
+    ! within $((TIMEOUT / 4)) is_healthy_voter || exit 0
+    # Only these answers show that the datacenter does not depend on this server.
+    [[ $answer == *'has no leader'* || $answer == *'does not count this server'* ]] || exit 0
+    restart
+    finish
+    ;;
+
+  restart-server)
+    needs_restart || exit 0
+    within "$TIMEOUT" stays_healthy 2 ||
+      fail "$answer" "This server was not restarted, because its datacenter does not have $SERVERS healthy voters." \
+        "Repair the servers that are missing or unhealthy, and run the playbook again." \
+        "If this server needs the new files to recover, stop it first: the playbook always starts a stopped server."
+    restart
+    # Gossip takes several seconds to notice a server that it cannot reach.
+    if ! within "$TIMEOUT" stays_healthy 10; then
+      echo "$answer" >&2
+      # If another server is at fault, a second restart of this one could cost the quorum.
+      is_healthy_voter || roll_back "The server did not become a healthy voter within $TIMEOUT seconds."
+      finish
+      fail "This server works with the new files, but its datacenter is no longer healthy."
+    fi
+    finish
+    ;;
+
+  await-datacenter)
+    within "$TIMEOUT" stays_healthy 2 ||
+      fail "$answer" "This server was restarted, but its datacenter still does not have $SERVERS healthy voters."
+    ;;
+
+  restart-client)
+    ! is_running || needs_restart || exit 0
+    restart
+    finish
+    ;;
+
+  *) fail "There is no step named $1." ;;
+esac
