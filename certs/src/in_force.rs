@@ -24,6 +24,8 @@ pub use self::ledger::{Ledger, contains, fingerprint, secrets};
 
 /// The name of the ledger in the data directory.
 pub const LEDGER_FILE: &str = "rotated-secrets";
+/// The directory with current copies of the configuration files, in the data directory.
+pub const COPY_DIRECTORY: &str = "current-config";
 
 static DATA_DIR: OnceLock<PathBuf> = OnceLock::new();
 

@@ -340,7 +340,11 @@ fn every_finding_is_reported_by_all_tools_until_its_repair() {
                         .ok_or(text)
                 });
             },
-            repair: &|| wipe(third),
+            repair: &|| {
+                third.kill();
+                third.shell("mv dc1/data/raft for-the-report").unwrap();
+                third.start();
+            },
         },
         Row {
             findings: &[(one, "primary", "failure"), (two, "primary", "failure")],

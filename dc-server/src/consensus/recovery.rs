@@ -64,8 +64,8 @@ pub enum Refusal {
     Unknown(String, String),
     /// This server is not listed.
     #[error(
-        "it does not name this server ({own}): add it, or remove the file and move this server's \
-         data away if another is to be recovered"
+        "it does not name this server ({own}): add it, or move `raft` out of this server's \
+         data directory if another is to be recovered"
     )]
     NotOurs {
         /// Its node ID and address.

@@ -15,8 +15,8 @@ use crate::store::restore::plan::Saved;
 /// The reason why a server does not start with the snapshot in its data directory.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "cannot start from {path}: {reason}. Empty the data directory, and run `causeway snapshot \
-     restore -data-dir` again as the user of the server"
+    "cannot start from {path}: {reason}. Empty the data directory except for rotated-secrets, and \
+     run `causeway snapshot restore -data-dir` again as the user of the server"
 )]
 pub struct StartupSnapshotError {
     path: PathBuf,

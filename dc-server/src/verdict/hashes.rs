@@ -121,8 +121,8 @@ impl Comparison {
                         .costs(
                             "Answers depend on the server that gives them, and change with the \
                              leader",
-                            "Stop the server that differs from the majority, move its data \
-                             directory aside for a bug report, and start it again",
+                            "Stop the server that differs from the majority, move `raft` out of \
+                             its data directory for a bug report, and start it again",
                         ),
                 )
             }

@@ -30,8 +30,8 @@ pub enum DataDirError {
     #[error(
         "data_dir {path} belongs to node {has:?} of datacenter {has_dc:?}, and this configuration \
          is of node {wants:?} of {wants_dc:?}: set another data_dir, or correct node_name and \
-         datacenter. If it was copied from the machine of {has:?}, remove {path}; to rename the \
-         node for good, remove {path}/identity"
+         datacenter. If it was copied from the machine of {has:?}, empty {path} except for \
+         rotated-secrets; to rename the node for good, remove {path}/identity"
     )]
     Foreign {
         /// The directory.
@@ -69,8 +69,8 @@ pub enum DataDirError {
     },
     /// Damaged.
     #[error(
-        "{path} is damaged ({what}): restore it from a backup, or move the data directory away to \
-         start as a new node"
+        "{path} is damaged ({what}): restore it from a backup, or move everything but \
+         rotated-secrets out of the data directory to start as a new node"
     )]
     Damaged {
         /// The file.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_certs::authority::Authority;
-use causeway_certs::in_force::{self, Ledger};
+use causeway_certs::in_force::{self, COPY_DIRECTORY, Ledger};
 use causeway_config::plan::Plan;
 use causeway_config::plan::sources::Sources;
 use causeway_util::files;
@@ -20,8 +20,6 @@ use crate::acl;
 
 /// Maximum size of files that are searched for secrets.
 const MAX_FILE_BYTES: u64 = 1 << 20;
-/// The directory of the current copy, in the data directory.
-const COPY: &str = "current-config";
 const REVIEW_INTERVAL: Duration = Duration::from_secs(3);
 
 /// All methods but [`SecretFiles::outdated`] and [`SecretFiles::keep`] block.
@@ -121,7 +119,7 @@ impl SecretFiles {
                 .plan
                 .data_dir
                 .as_ref()
-                .is_some_and(|data| data.join(COPY).exists())
+                .is_some_and(|data| data.join(COPY_DIRECTORY).exists())
         {
             if !file.exists() {
                 tracing::warn!(
@@ -148,7 +146,12 @@ impl SecretFiles {
     fn review(&self) -> io::Result<()> {
         use std::os::unix::fs::MetadataExt;
 
-        let Some(copy) = self.plan.data_dir.as_ref().map(|data| data.join(COPY)) else {
+        let Some(copy) = self
+            .plan
+            .data_dir
+            .as_ref()
+            .map(|data| data.join(COPY_DIRECTORY))
+        else {
             return Ok(());
         };
         let mut reviewed = self.reviewed.lock();
@@ -240,7 +243,9 @@ fn entries(dir: &Path) -> (Vec<PathBuf>, Vec<PathBuf>) {
         .map(|entry| entry.path());
     let hidden = |path: &PathBuf| {
         path.file_name().is_some_and(|name| {
-            name.to_string_lossy().starts_with('.') || name == COPY || name == in_force::LEDGER_FILE
+            name.to_string_lossy().starts_with('.')
+                || name == COPY_DIRECTORY
+                || name == in_force::LEDGER_FILE
         })
     };
     entries

@@ -544,7 +544,8 @@ const NAME_TAKEN_ADVICE: &str = "give one of the two datacenters another name, o
                                  check passes within two minutes after that. If the datacenter \
                                  was just rebuilt, wait a few seconds instead";
 /// Advice at the end of a conflict between two processes of one gateway.
-pub(crate) const CLONE_ADVICE: &str = "Stop the copy, and delete its data directory";
+pub(crate) const CLONE_ADVICE: &str =
+    "Stop the copy, and empty its data directory except for rotated-secrets";
 
 /// Advice at the end of the refusal of a datacenter whose predecessor is no longer linked.
 pub(crate) const WAIT_ADVICE: &str = "Wait a few seconds";

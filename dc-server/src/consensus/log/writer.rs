@@ -283,8 +283,8 @@ fn read_entry(segment: &Segment, location: EntryLocation) -> io::Result<Entry> {
     match format::read(&bytes, 0, location.segment) {
         RecordScan::Record(record) => decode_entry(record.payload).map_err(io::Error::other),
         _ => Err(io::Error::other(format!(
-            "the Raft log is damaged in {} at byte {}: move this server's data directory away and \
-             start it again; it will rejoin",
+            "the Raft log is damaged in {} at byte {}: stop this server, move `raft` out of its \
+             data directory, and start it again; it will rejoin",
             segment.path.display(),
             location.offset
         ))),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use causeway_api::archive;
 use causeway_api::documents::snapshot::RestoreSummary;
+use causeway_certs::in_force::{COPY_DIRECTORY, LEDGER_FILE};
 use causeway_proto::name::STARTUP_SNAPSHOT_FILE;
 use causeway_util::files;
 
@@ -17,6 +18,15 @@ use crate::client;
 
 /// Time in which a person can stop the restore of a wrong file. A question would hold up scripts.
 const PAUSE: Duration = Duration::from_secs(15);
+
+/// What an empty data directory may hold. A new volume has `lost+found`, an operator may choose
+/// another snapshot, and the other two may have the only copies of the current secrets.
+const ALLOWED_WHEN_EMPTY: [&str; 4] = [
+    "lost+found",
+    STARTUP_SNAPSHOT_FILE,
+    LEDGER_FILE,
+    COPY_DIRECTORY,
+];
 
 pub(super) fn run(input: &Input) -> ExitCode {
     let bytes = match read(input) {
@@ -34,7 +44,8 @@ pub(super) fn run(input: &Input) -> ExitCode {
             Ok(origin) => {
                 print_out(&format!(
                     "{origin}\nPrepared {directory}. Start this server, and the datacenter's \
-                     other servers with empty data directories.\n"
+                     other servers with data directories that are empty except for \
+                     {LEDGER_FILE}.\n"
                 ));
                 eprintln!(
                     "A secondary then takes its global tokens and rules from the primary again. \
@@ -194,16 +205,15 @@ pub(crate) fn prepare(directory: &Path, bytes: &[u8]) -> Result<String, String> 
     let (meta, state) = archive::unpack_ours(bytes).map_err(|error| error.to_string())?;
     match std::fs::read_dir(directory) {
         Ok(entries) => {
-            // A new volume has `lost+found`, and an operator may choose another snapshot.
             let mut names = entries.flatten().map(|entry| entry.file_name());
             if let Some(name) =
-                names.find(|name| name != "lost+found" && name != STARTUP_SNAPSHOT_FILE)
+                names.find(|name| ALLOWED_WHEN_EMPTY.iter().all(|allowed| name != allowed))
             {
                 return Err(format!(
                     "it is not empty (it has {name:?}), and nothing was changed. Check that this \
                      is the server's data_dir, and not its configuration directory. If the \
                      datacenter runs, restore without -data-dir. Otherwise stop the server, and \
-                     move its data away"
+                     move everything but {LEDGER_FILE} out of the directory"
                 ));
             }
         }

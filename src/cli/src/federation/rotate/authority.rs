@@ -223,7 +223,7 @@ impl Succession {
             return Ok(key.to_owned());
         }
         let copy = in_force::data_dir(key)
-            .join("current-config")
+            .join(in_force::COPY_DIRECTORY)
             .join(key.file_name().unwrap_or_default());
         if in_force::read_new_pem(&copy)
             .is_ok_and(|text| in_force::contains(&text, self.new.key_pem()))
