@@ -7,7 +7,9 @@ use std::net::TcpStream;
 
 use causeway_testkit::deployment::{Deployment, Machine, Options, printed};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use causeway_testkit::manual::code_block;
 
+use crate::disasters::{await_last_check, bring_token, empty_data_directory, rotate_secrets};
 use crate::verdict::await_green;
 
 /// Waits until a command prints these words, whether or not it succeeds.
@@ -101,24 +103,22 @@ fn a_branch_that_is_away_for_days_stays_a_member() {
 #[ignore = "needs root"]
 fn old_directories_start_on_day_400_and_a_wrong_clock_leaves_no_damage() {
     let deployment = start("day-400");
+    rotate_secrets(&deployment);
     let [hub, standby, branch] = ["dc1", "dc2", "dc3"].map(|name| deployment.server(name));
     deployment.machines.iter().for_each(Machine::kill);
     hub.set_clock("+3650d");
     await_words(hub, "causeway validate dc1", "Check this machine's clock");
 
     // The empty standby dates its certificates and the CA of its agents in the future.
-    standby.shell("rm -r dc2/data").unwrap();
+    empty_data_directory(standby);
     standby.set_clock("+700d");
     standby.start();
     await_words(standby, "grep -c 'creating the CA for agent' log", "2");
     standby.kill();
 
     set_day(&deployment, 400);
-    deployment
-        .machines
-        .iter()
-        .filter(|it| it.name != branch.name)
-        .for_each(Machine::start);
+    hub.start();
+    standby.start();
     let refusal = printed(&branch.cli(&["agent", "-config-dir", "dc3"]));
     let token = wait("a join token", TEST_TIMEOUT, || {
         hub.shell(advised(&refusal, "token create"))
@@ -129,6 +129,7 @@ fn old_directories_start_on_day_400_and_a_wrong_clock_leaves_no_damage() {
     branch.start();
 
     for name in deployment.datacenters() {
+        deployment.agent(name).start();
         wait("a read through the servers", TEST_TIMEOUT, || {
             deployment
                 .agent(name)
@@ -136,6 +137,12 @@ fn old_directories_start_on_day_400_and_a_wrong_clock_leaves_no_damage() {
                 .ok()
         });
     }
+    // The standby has lost its data in this test, which is another runbook's matter.
+    bring_token(standby, &deployment.token("dc1"));
+    wait("the loss to be accepted", TEST_TIMEOUT, || {
+        standby.shell(&code_block("accept"))
+    });
+    await_last_check(hub, &deployment.token("dc1"));
 }
 
 #[test]

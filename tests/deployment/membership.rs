@@ -27,6 +27,7 @@ fn await_clone(at: &Machine, is_expected: bool) {
 #[test]
 fn a_clone_does_not_answer_and_a_lost_name_is_used_again() {
     let mut deployment = Deployment::start("clone");
+    crate::disasters::rotate_secrets(&deployment);
     let address = Ipv4Addr::from(u32::from(deployment.server("dc3").address) + 1);
     deployment.add_machine("copy", "dc3", address);
     let root = &deployment.token("dc1");

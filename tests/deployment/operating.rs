@@ -129,6 +129,7 @@ fn the_unit_keeps_new_data_in_the_state_directory_and_never_hides_existing_data(
 #[test]
 fn a_datacenter_is_restored_from_nothing_but_its_backups() {
     let deployment = Deployment::start("backup");
+    crate::disasters::rotate_secrets(&deployment);
     let (server, token) = (deployment.server("dc2"), &deployment.token("dc2"));
     let backups = server.home.join("backups");
     fs::create_dir(&backups).unwrap();

@@ -11,8 +11,7 @@ use causeway_testkit::harness::{TEST_TIMEOUT, wait, wait_for_log};
 use causeway_testkit::manual::code_block;
 use serde_json::{Value, json};
 
-use crate::disasters::{add_standby, await_renewal};
-use crate::federation_state::first_authority;
+use crate::disasters::{add_standby, await_renewal, current_authority, rotate_secrets};
 
 /// dc1, the primary, is behind a forwarded port. dc2 accepts links, too. dc3 only dials out.
 fn three_datacenters(name: &str, flags: &str) -> Deployment {
@@ -26,6 +25,7 @@ fn three_datacenters(name: &str, flags: &str) -> Deployment {
         &Options::default(),
     );
     deployment.start_agents(&Options::default());
+    rotate_secrets(&deployment);
     deployment
 }
 
@@ -192,7 +192,7 @@ fn the_primary_is_lost_and_returns() {
             .ok_or_else(|| services.to_string())
     });
 
-    await_renewal(three, &first_authority(one), Kind::Cli);
+    await_renewal(three, &current_authority(one), Kind::Cli);
 
     // dc1 returns, yields by itself, and names what only it had.
     let [list, revoke, hand_back] = [

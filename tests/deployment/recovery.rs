@@ -5,12 +5,15 @@ mod causes;
 mod pairs;
 mod world;
 
+use std::fs;
+
 use causeway_testkit::deployment::{Deployment, Machine, Options, printed};
 use causeway_testkit::harness::earlier_release;
 use causeway_testkit::manual::code_block;
 use serde_json::json;
 
 use self::world::{World, contains, until};
+use crate::disasters::{CA_KEY, await_last_check, bring_token, rotate_secrets};
 
 #[test]
 #[ignore = "needs root"]
@@ -45,7 +48,7 @@ fn replicas_hold_against_an_empty_primary_until_it_is_accepted() {
     let others = ["dc2", "dc3"].map(|name| world.server(name));
     world.back_up("dc1");
     others.iter().for_each(|server| server.kill());
-    world.wipe("dc1");
+    world.lose_disks("dc1");
     one.start();
     for n in 0..60 {
         world.write_rule(&format!("lonely-{}", n % 2), n);
@@ -100,7 +103,7 @@ fn replicas_hold_against_an_empty_primary_until_it_is_accepted() {
         )
     });
     until("the list of losses", || {
-        let listed = world.run("dc1", &code_block("accept-preview")).unwrap_err();
+        let listed = world.step("dc1", "accept-preview").unwrap_err();
         let rule = listed.lines().find(|line| line.contains("resolver/kept"));
         contains(rule.unwrap_or(&listed), " delete ")?;
         let generated_again = r#"token "dc2-replication""#;
@@ -115,7 +118,7 @@ fn replicas_hold_against_an_empty_primary_until_it_is_accepted() {
     });
     world.assert_replicas_are_whole();
 
-    world.run("dc1", &code_block("accept")).unwrap();
+    world.step("dc1", "accept").unwrap();
     for path in ["/v1/config/service-resolver/kept", "/v1/kv/shared/kept"] {
         until("the deletion", || {
             (three.get(path, &world.admin).code == 404)
@@ -156,7 +159,7 @@ fn an_empty_primary_follows_the_standby_and_is_restored_as_a_secondary() {
     }
 
     world.back_up("dc1");
-    world.wipe("dc1");
+    world.lose_disks("dc1");
     world.server("dc1").start();
     world.await_hold();
 
@@ -178,7 +181,7 @@ fn an_empty_primary_follows_the_standby_and_is_restored_as_a_secondary() {
         "{refused}"
     );
     until("the promotion", || {
-        world.run("dc2", &code_block("primary-gone-promote"))
+        world.step("dc2", "primary-gone-promote")
     });
     world.primary = "dc2";
     let shown = until("dc1 to follow", || {
@@ -191,11 +194,15 @@ fn an_empty_primary_follows_the_standby_and_is_restored_as_a_secondary() {
             .ok_or(shown.to_string())
     });
     assert!(!shown.contains("deleted"), "{shown}");
-    until("the restore", || {
-        world.run("dc1", &code_block("restore-latest"))
-    });
+    until("the preview", || world.step("dc1", "restore-preview"));
+    world.step("dc1", "restore-latest").unwrap();
     world.await_health();
     world.assert_replicas_are_whole();
+
+    world.step("dc2", "primary-returns-promote").unwrap();
+    world.primary = "dc1";
+    world.await_health();
+    world.back_up("dc1");
 }
 
 #[test]
@@ -290,7 +297,7 @@ fn backups_after_a_promotion_do_not_hide_the_keys_of_an_empty_primary() {
         .unwrap();
     world.run("dc1", "causeway kv put own value").unwrap();
     world.back_up("dc1");
-    world.wipe("dc1");
+    world.lose_disks("dc1");
     world.server("dc1").start();
     world.await_hold();
     until("a verdict without advice that would be refused", || {
@@ -301,7 +308,7 @@ fn backups_after_a_promotion_do_not_hide_the_keys_of_an_empty_primary() {
     });
 
     let promote = format!("exec 2>&1\n{}", code_block("primary-gone-promote"));
-    let shown = until("the promotion", || world.run("dc2", &promote));
+    let shown = until("the promotion", || world.run_as_written("dc2", &promote));
     contains(&shown, "run `causeway snapshot restore` there").unwrap();
     world.primary = "dc2";
     crate::verdict::await_finding(world.server("dc1"), &world.admin, "restore", "failure");
@@ -310,7 +317,7 @@ fn backups_after_a_promotion_do_not_hide_the_keys_of_an_empty_primary() {
     world.back_up("dc1");
     let list = "ls backups/before-loss-*";
     let good = world.run("dc1", list).unwrap();
-    let refused = world.run("dc1", &code_block("restore-latest")).unwrap_err();
+    let refused = world.step("dc1", "restore-latest").unwrap_err();
     contains(&refused, good.trim()).unwrap();
     let by_name = "causeway snapshot inspect backups/causeway-*.snap 2>&1";
     contains(&world.run("dc1", by_name).unwrap(), good.trim()).unwrap();
@@ -322,7 +329,7 @@ fn backups_after_a_promotion_do_not_hide_the_keys_of_an_empty_primary() {
     assert!(!shown.contains(NOT_RESTORED), "{shown}");
     world.back_up("dc1");
     assert_eq!(world.run("dc1", list).unwrap(), good);
-    world.run("dc1", &code_block("restore-latest")).unwrap();
+    world.step("dc1", "restore-latest").unwrap();
     assert_eq!(
         world.run("dc1", "causeway kv get own").unwrap().trim(),
         "value"
@@ -381,13 +388,15 @@ fn three_empty_servers_start_from_a_snapshot_on_one_of_them() {
     world.back_up("dc1");
     world.back_up("dc2");
     let refused = world.prepare_from_backup("dc1").unwrap_err();
-    assert!(refused.contains("it is not empty"), "{refused}");
+    contains(&refused, "it is not empty").unwrap();
+    contains(&refused, "everything but rotated-secrets").unwrap();
 
-    world.wipe("dc1");
+    world.stop_and_empty("dc1");
     let wrong = "causeway snapshot restore -data-dir dc1/data ../dc2-server-1/backups/*.snap
         causeway agent -config-dir dc1";
     let refused = world.run("dc1", wrong).unwrap_err();
     assert!(refused.contains("it was saved in dc2"), "{refused}");
+    contains(&refused, "except for rotated-secrets").unwrap();
 
     world.rebuild("dc1");
     world.await_health();
@@ -424,7 +433,7 @@ fn a_restore_is_shown_first_and_locks_nobody_out() {
 
     let piped = "causeway snapshot save - | causeway snapshot restore -dry-run -";
     contains(&world.run("dc1", piped).unwrap(), "Nothing was changed").unwrap();
-    let shown = world.run("dc1", &code_block("restore-preview")).unwrap();
+    let shown = world.step("dc1", "restore-preview").unwrap();
     let words = shown.split_whitespace().collect::<Vec<_>>().join(" ");
     for expected in [
         "Datacenter dc1",
@@ -456,6 +465,7 @@ fn a_restore_is_shown_first_and_locks_nobody_out() {
         &mut world.admin,
         second["SecretID"].as_str().unwrap().to_owned(),
     ));
+    fs::write(world.server("dc1").config_dir.join("token"), &world.admin).unwrap();
     world
         .run(
             "dc1",
@@ -469,7 +479,7 @@ fn a_restore_is_shown_first_and_locks_nobody_out() {
             "causeway snapshot restore -force ../dc2-server-1/backups/*.snap",
         )
         .unwrap();
-    world.run("dc1", &code_block("restore-latest")).unwrap();
+    world.step("dc1", "restore-latest").unwrap();
     world.restart("dc1");
     world.await_health();
     until("the revived token", || {
@@ -506,8 +516,11 @@ fn the_only_hub_is_replaced_and_its_successor_is_promoted_without_a_standby() {
         },
     );
     deployment.publish();
+    rotate_secrets(&deployment);
     deployment.create_token("");
+    // The operator keeps these outside all datacenters.
     let admin = &deployment.token("dc1");
+    let key = fs::read(one.config_dir.join(CA_KEY)).unwrap();
     one.kill();
 
     let address = format!("{}:8443", two.address);
@@ -516,19 +529,47 @@ fn the_only_hub_is_replaced_and_its_successor_is_promoted_without_a_standby() {
             .replace("0.0.0.0:443", &address)
             .replace("198.51.100.5:443", &address);
         server
-            .shell(&format!(
-                "echo {admin} > admin-token; cd {}; {step}",
-                server.datacenter
-            ))
+            .shell(&format!("cd {}; {step}", server.datacenter))
             .unwrap();
         server.terminate();
         server.start();
     }
     until("a link", || two.get("/v1/catalog/nodes?dc=dc3", admin).ok());
+    bring_token(two, admin);
+    until("the other datacenter to respond", || {
+        contains(&two.shell(&code_block("primary-gone-show"))?, "dc3")
+    });
     until("the promotion", || {
         two.shell(&code_block("primary-gone-promote"))
     });
     until("a write", || three.put("/v1/acl/token", admin, "{}").ok());
+
+    // The new primary gets the CA key, so that it can remove the old one.
+    fs::write(two.config_dir.join(CA_KEY), key).unwrap();
+    two.shell(&format!("cd dc2\n{}", code_block("standby-configure")))
+        .unwrap();
+    two.terminate();
+    two.start();
+    until("a link", || two.get("/v1/catalog/nodes?dc=dc3", admin).ok());
+    two.shell(&code_block("primary-gone-remove")).unwrap();
+    two.edit_config("server.json", |config| {
+        config["gateway"]["peers"] = json!([])
+    });
+    two.edit_config("standby.json", |config| {
+        config["acl"]["standby_datacenters"] = json!(["dc2"])
+    });
+    three.edit_config("server.json", |config| {
+        config["gateway"]["peers"] = json!([])
+    });
+    for server in [two, three] {
+        server.terminate();
+        server.start();
+    }
+    let successor = json!({ "Policies": [{ "Name": "global-management" }] }).to_string();
+    let successor = until("a new management token", || {
+        two.put("/v1/acl/token", admin, &successor).json()
+    });
+    await_last_check(two, successor["SecretID"].as_str().unwrap());
 }
 
 #[test]
@@ -539,7 +580,7 @@ fn an_upgrade_turns_the_protection_on_and_keeps_the_way_back() {
         .machines
         .iter()
         .for_each(|machine| machine.install(earlier_release()));
-    let world = World::create(deployment);
+    let world = World::create_with(deployment, |_| {});
     world.back_up("dc1");
     for datacenter in ["dc3", "dc1", "dc2"] {
         world
@@ -564,10 +605,10 @@ fn an_upgrade_turns_the_protection_on_and_keeps_the_way_back() {
     }
     world.await_health();
 
-    world.wipe("dc1");
+    world.lose_disks("dc1");
     world.server("dc1").start();
     world.await_hold();
-    world.run("dc1", &code_block("restore-latest")).unwrap();
+    world.step("dc1", "restore-latest").unwrap();
     world.await_health();
 
     for datacenter in ["dc1", "dc2", "dc3"] {

@@ -13,8 +13,9 @@ use causeway_testkit::manual::code_block;
 use serde_json::{Value, json};
 
 use super::load::{Load, Outcome, PORT, Probe, Way};
-use super::{CA_KEY, add_standby, await_renewal, bring_token, with_names};
-use crate::federation_state::first_authority;
+use super::{
+    CA_KEY, add_standby, await_renewal, bring_token, current_authority, rotate_secrets, with_names,
+};
 use crate::manual::private;
 
 /// A service with an instance in every datacenter.
@@ -358,6 +359,7 @@ fn each_datacenter_is_drained_cut_off_and_lost_under_load() {
     let create = code_block("create-with-standby");
     deployment.create(&create, &Options::default());
     deployment.start_agents(&Options::default());
+    rotate_secrets(&deployment);
     for datacenter in deployment.datacenters() {
         deployment.agent(datacenter).listen_at("instance", PORT);
     }
@@ -366,21 +368,19 @@ fn each_datacenter_is_drained_cut_off_and_lost_under_load() {
     add_machines(&mut deployment, 6, 1, false);
 
     // The operator keeps these outside all datacenters.
-    let authority = first_authority(deployment.server("dc1"));
-    let created = deployment.server("dc1").home.join("created");
-    let key = fs::read(created.join(CA_KEY)).unwrap();
-    let first_token = fs::read_to_string(created.join("admin-token")).unwrap();
+    let authority = current_authority(deployment.server("dc1"));
+    let key = fs::read(deployment.server("dc1").config_dir.join(CA_KEY)).unwrap();
+    let token = deployment.token("dc1");
     let deployment = &deployment;
 
     // The primary is lost. Its standby has three servers.
     let round = Round {
         deployment,
-        token: first_token.trim(),
+        token: &token,
         victim: "dc1",
         spare: "dc2",
         third: "dc3",
     };
-    let token = first_token.trim().to_owned();
     round.run(|| {
         round.promote("dc2", "dc3");
         round.admit("dc2", "dc4", "-listen 0.0.0.0:443 -public 198.51.100.9");

@@ -8,7 +8,7 @@ use causeway_testkit::deployment::{Deployment, Machine, succeeded};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::manual::code_block;
 
-use super::{CA_KEY, await_renewal, bring_token, restart_servers};
+use super::{CA_KEY, await_renewal, bring_token, restart_servers, rotate_secrets};
 
 const CA: &str = "consul-agent-ca.pem";
 
@@ -42,6 +42,7 @@ fn await_connections(deployment: &Deployment) {
 fn a_lost_ca_key_is_replaced_on_the_machines_and_not_remotely() {
     let deployment = Deployment::start("lost-key");
     deployment.namespaces();
+    rotate_secrets(&deployment);
     let [create, trust, install, distrust, check] = [
         "lost-key-create",
         "lost-key-trust",

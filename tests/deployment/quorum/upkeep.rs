@@ -133,6 +133,7 @@ fn a_lock_outlives_new_certificates_and_a_new_datacenter() {
     let hosts = ["dc1-server-1", "dc2-server-1", "dc3-server-1"];
     let mut quorum = Quorum::start("quorum-upkeep", hosts, &|_| {});
     quorum.await_voters(0);
+    crate::disasters::rotate_secrets(&quorum.deployment);
     let holder = quorum.session(0, Duration::from_secs(3600));
     quorum.write(0, &format!("lock?acquire={holder}"), "");
 

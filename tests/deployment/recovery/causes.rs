@@ -90,7 +90,7 @@ fn an_empty_datacenter_fails_until_it_is_accepted_whatever_its_role() {
         )?;
         contains(&shown, "foundings/dc3")
     });
-    world.wipe("dc3");
+    world.lose_disks("dc3");
     world.server("dc3").start();
     follow(
         &world,
@@ -99,7 +99,7 @@ fn an_empty_datacenter_fails_until_it_is_accepted_whatever_its_role() {
     );
     until("a good verdict", || world.run("dc3", "causeway health"));
 
-    world.wipe("dc1");
+    world.lose_disks("dc1");
     world.server("dc1").start();
     follow(
         &world,

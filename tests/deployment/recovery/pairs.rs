@@ -9,7 +9,6 @@ use std::{fs, thread};
 use causeway_testkit::deployment::Slot;
 use causeway_testkit::deployment::printed;
 use causeway_testkit::harness::{StopOnDrop, TEST_TIMEOUT, dns, poll_delay};
-use causeway_testkit::manual::code_block;
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 
@@ -67,9 +66,7 @@ fn recover(world: &World, name: &str) {
     if name == "dc2" && name == world.primary {
         world.rebuild(name);
     } else {
-        until("the restore", || {
-            world.run(name, &code_block("restore-latest"))
-        });
+        until("the restore", || world.step(name, "restore-latest"));
     }
 }
 
@@ -138,7 +135,7 @@ fn perform(world: &mut World, operation: Operation) {
         Wipe(role) | RollBack(role) => {
             let name = datacenter(world, role);
             world.back_up(name);
-            world.wipe(name);
+            world.lose_disks(name);
             if operation == RollBack(role) {
                 must(name, &format!("cp -a first-disk {name}/data"));
             }

@@ -1,15 +1,16 @@
 //! A small generated federation, the faults that strike it, and the promises that it must keep.
 //!
 //! dc1 begins as the primary, and dc2 as its standby. dc3 is never touched, and also replicates the
-//! keys below `shared/` from dc1. dc4 may join.
+//! keys below `shared/` from dc1. dc4 may join. All secrets have been rotated once.
 
-use std::fs;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use causeway_testkit::deployment::{Deployment, Machine, Options, printed};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::manual::code_block;
 use serde_json::json;
+
+use crate::disasters::{bring_token, empty_data_directory, rotate_secrets, without_systemd};
 
 pub(super) fn until<T>(what: &str, check: impl FnMut() -> Result<T, String>) -> T {
     wait(what, TEST_TIMEOUT, check)
@@ -49,6 +50,11 @@ impl World {
     }
 
     pub(super) fn create(deployment: Deployment) -> Self {
+        Self::create_with(deployment, rotate_secrets)
+    }
+
+    /// `past` is what happens to the new federation before it gets its data.
+    pub(super) fn create_with(deployment: Deployment, past: fn(&Deployment)) -> Self {
         let members = vec!["dc1", "dc2", "dc3"];
         let mut command = "causeway federation create -standby dc2".to_owned();
         for name in &members {
@@ -60,6 +66,7 @@ impl World {
         }
         deployment.create(&command, &OPTIONS);
         deployment.publish();
+        past(&deployment);
         let world = Self {
             admin: deployment.token("dc1"),
             deployment,
@@ -105,11 +112,21 @@ impl World {
 
     /// Runs commands on a server, with the token in `admin-token`.
     pub(super) fn run(&self, datacenter: &str, script: &str) -> Result<String, String> {
+        let script = format!("export CONSUL_HTTP_TOKEN_FILE=admin-token\n{script}");
+        self.run_as_written(datacenter, &script)
+    }
+
+    /// Runs commands as the manual does: they use the server's own token, unless they name
+    /// `admin-token`.
+    pub(super) fn run_as_written(&self, datacenter: &str, script: &str) -> Result<String, String> {
         let server = self.server(datacenter);
-        fs::write(server.home.join("admin-token"), &self.admin).unwrap();
-        server.shell(&format!(
-            "export CONSUL_HTTP_TOKEN_FILE=admin-token\n{script}"
-        ))
+        bring_token(server, &self.admin);
+        server.shell(script)
+    }
+
+    /// Runs the manual's code block with this name.
+    pub(super) fn step(&self, datacenter: &str, name: &str) -> Result<String, String> {
+        self.run_as_written(datacenter, &code_block(name))
     }
 
     pub(super) fn write_rule(&self, name: &str, version: u32) {
@@ -123,7 +140,7 @@ impl World {
 
     pub(super) fn back_up(&self, datacenter: &str) {
         until("a backup", || {
-            self.run(
+            self.run_as_written(
                 datacenter,
                 "mkdir -p backups; causeway snapshot save -retain 1 backups",
             )
@@ -135,25 +152,31 @@ impl World {
         self.server(datacenter).start();
     }
 
-    /// Kills the servers, and deletes their data.
-    pub(super) fn wipe(&self, datacenter: &str) {
+    /// Kills the servers, and destroys their data disks. This is a fault, and no runbook's step.
+    pub(super) fn lose_disks(&self, datacenter: &str) {
         for server in self.deployment.servers(datacenter) {
             server.kill();
             server.shell(&format!("rm -rf {datacenter}/data")).unwrap();
         }
     }
 
-    pub(super) fn prepare_from_backup(&self, datacenter: &str) -> Result<String, String> {
-        let command = code_block("restore-into-directory").replace("sudo -u causeway ", "");
-        self.run(
-            datacenter,
-            &command.replace("/var/lib/causeway/dc1", &format!("{datacenter}/data")),
-        )
+    /// Follows step 1 of "Start a datacenter from a snapshot". The configuration is intact.
+    pub(super) fn stop_and_empty(&self, datacenter: &str) {
+        let servers = self.deployment.servers(datacenter);
+        let running = servers.iter().filter(|server| server.is_running());
+        running.for_each(|server| server.terminate());
+        servers.into_iter().for_each(empty_data_directory);
     }
 
-    /// Follows the runbook for a datacenter that has lost all its servers.
+    /// Follows step 2.
+    pub(super) fn prepare_from_backup(&self, datacenter: &str) -> Result<String, String> {
+        let server = self.server(datacenter);
+        server.shell(&without_systemd("restore-into-directory", server))
+    }
+
+    /// Follows steps 1 to 3.
     pub(super) fn rebuild(&self, datacenter: &str) {
-        self.wipe(datacenter);
+        self.stop_and_empty(datacenter);
         self.prepare_from_backup(datacenter).unwrap();
         self.deployment
             .servers(datacenter)
