@@ -14,7 +14,6 @@ use http::{HeaderMap, HeaderName, header};
 use parking_lot::{Mutex, MutexGuard};
 
 use self::refresh::{Fetch, Refreshed};
-use super::call::turns::Histories;
 use super::message::failure::Failure;
 use super::message::reply::Reply;
 
@@ -100,15 +99,9 @@ pub struct ResponseCache(Arc<Caches>);
 struct Caches {
     services: Refreshed<ServicesReply>,
     datacenters: Entries<Vec<String>>,
-    histories: Histories,
 }
 
 impl ResponseCache {
-    /// What the agent remembers of its responses, to compute the index of the next ones.
-    pub(crate) fn histories(&self) -> &Histories {
-        &self.0.histories
-    }
-
     /// Services of a datacenter, refreshed with every change.
     pub(super) async fn services(
         &self,

@@ -940,6 +940,7 @@ pub(crate) fn context(servers: &Servers) -> (Context, Arc<FakeRegistry>) {
         access: Access::default(),
         monitor: None,
         response_cache: ResponseCache::default(),
+        histories: Default::default(),
         body_limits: BodyLimits::default(),
         large_reads: None,
         web_ui: None,

@@ -179,6 +179,7 @@ pub(super) async fn start(shared: &Shared, parts: Parts) -> Result<Api, StartErr
         access: access(plan)?,
         monitor: Some(follow_log(parts.tap)),
         response_cache: ResponseCache::default(),
+        histories: Default::default(),
         body_limits: BodyLimits {
             kv_max_value_size: body_size(plan, &t::LIMITS_KV_MAX_VALUE_SIZE),
             // A transaction may hold a value of the maximum size.

@@ -26,6 +26,7 @@ use causeway_tunnel::Tunnel;
 use futures::future::BoxFuture;
 use http::HeaderValue;
 
+pub use super::turns::Histories;
 use crate::cache::ResponseCache;
 use crate::message::access::Access;
 use crate::message::params::Reads;
@@ -359,6 +360,8 @@ pub struct Context {
     pub monitor: Option<FollowLog>,
     /// Responses cached for `?cached`.
     pub response_cache: ResponseCache,
+    /// What the agent remembers of its responses, to compute the index of the next ones.
+    pub histories: Histories,
     /// Size limits of request bodies.
     pub body_limits: BodyLimits,
     /// Runtime for large reads; `None`: the one of all other requests.

@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use causeway_agent::resolver::TargetId;
 
-pub(crate) use self::histories::{Histories, Watcher};
+pub use self::histories::Histories;
+pub(crate) use self::histories::Watcher;
 
 /// Low bits of an index that hold the catalog's index.
 const INDEX_BITS: u32 = 36;

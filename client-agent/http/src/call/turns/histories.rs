@@ -1,6 +1,7 @@
 //! Keeps the [`History`] of each request whose response has differed from the usual one.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Instant;
 
 use causeway_proto::meta::Meta;
@@ -16,8 +17,8 @@ use crate::message::reply::{INDEX, Reply};
 const MAX_REQUESTS: usize = 65_536;
 
 /// Histories by the hash of their request.
-#[derive(Debug, Default)]
-pub(crate) struct Histories(RwLock<HashMap<u64, History>>);
+#[derive(Debug, Clone, Default)]
+pub struct Histories(Arc<RwLock<HashMap<u64, History>>>);
 
 /// All requests that differ only in `index` and `wait`. They share one history.
 #[derive(Clone, Copy)]
@@ -28,7 +29,7 @@ pub(crate) struct Watcher<'a> {
 
 impl Watcher<'_> {
     fn all(&self) -> &RwLock<HashMap<u64, History>> {
-        &self.call.ctx.response_cache.histories().0
+        &self.call.ctx.histories.0
     }
 
     fn key(&self) -> u64 {
