@@ -76,7 +76,8 @@ pub static RESTORE: Command = Command {
             "data-dir",
             "path",
             "Prepare this empty data directory of a stopped server, so that an empty datacenter \
-             starts from the snapshot. This needs no agent and no token.",
+             starts from the snapshot. It may still have rotated-secrets and current-config. This needs \
+             no agent and no token.",
         ),
     ],
     http: true,

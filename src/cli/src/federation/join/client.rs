@@ -66,7 +66,7 @@ fn node_name(
             (Some(named), Some(configured)) if named != configured => {
                 return refuse(format!(
                     "{out} has the node_name {configured:?}: leave out -node, or change that and \
-                     empty the data directory"
+                     empty the data directory except for rotated-secrets"
                 ));
             }
             (Some(named), _) => named.to_owned(),
