@@ -5,10 +5,10 @@
 //!
 //! 1. [`Rules::plan`] applies the `service-resolver` entries to a [`Request`]. It follows redirects
 //!    and chooses the subset, which gives the first [`Target`] and its failover rule.
-//! 2. [`resolve`] chooses between that target and its fallbacks, from their views and from the
+//! 2. [`resolve`] chooses between that target and its fallbacks, by their [`Availability`] and the
 //!    earlier choices that a [`machine::Machine`] remembers. Drains, `MinHealthy` and `Shares` can
-//!    divide the lookups between several of them ([`Split`]). A caller follows such a move only if
-//!    it can use the new target ([`Steering`]).
+//!    divide the lookups between several of them ([`Split`]). A caller that cannot use the
+//!    chosen target gets the next one that it can use ([`Steering`]).
 //! 3. [`Target::select`] returns the target's instances with their weights, and [`Matcher::check`]
 //!    says why another one is left out. In the agent's own datacenter, `PrioritizeByLocality` can
 //!    confine them to an [`Area`].
@@ -19,6 +19,7 @@
 //! [`runtime`] runs the second step whenever a view or a rule changes.
 
 mod area;
+mod availability;
 pub mod machine;
 mod matcher;
 pub(crate) mod recovery;
@@ -38,7 +39,8 @@ use std::time::Instant;
 use causeway_proto::catalog::ServiceHealth;
 
 pub use self::area::Area;
-use self::machine::{Availability, Candidate, Machine};
+pub use self::availability::{Assessment, Availability, Snapshot, trusted_age};
+use self::machine::{Candidate, Machine};
 pub use self::matcher::{Matcher, Weighted, order_by_weight};
 pub use self::rules::{Fallback, Plan, RuleError, Rules};
 pub use self::split::Split;
@@ -151,26 +153,6 @@ impl Target {
     }
 }
 
-/// The content of a view.
-#[derive(Debug, Clone)]
-pub struct Snapshot {
-    /// The instances.
-    pub view: Arc<ServiceView>,
-    /// Whether the stream is up.
-    pub is_current: bool,
-}
-
-/// The state of one target.
-#[derive(Debug, Clone)]
-pub struct Assessment {
-    /// The target.
-    pub target: Arc<Target>,
-    /// `None`: its view has no content yet.
-    pub availability: Option<Availability>,
-    /// See [`Plan::strength`].
-    strength: f64,
-}
-
 /// The outcome of [`resolve`].
 #[derive(Debug, Clone)]
 pub struct Resolution {
@@ -180,7 +162,7 @@ pub struct Resolution {
     pub is_fallback: bool,
     /// The division of the lookups. Unless it is empty, it applies in place of `target`.
     pub split: Split,
-    /// Set while lookups leave a healthy target.
+    /// Set if a caller that cannot use the target has an alternative.
     pub steering: Option<Steering>,
     /// The targets that were considered, the first one first.
     pub considered: Vec<Assessment>,
@@ -208,32 +190,19 @@ pub fn resolve(
     let has_last_resort = first_view
         .as_ref()
         .is_some_and(|first| plan.has_last_resort_in(&first.view));
-    let assess = |target: Arc<Target>, snapshot: Option<Snapshot>| {
-        let datacenter = &target.id.datacenter;
-        let mut known = datacenters
-            .iter()
-            .filter(|known| known.datacenter == *datacenter);
-        let is_linked = known.all(|known| known.linked);
-        let strength = snapshot
-            .as_ref()
-            .map_or(0.0, |snapshot| plan.strength(&target, &snapshot.view));
-        let availability = snapshot.map(|snapshot| {
-            match Availability::of(
-                strength > 0.0,
-                snapshot.is_current && is_linked,
-                plan.is_own(datacenter),
-            ) {
-                Availability::Yes if plan.kept_percent(&target).is_some() => Availability::Drained,
-                // A failing instance here is a better guess than one that cannot be reached.
-                Availability::Old if has_last_resort => Availability::No,
-                availability => availability,
-            }
-        });
-        Assessment {
-            target,
-            availability,
-            strength,
+    let serving_before = machine.current().cloned();
+    let mut probation_ends = Vec::new();
+    let mut assess = |target: Arc<Target>, snapshot: Option<Snapshot>| {
+        let snapshot = snapshot.as_ref();
+        let mut one = availability::assess(plan, datacenters, target, snapshot, has_last_resort);
+        let (probation, id) = (&mut machine.probation, &one.target.id);
+        if let Some(availability) = one.availability
+            && let Some(end) = probation.observe(now, plan.hysteresis, id, availability)
+        {
+            one.availability = Some(Availability::Recovering);
+            probation_ends.push(end);
         }
+        one
     };
 
     let first = assess(plan.first.clone(), first_view);
@@ -242,7 +211,7 @@ pub fn resolve(
         availability: first.availability.unwrap_or(Availability::No),
         cost: 0,
     }];
-    let is_served = machine.current().is_none()
+    let is_served = serving_before.is_none()
         && first.availability == Some(Availability::Yes)
         && first.strength >= 1.0
         && plan.total_shares() == 0.0;
@@ -254,7 +223,7 @@ pub fn resolve(
         usize::MAX
     };
     let mut considered = vec![first];
-    let (fallbacks, _) = plan.fallbacks_including(machine.current(), datacenters);
+    let (fallbacks, _) = plan.fallbacks_including(serving_before.as_ref(), datacenters);
     let rests_on_distances = plan.is_by_distance() && (!is_served || fallbacks.len() > limit);
     for Fallback { target, cost } in fallbacks.into_iter().take(limit) {
         let snapshot = view(&target);
@@ -268,6 +237,7 @@ pub fn resolve(
     }
 
     let wakeup = machine.step(now, plan.hysteresis, plan.is_by_distance(), &candidates);
+    let wakeup = wakeup.into_iter().chain(probation_ends).min();
     let is_current = |one: &Assessment| Some(&one.target.id) == machine.current();
     let serving = considered.iter().position(is_current).unwrap_or(0);
     let is_strong = |(_, one): &(_, &Assessment)| {
@@ -284,7 +254,7 @@ pub fn resolve(
     Resolution {
         target: considered[serving].target.clone(),
         is_fallback: serving > 0,
-        steering: Steering::of(&considered, serving, &split),
+        steering: Steering::of(plan, &considered, serving, &split),
         split,
         considered,
         wakeup,

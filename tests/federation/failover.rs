@@ -10,8 +10,10 @@ use std::time::{Duration, Instant};
 
 use causeway_agent::resolver::machine::Machine;
 use causeway_agent::resolver::{
-    KnownDatacenter, Plan, Request, Rules, Snapshot, Target, TargetId, resolve,
+    KnownDatacenter, Plan, Request, Rules, Snapshot, Target, TargetId, resolve, trusted_age,
 };
+use causeway_agent::views::ServiceView;
+use causeway_agent::views::view::State;
 use causeway_gateway_testkit::world::World;
 use causeway_proto::config::{Entry, Failover as Rule, Import, Imports, ServiceResolver};
 
@@ -37,6 +39,8 @@ pub(crate) struct Failover {
     chosen: usize,
     /// Since when each datacenter has had a healthy instance in a current view.
     healthy_since: BTreeMap<usize, Duration>,
+    /// How often each datacenter has become unreachable, and whether it is now.
+    lapses: BTreeMap<usize, (u32, bool)>,
     trace: Trace,
 }
 
@@ -86,6 +90,7 @@ impl Failover {
             machine,
             chosen: own,
             healthy_since,
+            lapses: BTreeMap::new(),
             trace,
         }
     }
@@ -103,7 +108,7 @@ impl Failover {
         }
         if self.incarnation != datacenters[self.own].incarnation(AGENT) {
             (self.incarnation, self.chosen) = (datacenters[self.own].incarnation(AGENT), self.own);
-            (self.machine, self.healthy_since) = Default::default();
+            (self.machine, self.healthy_since, self.lapses) = Default::default();
         }
 
         let known = |datacenter: usize| {
@@ -123,12 +128,13 @@ impl Failover {
                 .position(|datacenter| datacenter.name() == name)
                 .expect("a known datacenter")
         };
+        let is_trusted = |seen: &State<ServiceView>| {
+            let age = seen.age(start + now);
+            age.is_none_or(|age| age < trusted_age(seen.up))
+        };
         let view = |target: &Target| {
             let seen = views[number(&target.id.datacenter)].seen();
-            Some(Snapshot {
-                view: seen.value.as_ref()?.get()?,
-                is_current: seen.up,
-            })
+            Some(Snapshot::of(seen.value.as_ref()?.get()?, is_trusted(seen)))
         };
         let resolution = resolve(&self.plan, &known, &mut self.machine, start + now, view);
         let chosen = number(&resolution.target.id.datacenter);
@@ -144,8 +150,15 @@ impl Failover {
                 && datacenters[datacenter].is_healthy_at(views[datacenter].seen().index)
         };
         let is_current = |datacenter: usize| {
-            datacenter == self.own || views[datacenter].seen().up && known[datacenter].linked
+            datacenter == self.own
+                || is_trusted(views[datacenter].seen()) && known[datacenter].linked
         };
+        for datacenter in 0..datacenters.len() {
+            let (count, was_lost) = self.lapses.entry(datacenter).or_default();
+            let is_lost = had_one(datacenter) && !is_current(datacenter);
+            *count += u32::from(is_lost && !*was_lost);
+            *was_lost = is_lost;
+        }
         let healthy = self
             .usable()
             .filter(|datacenter| had_one(*datacenter) && is_current(*datacenter));
@@ -175,6 +188,14 @@ impl Failover {
                 .get(&datacenter)
                 .map(|since| now - *since)
         };
+        // A datacenter that was lost more than once may be on probation for seven periods.
+        let probation = |datacenter: usize| {
+            let was_flapping = self
+                .lapses
+                .get(&datacenter)
+                .is_some_and(|(count, _)| *count > 1);
+            HYSTERESIS * if was_flapping { 7 } else { 0 }
+        };
         let mut preferred = self
             .usable()
             .take_while(|datacenter| *datacenter != chosen)
@@ -186,11 +207,13 @@ impl Failover {
         } else if healthy_for(chosen).is_none() && !self.healthy_since.is_empty() {
             "though another is known to be healthy"
         } else if chosen != before
-            && healthy_for(before).is_some()
+            && healthy_for(before) > Some(probation(before))
             && healthy_for(chosen) < Some(HYSTERESIS)
         {
             "before it was healthy for long enough"
-        } else if preferred.any(|datacenter| healthy_for(datacenter) >= Some(HYSTERESIS)) {
+        } else if preferred
+            .any(|datacenter| healthy_for(datacenter) >= Some(probation(datacenter) + HYSTERESIS))
+        {
             "though a preferred one is healthy again"
         } else {
             return;

@@ -7,8 +7,7 @@
 //!
 //! # The order of candidates
 //!
-//! [`Availability`] counts first: a target that has a suitable instance now goes before one
-//! that is drained, and that before one that had an instance when it was last reachable. Then comes the first target, and then the
+//! [`Availability`] counts first. Then comes the first target, and then the
 //! lowest cost, which is the place in a configured list or the round-trip time. Round-trip times
 //! fluctuate, so one counts as better only if it wins by a tenth and a millisecond. Within that
 //! margin, the target that serves the other lookups of the service wins ([`Machine::share`]).
@@ -22,7 +21,7 @@
 //! |---|---|
 //! | the first step | the best candidate serves |
 //! | the current one has no instance, or is no longer a candidate | the best one takes over at once |
-//! | the current one is `Old` or `Drained`, and another is more available | the best one takes over at once |
+//! | another one is more available than the current one | the best one takes over at once |
 //! | no candidate has an instance | the first target serves, and reports that |
 //! | a preferred one is `Yes` | its timer starts |
 //! | it is no longer `Yes`, or no longer preferred | its timer is discarded |
@@ -51,31 +50,8 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
-/// Availability of a service in a target.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Availability {
-    /// Nothing is known yet, or no instance qualifies.
-    No,
-    /// An instance qualified when the target was last reachable.
-    Old,
-    /// An instance qualifies, but an operator has drained the target.
-    Drained,
-    /// An instance qualifies.
-    Yes,
-}
-
-impl Availability {
-    /// By a view: whether an instance in it qualifies, and whether it is current. The last known
-    /// state of the agent's own datacenter stays valid, since its servers may be down while the
-    /// services are healthy.
-    pub fn of(qualifies: bool, is_current: bool, is_own: bool) -> Self {
-        match qualifies {
-            true if is_current || is_own => Self::Yes,
-            true => Self::Old,
-            false => Self::No,
-        }
-    }
-}
+pub use super::availability::Availability;
+use super::availability::Probation;
 
 /// A target that may serve the service.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -100,6 +76,8 @@ pub struct Machine<T> {
     better_since: BTreeMap<Option<T>, Instant>,
     /// The last result of [`Machine::spill_over`].
     spill: Option<Option<T>>,
+    /// The recent failures of the paths to the targets.
+    pub(super) probation: Probation<T>,
 }
 
 /// Whether the round-trip time `a_us` is shorter than `b_us` by a tenth and a millisecond. Without
@@ -126,6 +104,7 @@ impl<T> Default for Machine<T> {
             shared: None,
             better_since: BTreeMap::new(),
             spill: None,
+            probation: Probation::default(),
         }
     }
 }

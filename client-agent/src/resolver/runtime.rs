@@ -2,10 +2,10 @@
 //! HTTP which target answers a request. The views of the first and the next targets stay open, so
 //! a failover costs no network.
 //!
-//! This is the side of the resolver that has the clock, the tasks and the calls. It has three
+//! This is the side of the resolver that has the clock, the tasks and the calls. It has four
 //! inputs: the rules and imports, which it follows at the servers ([`rules`]); the datacenters with
 //! their round-trip times, which it follows at a gateway once a rule or a lookup needs them
-//! ([`datacenters`]); and the views of the targets.
+//! ([`datacenters`]); the views of the targets; and the results of connections ([`failures`]).
 //!
 //! # The life of a choice
 //!
@@ -60,6 +60,7 @@ mod choice;
 mod choices;
 mod clients;
 mod datacenters;
+mod failures;
 #[cfg(any(test, fuzzing, feature = "testing"))]
 #[allow(missing_docs, reason = "test code")]
 pub mod fake;
@@ -93,7 +94,9 @@ use tokio_util::sync::CancellationToken;
 
 use self::choices::Choices;
 use self::clients::Clients;
-use self::datacenters::Datacenters;
+use self::datacenters::{Datacenters, Reporter};
+use self::failures::Failures;
+pub use self::failures::Pool;
 use self::follower::NewChoices;
 pub use self::listed::ListedService;
 pub use self::reader::{Instances, Reader, Sought};
@@ -125,6 +128,8 @@ struct Inner {
     /// Sent again whenever the rules change.
     rules_state: watch::Sender<RulesState>,
     datacenters: Arc<ArcSwap<Datacenters>>,
+    reporter: Arc<Mutex<Option<Reporter>>>,
+    failures: Arc<Failures>,
     choices: RwLock<Choices>,
     new_choices: NewChoices,
     /// Services that were looked for in other datacenters only for a report.
@@ -133,7 +138,8 @@ struct Inner {
     resuming: Mutex<HashMap<Request, CancellationToken>>,
     rules_version: Arc<ViewVersion>,
     datacenters_version: Arc<ViewVersion>,
-    /// Changes with it, unless only round-trip times differ. Those vary all the time.
+    /// Changes with it, unless only round-trip times differ. Those vary all the time. It also changes
+    /// with `failures`.
     links_version: Arc<ViewVersion>,
     /// The highest turn that any choice has reached.
     last_turn: Arc<AtomicU64>,
@@ -205,6 +211,8 @@ impl Resolver {
             node: node.into(),
             rules_state: watch::Sender::new(RulesState::Loaded),
             datacenters: Arc::default(),
+            reporter: Arc::default(),
+            failures: Arc::default(),
             choices: RwLock::default(),
             new_choices: NewChoices::default(),
             opened: Mutex::default(),

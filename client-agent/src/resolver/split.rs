@@ -6,8 +6,7 @@
 
 use std::sync::Arc;
 
-use super::machine::Availability;
-use super::{Assessment, Plan, Target};
+use super::{Assessment, Availability, Plan, Target};
 
 /// Targets with their parts of the lookups, which add up to 1. It is empty if one target has all.
 #[derive(Debug, Clone, Default)]

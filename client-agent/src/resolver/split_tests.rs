@@ -45,10 +45,7 @@ fn percentages(mut entry: Value, healthy: [usize; 3], keep: [Option<u32>; 3]) ->
         let view = Arc::new(ServiceView {
             instances: (0..10).map(one).collect(),
         });
-        Some(Snapshot {
-            view,
-            is_current: true,
-        })
+        Some(Snapshot::of(view, true))
     };
     let plan = Arc::new(rules).plan(&Request::plain("web")).unwrap();
     let resolution = resolve(&plan, &[], &mut Machine::default(), Instant::now(), view);

@@ -1,74 +1,90 @@
-//! Keeps a caller from being moved to a target that it cannot use.
+//! Keeps a caller from a target that it cannot use, in a failure as in a drain.
 //!
-//! One decision serves all callers of an agent. While it leads away from a healthy target, it
-//! carries a [`Steering`], which each lookup applies with its own ways to the targets.
+//! One decision serves all callers of an agent. If other targets could answer too, it carries a
+//! [`Steering`], which each lookup applies with its own ways to them.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
-use super::machine::Availability;
-use super::{Assessment, Split, Target};
+use super::{Assessment, Availability, Plan, Split, Target};
 
 /// The use that one caller can make of a target's answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Way {
     /// It gets an address that it can connect to.
     Open,
-    /// It gets no record of its type, or an address to which no route is known.
+    /// It gets no record of the type that it asks for.
+    NoRecord,
+    /// It gets an address to which no route is known.
     Doubtful,
     /// It gets an error, or its connections are refused.
     Closed,
 }
 
-/// The alternatives to a move away from a healthy target.
+/// The alternatives to the chosen target.
 #[derive(Debug, Clone)]
 pub struct Steering {
-    /// The target that would answer without the move.
-    origin: Arc<Target>,
+    /// The healthy target that would answer without a drain, shares or the hysteresis.
+    origin: Option<Arc<Target>>,
     /// The targets that have a part of the lookups, and are not drained.
     sharing: Vec<Arc<Target>>,
-    /// All healthy targets that are not drained, in the order of preference.
-    undrained: Vec<Arc<Target>>,
-    /// Whether a drain, a share or spilling over causes the move. Otherwise the hysteresis does.
+    /// All targets that work or may work, the most available first.
+    working: Vec<Arc<Target>>,
+    /// The other targets with an instance. They are still better than no answer.
+    broken: Vec<Arc<Target>>,
+    /// Whether a drain, a share or spilling over causes the move, and not a failure.
     pub is_voluntary: bool,
 }
 
 impl Steering {
-    /// `None`: no healthy target is passed over.
-    pub(super) fn of(considered: &[Assessment], serving: usize, split: &Split) -> Option<Self> {
-        let is_undrained = |one: &&Assessment| one.availability == Some(Availability::Yes);
-        let passed = &considered[..serving];
-        let drained = passed
-            .iter()
-            .find(|one| one.availability == Some(Availability::Drained));
+    /// `None`: every caller gets the serving target.
+    pub(super) fn of(
+        plan: &Plan,
+        considered: &[Assessment],
+        serving: usize,
+        split: &Split,
+    ) -> Option<Self> {
+        let is = |availability| move |one: &&Assessment| one.availability == Some(availability);
+        let (passed, chosen) = (&considered[..serving], &considered[serving]);
+        let drained = passed.iter().find(is(Availability::Drained));
         let is_divided = !split.parts().is_empty();
-        let recovered = passed.first().filter(is_undrained);
-        let origin = recovered
-            .or(drained)
-            .or(is_divided.then(|| &considered[serving]))?;
+        let recovered = passed.first().filter(is(Availability::Yes));
+        let origin = recovered.or(drained).or(is_divided.then_some(chosen));
 
-        let undrained = considered
+        let has_instance = |one: &&Assessment| one.availability > Some(Availability::No);
+        let mut ranked = Vec::from_iter(considered.iter().filter(has_instance));
+        ranked.sort_by_key(|one| Reverse(one.availability));
+        let has_alternative = !plan.is_own(&chosen.target.id.datacenter) && ranked.len() > 1;
+        let (working, broken): (Vec<_>, Vec<_>) = ranked.into_iter().partition(|one| {
+            one.availability > Some(Availability::Old)
+                || is(Availability::Old)(one) && one.is_linked
+        });
+        let has_part = |one: &&Assessment| split.parts().iter().any(|(it, _)| *it == one.target);
+        let sharing = considered
             .iter()
-            .filter(is_undrained)
-            .map(|one| one.target.clone());
-        let has_part =
-            |target: &Arc<Target>| split.parts().iter().any(|(other, _)| other.id == target.id);
-        Some(Self {
-            origin: origin.target.clone(),
-            sharing: undrained.clone().filter(has_part).collect(),
-            undrained: undrained.collect(),
+            .filter(is(Availability::Yes))
+            .filter(has_part);
+        (origin.is_some() || has_alternative).then(|| Self {
+            origin: origin.map(|one| one.target.clone()),
+            sharing: sharing.map(|one| one.target.clone()).collect(),
+            working: working.iter().map(|one| one.target.clone()).collect(),
+            broken: broken.iter().map(|one| one.target.clone()).collect(),
             is_voluntary: is_divided || drained.is_some(),
         })
     }
 
     /// Whether both offer the same targets. Their order may follow round-trip times.
-    pub(crate) fn is_like(&self, other: &Self) -> bool {
+    pub(crate) fn are_alike(a: Option<&Self>, b: Option<&Self>) -> bool {
         let same = |a: &[Arc<Target>], b: &[Arc<Target>]| {
             a.len() == b.len() && a.iter().all(|target| b.contains(target))
         };
-        self.origin == other.origin
-            && self.is_voluntary == other.is_voluntary
-            && same(&self.sharing, &other.sharing)
-            && same(&self.undrained, &other.undrained)
+        let (Some(a), Some(b)) = (a, b) else {
+            return a.is_some() == b.is_some();
+        };
+        (&a.origin, a.is_voluntary) == (&b.origin, b.is_voluntary)
+            && same(&a.sharing, &b.sharing)
+            && same(&a.working, &b.working)
+            && same(&a.broken, &b.broken)
     }
 
     /// The target for a caller for which `chosen` was decided or drawn. `way` is asked only about
@@ -78,20 +94,29 @@ impl Steering {
         chosen: &'a Arc<Target>,
         mut way: impl FnMut(&Arc<Target>) -> Result<Way, E>,
     ) -> Result<&'a Arc<Target>, E> {
-        match (way(chosen)?, self.is_voluntary) {
-            // Callers that have failed over together return together.
-            (Way::Open, _) | (Way::Doubtful, false) => return Ok(chosen),
-            (Way::Closed, false) => return Ok(&self.origin),
-            (Way::Doubtful | Way::Closed, true) => {}
+        let to_chosen = way(chosen)?;
+        if to_chosen == Way::Open {
+            return Ok(chosen);
         }
+        // Without a usable target, the caller keeps what it had. It may have a route that the agent
+        // does not know of, so those that have failed over together return together.
+        let origin = self.origin.as_ref();
+        let last = origin.filter(|_| self.is_voluntary || to_chosen == Way::Closed);
+        let last = last.unwrap_or(chosen);
+
         // A standby must not attract lookups that had no answer before, such as those for AAAA.
-        let had_answer = way(&self.origin)? == Way::Open;
-        let standbys = self.undrained.iter().filter(|_| had_answer);
-        for target in self.sharing.iter().chain(standbys) {
+        let to_last = way(last)?;
+        let had_answer = to_last != Way::NoRecord;
+        let broken = self.broken.iter().filter(|_| to_last == Way::Closed);
+        let standbys = self
+            .working
+            .iter()
+            .filter(|target| had_answer && (self.is_voluntary || Some(*target) != origin));
+        for target in self.sharing.iter().chain(standbys).chain(broken) {
             if target.id != chosen.id && way(target)? == Way::Open {
                 return Ok(target);
             }
         }
-        Ok(&self.origin)
+        Ok(last)
     }
 }

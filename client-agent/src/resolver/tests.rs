@@ -132,12 +132,12 @@ fn the_serving_datacenter_stays_when_many_without_the_service_become_nearer() {
     let view = |target: &Target| {
         let has_web = &*target.id.datacenter == "with-web";
         let web = has_web.then(|| Arc::new(instance("n1", "10.0.0.1", "w", "web", 80)));
-        Some(Snapshot {
-            view: Arc::new(ServiceView {
+        Some(Snapshot::of(
+            Arc::new(ServiceView {
                 instances: web.into_iter().collect(),
             }),
-            is_current: true,
-        })
+            true,
+        ))
     };
 
     let mut machine = Machine::default();
@@ -474,12 +474,12 @@ impl Case {
         let facts = self.facts.iter().enumerate();
         let facts =
             facts.filter(|(_, fact)| fact.datacenter == datacenter && fact.service == &*id.service);
-        Snapshot {
-            view: Arc::new(ServiceView {
+        Snapshot::of(
+            Arc::new(ServiceView {
                 instances: facts.map(record).collect(),
             }),
-            is_current: !self.cut[datacenter],
-        }
+            !self.cut[datacenter],
+        )
     }
 }
 

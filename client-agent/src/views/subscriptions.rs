@@ -308,6 +308,16 @@ impl Views {
             .is_some_and(|live| live.up)
     }
 
+    /// Whether the agent has lost touch with the leader of its own datacenter. The first call opens
+    /// the view that tells.
+    pub fn is_isolated(&self) -> bool {
+        let (own, now) = (self.datacenter(), Instant::now());
+        let names = self.open::<NamesContent>(own, "", "").ok();
+        names
+            .and_then(|slot| slot.live())
+            .is_some_and(|live| live.age(now).is_some())
+    }
+
     /// A service from memory, if its view is open.
     pub fn peek_service(&self, dc: &str, name: &str) -> Option<Arc<ServiceView>> {
         match self.cached_service(dc, name) {

@@ -51,12 +51,7 @@ fn look_up(world: &World, dc: Dc) -> Option<Arc<str>> {
             80,
         ))],
     });
-    let view = |_: &Target| {
-        Some(Snapshot {
-            view: Arc::clone(&view),
-            is_current: true,
-        })
-    };
+    let view = |_: &Target| Some(Snapshot::of(Arc::clone(&view), true));
     let resolution = resolve(&plan, &known, &mut Machine::default(), Instant::now(), view);
     Some(Arc::clone(
         &resolution

@@ -11,7 +11,9 @@ use parking_lot::Mutex;
 
 use super::{Guard, Inner, Selection, has_instance};
 use crate::resolver::machine::Machine;
-use crate::resolver::{self, Plan, Rules, Snapshot, Split, Steering, Target, TargetId};
+use crate::resolver::{
+    self, Assessment, Plan, Rules, Snapshot, Split, Steering, Target, TargetId, trusted_age,
+};
 use crate::views::{Inputs, Lookup, ViewError, ViewVersion};
 
 /// The time after which a serving target without a view counts as failed, unless it is local
@@ -28,6 +30,7 @@ pub(super) struct Decision {
     change_count: u64,
     /// `None`: nothing was decided under these rules yet.
     pub(super) inputs: Option<Inputs>,
+    pub(super) considered: Vec<Assessment>,
     /// The targets whose views had no content.
     pub(super) unknown: Vec<Arc<Target>>,
     /// Since when the view of the serving target has been awaited.
@@ -74,6 +77,7 @@ impl Choice {
             steering: None,
             change_count: plan.first_turn(),
             inputs: None,
+            considered: Vec::new(),
             unknown: Vec::new(),
             awaited_since: None,
         };
@@ -194,9 +198,16 @@ impl Inner {
             can_wait |= last.split.is_none()
                 && target.id == choice.plan.first.id
                 && has_instance(target, &live);
+            let trusted_for = live
+                .age(now)
+                .map(|age| trusted_age(live.up).saturating_sub(age));
+            if let Some(left) = trusted_for.filter(|left| !left.is_zero()) {
+                inputs.expire_at(now + left);
+            }
             Some(Snapshot {
                 view: live.value,
-                is_current: live.up,
+                is_current: trusted_for != Some(Duration::ZERO),
+                is_failing: self.failures.reason(target).is_some(),
             })
         };
         let resolution = resolver::resolve(
@@ -215,10 +226,7 @@ impl Inner {
         let target = at_point.unwrap_or(resolution.target);
         let is_fallback = target.id != choice.plan.first.id;
         let steering = resolution.steering.map(Arc::new);
-        let is_steered_anew = match (&steering, &last.steering) {
-            (Some(new), Some(old)) => !new.is_like(old),
-            (new, old) => new.is_some() != old.is_some(),
-        };
+        let is_steered_anew = !Steering::are_alike(steering.as_deref(), last.steering.as_deref());
         // Callers that cannot follow a move may get another target, although the decision keeps its own.
         let moves_some = is_steered_anew
             && steering
@@ -227,9 +235,9 @@ impl Inner {
                 .any(|one| one.is_voluntary);
         let has_moved = last.target.id != target.id;
         let change_count = last.change_count + u64::from(has_moved || moves_some);
-        let considered = resolution.considered.into_iter();
+        let considered = resolution.considered.iter();
         let unknown = considered.filter(|one| one.availability.is_none());
-        let unknown: Vec<_> = unknown.map(|one| one.target).collect();
+        let unknown: Vec<_> = unknown.map(|one| one.target.clone()).collect();
         let has_other_views = unknown.len() != last.unknown.len();
         if resolution.rests_on_distances {
             inputs.add_version(&self.datacenters_version, distances);
@@ -244,6 +252,7 @@ impl Inner {
             steering,
             change_count,
             inputs: Some(inputs),
+            considered: resolution.considered,
             unknown,
             awaited_since: last
                 .awaited_since
@@ -257,11 +266,11 @@ impl Inner {
         if has_moved && is_fallback {
             *choice.shared.lock() = Some(target.id.clone());
         }
-        if has_moved || is_steered_anew {
-            choice.view_version.invalidate();
-        }
         if has_moved || moves_some {
             self.last_turn.fetch_max(change_count, Ordering::AcqRel);
+        }
+        if has_moved || is_steered_anew {
+            choice.view_version.invalidate();
             choice.moves.invalidate();
         }
         if has_moved {

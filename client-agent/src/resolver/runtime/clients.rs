@@ -73,6 +73,8 @@ impl Inner {
             rules: Arc::clone(&self.rules),
             rules_state: self.rules_state.clone(),
             datacenters: Arc::clone(&self.datacenters),
+            reporter: Arc::clone(&self.reporter),
+            failures: Arc::clone(&self.failures),
             choices: RwLock::default(),
             new_choices: NewChoices::default(),
             opened: Mutex::default(),

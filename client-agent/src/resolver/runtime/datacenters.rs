@@ -4,7 +4,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{DirectoryRequest, GatewayState, GatewayStatus};
@@ -14,6 +14,7 @@ use tokio::time::{sleep, timeout};
 use super::{FIRST_LOOKUP_TIMEOUT, Inner, MAX_RESPONSE_BYTES, RPC_TIMEOUT};
 use crate::resolver::KnownDatacenter;
 use crate::resolver::machine::is_clearly_nearer;
+use crate::views::view::STREAM_TIMEOUT;
 
 /// How long a gateway blocks a request for datacenters, and so roughly the maximum age of round
 /// trip times. Changes of reachability are reported at once.
@@ -29,6 +30,37 @@ pub(super) struct Datacenters {
     pub(super) list: Vec<KnownDatacenter>,
     /// Whether a gateway has reported them.
     pub(super) known: bool,
+}
+
+/// The gateway that has sent the last reports.
+///
+/// One that has just started calls every datacenter unreachable until it has dialled it, although its
+/// siblings have links. So a gateway's first reports take down only the links that it has had itself.
+/// If a link is really down, the views through it become old in the same time.
+#[derive(Debug)]
+pub(super) struct Reporter {
+    gateway: String,
+    since: Instant,
+    /// The datacenters that it has reported as linked.
+    linked: BTreeSet<Arc<str>>,
+}
+
+impl Reporter {
+    /// Corrects a report. `last`: the datacenters before it.
+    fn review(&mut self, now: Instant, last: &[KnownDatacenter], report: &mut [KnownDatacenter]) {
+        if now >= self.since + STREAM_TIMEOUT {
+            return;
+        }
+        let were_linked = last.iter().filter(|known| known.linked);
+        let were_linked = BTreeSet::from_iter(were_linked.map(|known| &known.datacenter));
+        for known in report {
+            if known.linked {
+                self.linked.insert(known.datacenter.clone());
+            } else if !self.linked.contains(&known.datacenter) {
+                known.linked = were_linked.contains(&known.datacenter);
+            }
+        }
+    }
 }
 
 /// Keeps the round-trip times that have hardly changed. The spokes of a hub are about equally far
@@ -110,8 +142,21 @@ impl Inner {
                     })
                 };
                 let index = ResponseMeta::from_response(&reply).index;
-                let measured = reply.into_inner().gateways.into_iter().filter_map(convert);
-                self.set_datacenters(without_noise(&self.datacenters.load().list, measured));
+                let (reply, now) = (reply.into_inner(), Instant::now());
+                let last = self.datacenters.load();
+                let measured = reply.gateways.into_iter().filter_map(convert);
+                let mut list = without_noise(&last.list, measured);
+                let mut reporter = self.reporter.lock();
+                reporter.take_if(|last| last.gateway != reply.gateway);
+                let new = || Reporter {
+                    gateway: reply.gateway,
+                    since: now,
+                    linked: BTreeSet::new(),
+                };
+                reporter
+                    .get_or_insert_with(new)
+                    .review(now, &last.list, &mut list);
+                self.set_datacenters(list);
                 return Some(index);
             }
             // The last known datacenters stay valid, since the views know their own age.
@@ -123,6 +168,8 @@ impl Inner {
             }
             Err(_) => tracing::debug!("listing datacenters timed out"),
         }
+        // The same gateway may answer next, but after a restart.
+        *self.reporter.lock() = None;
         None
     }
 
@@ -147,7 +194,7 @@ impl Inner {
 
 #[cfg(test)]
 mod tests {
-    use super::without_noise;
+    use super::*;
     use crate::resolver::runtime::fake::{entry, plain, site, stage};
 
     #[tokio::test]
@@ -175,6 +222,28 @@ mod tests {
         s.set("dc1", 81, "critical");
         s.until(plain("web"), "dc2").await;
         assert!(wakes(vec![site("dc2", 90_000)]));
+    }
+
+    #[test]
+    fn a_gateway_that_has_just_started_takes_down_only_its_own_links() {
+        let (since, mut last) = (Instant::now(), vec![site("a", 1), site("b", 1)]);
+        let mut reporter = Reporter {
+            gateway: String::new(),
+            since,
+            linked: BTreeSet::new(),
+        };
+        for (seconds, reported, expected) in [
+            (0, [false, false], [true, true]),
+            (1, [true, false], [true, true]),
+            (2, [false, false], [false, true]),
+            (4, [false, false], [false, false]),
+        ] {
+            let mut report = last.clone();
+            (report[0].linked, report[1].linked) = reported.into();
+            reporter.review(since + Duration::from_secs(seconds), &last, &mut report);
+            assert_eq!([report[0].linked, report[1].linked], expected, "{seconds}");
+            last = report;
+        }
     }
 
     #[test]

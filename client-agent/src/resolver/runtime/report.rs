@@ -7,7 +7,7 @@ use std::time::Instant;
 use futures::future::join_all;
 
 use super::{FIRST_LOOKUP_TIMEOUT, Resolver, Selection};
-use crate::resolver::{Request, RuleError, Target, Way};
+use crate::resolver::{Assessment, Request, RuleError, Target, Way};
 use crate::views::{LiveValue, ServiceView, ViewError};
 
 /// Maximum number of services with a rule of their own that are checked for a report of failovers.
@@ -34,6 +34,8 @@ pub struct Explanation {
     pub selection: Selection,
     /// The targets in the order of preference, each with its view.
     pub targets: Vec<(Arc<Target>, TargetView)>,
+    /// The targets that the decision has considered.
+    pub considered: Vec<Assessment>,
     /// The reasons why further targets of the rule cannot be used.
     pub skipped: Vec<RuleError>,
     /// Whether the servers have sent the rules since the agent started.
@@ -61,9 +63,12 @@ impl Resolver {
             (target, view)
         };
         let targets = join_all(targets.map(with_view)).await;
+        // The views that were just opened may have changed the decision.
+        let selection = self.select_known(request)?;
+        let choice = inner.choices.read().get(request).cloned();
         Ok(Explanation {
-            // The views that were just opened may have changed it.
-            selection: self.select_known(request)?,
+            selection,
+            considered: choice.map_or_else(Vec::new, |it| it.decided.load().considered.clone()),
             targets,
             skipped,
             has_current_rules: inner.rules_state.borrow().is_loaded(),

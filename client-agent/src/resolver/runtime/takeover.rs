@@ -6,7 +6,7 @@ use causeway_proto::rejection::Reason;
 use tokio::time::timeout_at;
 
 use super::{FIRST_LOOKUP_TIMEOUT, Resolver, Selection, has_instance};
-use crate::resolver::{Plan, RuleError};
+use crate::resolver::{Plan, RuleError, Steering};
 use crate::views::{Inputs, Lookup, ViewError};
 
 /// Delay before a datacenter that did not answer is asked again while a client waits for failover.
@@ -23,7 +23,16 @@ pub enum Obstacle {
 
 impl Resolver {
     /// Completes when the decision changes, because another target takes over or the rules change.
+    /// It also completes when the alternatives change, from which a caller may have got its target.
     pub async fn wait_for_change(&self, selection: &Selection) {
+        let steering = selection.steering.as_deref();
+        let has_alternatives =
+            |next: &Selection| Steering::are_alike(next.steering.as_deref(), steering);
+        self.wait_while(selection, has_alternatives).await;
+    }
+
+    /// Waits while the decision is that of `selection`, and meets a condition.
+    async fn wait_while(&self, selection: &Selection, condition: impl Fn(&Selection) -> bool) {
         if !selection.plan.can_fail_over() {
             return self.wait_for_other_plan(&selection.plan).await;
         }
@@ -33,7 +42,9 @@ impl Resolver {
             let deadline = Instant::now() + FIRST_LOOKUP_TIMEOUT;
             let next = Box::pin(self.decide(&selection.plan.request, deadline)).await;
             let is_same = |next: &Selection| {
-                next.change_count == selection.change_count && next.target.id == selection.target.id
+                next.change_count == selection.change_count && condition(next)
+                    // Without a choice, there is no count.
+                    && (next.change_count.is_some() || next.target.id == selection.target.id)
             };
             let Some(Selection { inputs, .. }) = next.ok().filter(is_same) else {
                 return;
@@ -73,7 +84,7 @@ impl Resolver {
         let waits = async {
             tokio::select! {
                 // One datacenter may take over before all have answered.
-                () = self.wait_for_change(selection) => {}
+                () = self.wait_while(selection, |_| true) => {}
                 () = self.follow_up(selection, index, deadline) => {}
             }
         };

@@ -138,24 +138,28 @@ impl Asker<'_> {
 
     fn judge(&self, to: &Prospect<'_>, means: Means) -> Way {
         let translates = self.translates && to.datacenter != self.own;
-        let is_usable = |instance: &&ServiceHealth| {
-            let given = address(instance, translates);
-            // A host name may have addresses of both kinds.
-            let has_family = !matches!(
-                (given.parse::<IpAddr>(), self.family),
+        // A host name may have addresses of both kinds.
+        let has_family = |instance: &&&ServiceHealth| {
+            !matches!(
+                (address(instance, translates).parse::<IpAddr>(), self.family),
                 (Ok(IpAddr::V4(_)), Family::V6) | (Ok(IpAddr::V6(_)), Family::V4)
-            );
-            // A separate WAN address exists in order to be reached from other datacenters.
-            has_family && (means.has_route || given != address(instance, false))
+            )
         };
+        // A separate WAN address exists in order to be reached from other datacenters.
+        let has_route = |instance: &&ServiceHealth| {
+            means.has_route || address(instance, translates) != address(instance, false)
+        };
+        let mut given = to.instances.iter().filter(has_family).peekable();
         match to.addressing {
             Addressing::Unavailable(_) | Addressing::Unknown(_) => Way::Closed,
             Addressing::Virtual(_) if !means.may_connect => Way::Closed,
-            Addressing::Virtual(_) | Addressing::Listener(_) if self.family != Family::V6 => {
-                Way::Open
+            Addressing::Virtual(_) | Addressing::Listener(_) if self.family == Family::V6 => {
+                Way::NoRecord
             }
-            Addressing::Direct if to.instances.iter().any(is_usable) => Way::Open,
-            Addressing::Virtual(_) | Addressing::Listener(_) | Addressing::Direct => Way::Doubtful,
+            Addressing::Virtual(_) | Addressing::Listener(_) => Way::Open,
+            Addressing::Direct if given.peek().is_none() => Way::NoRecord,
+            Addressing::Direct if given.any(has_route) => Way::Open,
+            Addressing::Direct => Way::Doubtful,
         }
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use causeway_agent::resolver::runtime::{Explanation, Resolver, Selection};
-use causeway_agent::resolver::{Place, Request, Target};
+use causeway_agent::resolver::{Availability, Place, Request, Target};
 use causeway_agent::views::{LiveValue, ServiceView, ViewError};
 use causeway_api::documents::resolve::{ConsideredInstance, ConsideredTarget, Resolution};
 use causeway_api::wan_address::{node_address, service_address};
@@ -67,7 +67,7 @@ pub(crate) async fn explain(call: &Call<'_>) -> Result<Reply, Failure> {
     let now = resolver.deadline(Duration::ZERO);
     let mut resolution = Resolution {
         rules: describe_rules(&explanation, &request, resolver),
-        targets: describe_targets(call, &explanation, now),
+        targets: describe_targets(call, resolver, &explanation, now),
         skipped: explanation
             .skipped
             .iter()
@@ -215,6 +215,7 @@ fn describe_rules(
 
 fn describe_targets(
     call: &Call<'_>,
+    resolver: &Resolver,
     explanation: &Explanation,
     now: Instant,
 ) -> Vec<ConsideredTarget> {
@@ -235,7 +236,7 @@ fn describe_targets(
             service: target.id.service.to_string(),
             subset: target.id.subset.to_string(),
             chosen,
-            reason: reason(&explanation.selection, target, view, is_after_chosen),
+            reason: reason(resolver, explanation, target, view, is_after_chosen),
             age_ms: age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
             instances: visible
                 .into_iter()
@@ -249,7 +250,8 @@ fn describe_targets(
 }
 
 fn reason(
-    selection: &Selection,
+    resolver: &Resolver,
+    explanation: &Explanation,
     target: &Target,
     view: &Result<LiveValue<ServiceView>, ViewError>,
     is_after_chosen: bool,
@@ -258,7 +260,26 @@ fn reason(
         Ok(live) => live,
         Err(error) => return format!("its instances are not known: {error}"),
     };
+    let selection = &explanation.selection;
     let chosen = target.id == selection.target.id;
+    let assessed = explanation
+        .considered
+        .iter()
+        .find(|one| one.target.id == target.id);
+    let obstacle = match (
+        resolver.failure(target),
+        assessed.and_then(|one| one.availability),
+    ) {
+        (Some(error), _) => Some(format!("connections to them fail ({error})")),
+        (_, Some(Availability::Recovering)) => {
+            Some("the path to them has failed repeatedly, and is on probation".to_owned())
+        }
+        (_, Some(Availability::Old)) if live.up => {
+            Some("its servers have no leader, or cannot be reached".to_owned())
+        }
+        _ => (!live.up).then(|| "its servers cannot be reached".to_owned()),
+    };
+    let obstacle = obstacle.unwrap_or_default();
     let count = target.select(&live.value).count();
     let all = live.value.instances.len();
     let found = format!("{count} of {all} instances qualify");
@@ -267,11 +288,11 @@ fn reason(
             "no instance is registered, or the agent's DNS token may read none".to_owned()
         }
         0 => found,
-        _ if chosen && live.up => found,
-        _ if chosen => {
-            format!("{found}; its servers cannot be reached, and nothing better is known")
+        _ if chosen && !obstacle.is_empty() => {
+            format!("{found}; {obstacle}, and nothing better is known")
         }
-        _ if !live.up => format!("{found}, but its servers cannot be reached"),
+        _ if !obstacle.is_empty() => format!("{found}, but {obstacle}"),
+        _ if chosen => found,
         _ if selection.plan.kept_percent(target).is_some() => format!("{found}, but it is drained"),
         _ if selection.split.is_some() => found,
         _ if is_after_chosen => format!("{found}; it stands by"),

@@ -167,10 +167,7 @@ fn decide(sites: &[Site], entry: &Value, drains: Vec<Drain>) -> Resolution {
         Instant::now(),
         |target| {
             let site = site_of(sites, target);
-            Some(Snapshot {
-                view: Arc::new(site.view()),
-                is_current: site.known.linked,
-            })
+            Some(Snapshot::of(Arc::new(site.view()), site.known.linked))
         },
     )
 }
@@ -243,4 +240,44 @@ fn a_voluntary_move_never_takes_a_usable_answer_away() {
         }
     }
     assert!(followed > 100 && spared > 100, "{followed}, {spared}");
+}
+
+#[test]
+fn a_failure_and_a_drain_lead_to_the_same_usable_target() {
+    let mut passed_over = 0;
+    for seed in 0..3000 {
+        let rng = &mut SmallRng::seed_from_u64(seed);
+        let mut sites = [1, 2, 3, 4].map(|number| Site::draw(number, rng));
+        let caller = pick(
+            rng,
+            &[Caller::Host, Caller::Container, Caller::ListenersClient],
+        );
+        let failover = json!({"*": {"Datacenters": ["dc2", "dc3", "dc4"]}});
+        let entry = json!({"Kind": "service-resolver", "Name": "web", "Failover": failover});
+        let serves = |site: &&Site| site.serves(caller, Family::Any);
+        let Some(expected) = sites[1..].iter().find(serves) else {
+            continue;
+        };
+        let expected = expected.known.datacenter.clone();
+        let drain = Drain {
+            datacenter: "dc1".into(),
+            ..Drain::default()
+        };
+        for (healthy, drains) in [(0, vec![]), (3, vec![drain])] {
+            (sites[0].healthy, sites[0].stays_local) = (healthy, false);
+            let found = decide(&sites, &entry, drains);
+            let way = |to: &Arc<Target>| Ok::<_, ()>(site_of(&sites, to).way(caller, Family::Any));
+            let steered = found
+                .steering
+                .as_ref()
+                .map(|it| it.choose(&found.target, way).unwrap());
+            let given = steered.unwrap_or(&found.target);
+            assert_eq!(
+                given.id.datacenter, expected,
+                "seed {seed}: {caller:?} {sites:?}"
+            );
+            passed_over += usize::from(*given != found.target);
+        }
+    }
+    assert!(passed_over > 100, "{passed_over}");
 }

@@ -175,19 +175,16 @@ impl Federation {
         (Arc::new(rules), known.collect())
     }
 
-    /// Asks the resolver; `None`: the name has no usable answer.
+    /// Asks the resolver; `None`: the name has no usable answer. `knows_ways`: whether the agent is
+    /// in the datacenter for which [`Federation::unexported`] holds.
     fn ask(
         &self,
         (rules, known): &(Arc<Rules>, Vec<KnownDatacenter>),
         name: &str,
+        knows_ways: bool,
     ) -> Option<Answer> {
         let plan = rules.plan(&Request::plain(name)).ok()?;
-        let snapshot = |target: &Target| {
-            Some(Snapshot {
-                view: self.view(&place(target)),
-                is_current: true,
-            })
-        };
+        let snapshot = |target: &Target| Some(Snapshot::of(self.view(&place(target)), true));
         let found = resolve(
             &plan,
             known,
@@ -224,12 +221,20 @@ impl Federation {
             chosen.iter().any(is_kept).then(|| reason.to_owned())
         };
 
+        if let Some(steering) = found.steering.as_ref().filter(|_| knows_ways) {
+            for target in &mut chosen {
+                let Ok(usable) = steering.choose(target, way);
+                *target = usable;
+            }
+        }
+
         let (mut serving, mut equals) = (BTreeMap::new(), BTreeMap::new());
         for one in &found.considered {
             let count = || one.target.select(&self.view(&place(&one.target))).count();
             if one.availability >= Some(Availability::Drained) && chosen.contains(&&one.target) {
                 serving.insert(one.target.id.clone(), count());
             } else if one.availability == Some(Availability::Yes)
+                && (!knows_ways || way(&one.target) == Ok(Way::Open))
                 && plan.is_by_distance()
                 && plan.shares().is_empty()
             {
@@ -329,10 +334,10 @@ impl Federation {
             let mut unanswered = Vec::new();
             let (mut takers, mut gone) = (BTreeMap::new(), BTreeMap::new());
             for (caller, before, after) in &agents {
-                let Some(mut usual) = self.ask(before, &name) else {
+                let Some(mut usual) = self.ask(before, &name, *caller == lost) else {
                     continue;
                 };
-                let Some(then) = self.ask(after, &name) else {
+                let Some(then) = self.ask(after, &name, *caller == lost) else {
                     unanswered.push(*caller);
                     continue;
                 };

@@ -212,10 +212,10 @@ fn answers(
             .any(|one| one.datacenter == target.id.datacenter && one.linked)
     };
     let resolution = resolve(&plan, known, machine, world.now, |target| {
-        Some(Snapshot {
-            view: Arc::new(view(catalog, &target.id)),
-            is_current: is_reached(target),
-        })
+        Some(Snapshot::of(
+            Arc::new(view(catalog, &target.id)),
+            is_reached(target),
+        ))
     });
     let mut targets: Vec<&Target> = resolution
         .split

@@ -1,0 +1,214 @@
+//! Says how available a target is. Failures, drains, shares, `resolve` and `what-if` all use
+//! [`assess`], so that a rehearsal goes where the outage will go. Each caller then applies its own
+//! ways to the result ([`super::Steering`]).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::{KnownDatacenter, Plan, Target};
+use crate::views::ServiceView;
+use crate::views::view::STREAM_TIMEOUT;
+
+/// The age at which the view of a datacenter without a leader is old. Elections are shorter.
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(8);
+/// The longest probation, in periods of the hysteresis.
+const MAX_PROBATION: u32 = 7;
+/// The time without a lapse after which the earlier ones are forgotten, in the same periods.
+const LAPSE_MEMORY: u32 = 30;
+
+/// Availability of a service in a target, from worst to best.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Availability {
+    /// Nothing is known yet, or no instance qualifies.
+    No,
+    /// An instance qualifies, but this agent's connections through the gateways do not reach it.
+    Failing,
+    /// An instance qualified when the target was last reachable and had a leader.
+    Old,
+    /// An instance qualifies, but the path to it has failed repeatedly, and works only since a moment.
+    Recovering,
+    /// An instance qualifies, but an operator has drained the target.
+    Drained,
+    /// An instance qualifies.
+    Yes,
+}
+
+/// What an agent knows of a target.
+#[derive(Debug, Clone)]
+pub struct Snapshot {
+    /// The instances.
+    pub view: Arc<ServiceView>,
+    /// Whether they are recent enough to rely on; see [`trusted_age`].
+    pub is_current: bool,
+    /// Whether connections to them fail.
+    pub is_failing: bool,
+}
+
+impl Snapshot {
+    /// A target to which no connection has failed.
+    pub fn of(view: Arc<ServiceView>, is_current: bool) -> Self {
+        Self {
+            view,
+            is_current,
+            is_failing: false,
+        }
+    }
+}
+
+/// The age below which a view that is not confirmed still counts as current. A stream that is
+/// subscribing again says nothing about its target, so it gets the time that a silent one has.
+pub fn trusted_age(is_stream_up: bool) -> Duration {
+    if is_stream_up {
+        LEADERLESS_TIMEOUT
+    } else {
+        STREAM_TIMEOUT
+    }
+}
+
+/// The state of one target.
+#[derive(Debug, Clone)]
+pub struct Assessment {
+    /// The target.
+    pub target: Arc<Target>,
+    /// `None`: its view has no content yet.
+    pub availability: Option<Availability>,
+    /// See [`Plan::strength`].
+    pub(super) strength: f64,
+    /// Whether its datacenter has a link, so that connections may work although its view is old.
+    pub(super) is_linked: bool,
+}
+
+/// Judges a target. `has_last_resort`: whether failing local instances answer if nothing else does.
+pub(super) fn assess(
+    plan: &Plan,
+    datacenters: &[KnownDatacenter],
+    target: Arc<Target>,
+    snapshot: Option<&Snapshot>,
+    has_last_resort: bool,
+) -> Assessment {
+    let datacenter = &target.id.datacenter;
+    let mut others = datacenters.iter();
+    let is_linked = others.all(|known| known.linked || known.datacenter != *datacenter);
+    let strength = snapshot.map_or(0.0, |snapshot| plan.strength(&target, &snapshot.view));
+    let availability = snapshot.map(|snapshot| {
+        // The servers of the agent's own datacenter may be down while its services are healthy.
+        let is_old = !(plan.is_own(datacenter) || snapshot.is_current && is_linked);
+        match () {
+            // A failing instance here is a better guess than one that cannot be reached.
+            () if strength <= 0.0 || is_old && has_last_resort => Availability::No,
+            () if snapshot.is_failing => Availability::Failing,
+            () if is_old => Availability::Old,
+            () if plan.kept_percent(&target).is_some() => Availability::Drained,
+            () => Availability::Yes,
+        }
+    });
+    Assessment {
+        target,
+        availability,
+        strength,
+        is_linked,
+    }
+}
+
+#[derive(Debug, Clone)]
+struct Lapses {
+    count: u32,
+    /// When the path was last seen broken.
+    last: Instant,
+    /// Since when it has worked; `None`: it does not.
+    works_since: Option<Instant>,
+}
+
+/// Trusts a path that keeps failing later each time. The first lapse costs nothing, and the next ones
+/// cost one, three and seven periods of the hysteresis.
+#[derive(Debug, Clone)]
+pub(super) struct Probation<T>(BTreeMap<T, Lapses>);
+
+impl<T> Default for Probation<T> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<T: Clone + Ord> Probation<T> {
+    /// Records the availability of a target. Returns the end of its probation, if it is on one.
+    pub(super) fn observe(
+        &mut self,
+        now: Instant,
+        hysteresis: Duration,
+        target: &T,
+        availability: Availability,
+    ) -> Option<Instant> {
+        let is_broken = matches!(availability, Availability::Failing | Availability::Old);
+        let end = |lapses: &Lapses, since: Instant| {
+            let periods = 2_u32.saturating_pow(lapses.count - 1) - 1;
+            since + hysteresis * periods.min(MAX_PROBATION)
+        };
+        let Some(lapses) = self.0.get_mut(target) else {
+            let first = Lapses {
+                count: 1,
+                last: now,
+                works_since: None,
+            };
+            self.0.extend(is_broken.then(|| (target.clone(), first)));
+            return None;
+        };
+        let is_forgotten = now >= lapses.last + hysteresis * LAPSE_MEMORY;
+        match lapses.works_since {
+            Some(_) if is_forgotten => {
+                self.0.remove(target);
+                self.observe(now, hysteresis, target, availability)
+            }
+            since if is_broken => {
+                // A probation that has outlasted the working time is long enough.
+                lapses.count += u32::from(since.is_some_and(|since| now >= end(lapses, since)));
+                (lapses.last, lapses.works_since) = (now, None);
+                None
+            }
+            _ if availability == Availability::No => None,
+            since => {
+                if since.is_none() {
+                    lapses.last = now;
+                }
+                let since = *lapses.works_since.get_or_insert(now);
+                Some(end(lapses, since)).filter(|end| now < *end)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The path is broken for 4 of every 19 seconds, and later works for good.
+    #[test]
+    #[allow(clippy::disallowed_methods, reason = "any instant does")]
+    fn a_path_that_keeps_failing_is_trusted_later_each_time() {
+        let (start, hysteresis) = (Instant::now(), Duration::from_secs(10));
+        let mut probation = Probation::default();
+        let mut is_trusted = |second: u64, is_broken: bool| {
+            let availability = if is_broken {
+                Availability::Old
+            } else {
+                Availability::Yes
+            };
+            let now = start + Duration::from_secs(second);
+            let end = probation.observe(now, hysteresis, &"dc2", availability);
+            !is_broken && end.is_none()
+        };
+        let trusted_seconds = Vec::from_iter((0..6).map(|cycle| {
+            let seconds = (0..19).filter(|second| is_trusted(cycle * 19 + second, *second < 4));
+            seconds.count()
+        }));
+        assert_eq!(trusted_seconds, [15, 5, 0, 0, 0, 0]);
+        assert_eq!(
+            [128, 129].map(|second| is_trusted(second, false)),
+            [false, true]
+        );
+
+        // Five quiet minutes forget the lapses.
+        assert!(!is_trusted(500, true) && is_trusted(501, false));
+    }
+}

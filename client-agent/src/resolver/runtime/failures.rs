@@ -1,0 +1,64 @@
+//! The targets that this agent's connections do not reach. The tunnel reports them, and all decisions
+//! of the agent rank them below every working target.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use causeway_proto::selector::Selector;
+use parking_lot::RwLock;
+
+use super::Resolver;
+use crate::resolver::{Target, TargetId};
+
+/// The instances of a target, whatever a lookup makes of warnings and of port names. Their
+/// connections share one fate.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Pool(TargetId, Selector);
+
+impl Pool {
+    /// The pool behind a target.
+    pub fn of(target: &Target) -> Self {
+        let selector = Selector {
+            only_passing: false,
+            port_name: String::new(),
+            ..target.matcher.selector().clone()
+        };
+        Self(target.id.clone(), selector)
+    }
+}
+
+/// The last error of each failing pool. The tunnel removes each entry that it has added.
+#[derive(Default)]
+pub(super) struct Failures(RwLock<BTreeMap<Pool, Arc<str>>>);
+
+impl Failures {
+    pub(super) fn reason(&self, target: &Target) -> Option<Arc<str>> {
+        let all = Some(self.0.read()).filter(|all| !all.is_empty())?;
+        all.get(&Pool::of(target)).cloned()
+    }
+}
+
+impl Resolver {
+    /// Records why connections to a pool fail, or with `None` that they no longer do.
+    pub fn set_failure(&self, pool: &Pool, reason: Option<&str>) {
+        let mut all = self.0.failures.0.write();
+        let before = match reason {
+            Some(reason) => all.insert(pool.clone(), reason.into()),
+            None => all.remove(pool),
+        };
+        drop(all);
+        match (before, reason) {
+            (None, Some(reason)) => {
+                tracing::warn!(to = %pool.0, reason, "connections fail; lookups prefer other targets");
+            }
+            (Some(_), None) => tracing::info!(to = %pool.0, "connections no longer fail"),
+            _ => return,
+        }
+        self.0.links_version.invalidate();
+    }
+
+    /// Why connections to a target fail, if they do.
+    pub fn failure(&self, target: &Target) -> Option<Arc<str>> {
+        self.0.failures.reason(target)
+    }
+}
