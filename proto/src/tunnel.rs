@@ -33,6 +33,12 @@ pub const CONNECT_FROM_NODES: &str = "connect-from-nodes";
 pub const CALLER: &str = "causeway-flow-caller";
 /// Header of [`OPEN`] from an agent to its gateway: the agent token, which proves [`CALLER`].
 pub const CALLER_TOKEN: &str = "causeway-flow-caller-token";
+/// Header of the response to [`OPEN`]: the gateway does not hear from a leader of its datacenter, so
+/// it may be cut off from the instances too.
+pub const ISOLATED: &str = "causeway-flow-isolated";
+/// Header of [`OPEN`]: the agent retries, and the gateways have another path to try, so an isolated
+/// gateway refuses the stream. Without it, that gateway does whatever still works.
+pub const HAS_ALTERNATIVE: &str = "causeway-flow-has-alternative";
 
 /// Copies the header [`CALLER`] to the request for the next hop.
 pub fn copy_caller(from: &http::HeaderMap, to: &mut http::HeaderMap) {

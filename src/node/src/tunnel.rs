@@ -3,8 +3,10 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use causeway_agent::registry::{Registry, Source};
 use causeway_agent::resolver::Matcher;
@@ -26,9 +28,12 @@ use super::acl::Acl;
 /// Number of connections to each gateway over which flows are distributed, so that a bulk transfer
 /// does not delay the others.
 const CONNECTIONS_PER_GATEWAY: usize = 8;
+/// The time after an unanswered flow in which a gateway is tried last. Gossip does not notice a
+/// firewall between only two machines.
+const SILENT_GATEWAY_TIME: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(300);
 
 /// Returns the gateways of this datacenter for a new flow: `own`, the one in this process, if there
-/// is one; otherwise all, round-robin.
+/// is one; otherwise all, round-robin, with those last that leave a flow unanswered.
 pub(super) fn gateways(
     members: watch::Receiver<Members>,
     dialer: Dialer,
@@ -38,6 +43,7 @@ pub(super) fn gateways(
     let datacenter = datacenter.to_owned();
     let counter = AtomicUsize::new(0);
     let connections: Mutex<HashMap<(SocketAddr, usize), Channel>> = Mutex::default();
+    let unanswered: Arc<Mutex<HashMap<SocketAddr, Instant>>> = Arc::default();
     Arc::new(move || {
         if let Some(own) = &own {
             return vec![own.clone()];
@@ -50,16 +56,42 @@ pub(super) fn gateways(
         let counter = counter.fetch_add(1, Ordering::Relaxed);
         let first = counter % addrs.len().max(1);
         addrs.rotate_left(first);
+        {
+            let mut since = unanswered.lock();
+            since.retain(|_, since| since.elapsed() < SILENT_GATEWAY_TIME.end);
+            let is_silent = |since: &Instant| SILENT_GATEWAY_TIME.contains(&since.elapsed());
+            addrs.sort_by_cached_key(|addr| since.get(addr).is_some_and(is_silent));
+        }
         let mut connections = connections.lock();
         connections.retain(|(addr, _), _| addrs.contains(addr));
         let connection = counter / addrs.len().max(1) % CONNECTIONS_PER_GATEWAY;
         let channel = |addr| {
             connections
                 .entry((addr, connection))
-                .or_insert_with(|| dialer.dedicated_channel(addr, Role::Gateway))
+                .or_insert_with(|| {
+                    let channel = dialer.dedicated_channel(addr, Role::Gateway);
+                    noting_silence(channel, addr, unanswered.clone())
+                })
                 .clone()
         };
         addrs.into_iter().map(channel).collect()
+    })
+}
+
+/// Keeps the time of a gateway's first call since its last response in `unanswered`.
+fn noting_silence(
+    channel: Channel,
+    addr: SocketAddr,
+    unanswered: Arc<Mutex<HashMap<SocketAddr, Instant>>>,
+) -> Channel {
+    Channel::from_fn(move |request| {
+        let (channel, unanswered) = (channel.clone(), unanswered.clone());
+        async move {
+            unanswered.lock().entry(addr).or_insert_with(Instant::now);
+            let response = channel.call(request).await?;
+            unanswered.lock().remove(&addr);
+            Ok(response)
+        }
     })
 }
 

@@ -229,6 +229,12 @@ impl Routes {
         route.map_or(&[][..], |route| route.siblings.as_slice())
     }
 
+    /// All links to a datacenter, and all siblings that have one.
+    pub(crate) fn ways(&self, datacenter: &str) -> (&[Arc<Link>], &[Arc<Sibling>]) {
+        let route = self.by_datacenter.get(datacenter);
+        route.map_or((&[], &[]), |route| (&route.links, &route.siblings))
+    }
+
     /// The link on which a relayed stream goes on, and the sibling that takes it if there is none.
     pub(crate) fn onward(
         &self,

@@ -8,5 +8,6 @@
 //!
 //! The two ends of a flow handle a broken connection: see `causeway_proto::flow`.
 
+mod avoided;
 pub(crate) mod connections;
 mod pass;

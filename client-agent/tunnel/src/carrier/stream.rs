@@ -58,6 +58,11 @@ impl Incoming {
         }
     }
 
+    /// Whether the stream has reached the other datacenter, whose gateway answers at once.
+    pub(crate) fn is_answered(&self) -> bool {
+        matches!(self.source, Source::Body(_))
+    }
+
     /// The remaining frames as a body, preceded by `first`.
     pub(crate) fn into_body(self, first: &Frame) -> Body {
         let Source::Body(body) = self.source else {
@@ -172,6 +177,11 @@ impl TunnelStream {
         let service = http::HeaderValue::from_bytes(service.as_bytes())
             .unwrap_or(http::HeaderValue::from_static(""));
         request.headers_mut().insert(tunnel::SERVICE, service);
+        // A UDP session ends with its stream, so no gateway may turn it away.
+        if !matches!(first, Frame::Open(_, target, _) if target.udp) {
+            let value = http::HeaderValue::from_static("1");
+            request.headers_mut().insert(tunnel::HAS_ALTERNATIVE, value);
+        }
         let channel = channel.clone();
         let answer = Box::pin(async move { channel.call(request).await });
         let incoming = Incoming {

@@ -52,6 +52,8 @@ const REGISTRATION_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// Maximum number of concurrent flows from one datacenter, to all services together.
 const MAX_FLOWS_PER_DATACENTER: usize = 20_000;
 
+const ISOLATED: http::HeaderName = http::HeaderName::from_static(tunnel::ISOLATED);
+
 /// The sender of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Origin {
@@ -107,6 +109,7 @@ pub(super) struct FlowServer {
     metrics: Mutex<BTreeMap<(String, String), Arc<Metrics>>>,
     budgets: Budgets,
     started: Instant,
+    is_gateway: AtomicBool,
     pub(super) tasks: Tasks,
     pub(super) stop: CancellationToken,
 }
@@ -158,6 +161,7 @@ impl TunnelServer {
             metrics: Mutex::default(),
             budgets: Budgets::default(),
             started: Instant::now(),
+            is_gateway: AtomicBool::new(false),
             tasks: Tasks::new(),
             stop,
         }));
@@ -180,6 +184,7 @@ impl TunnelServer {
     /// Channel for the streams that a gateway in this process accepted: see [`tunnel`].
     pub fn channel(&self) -> Channel {
         let inner = self.0.clone();
+        inner.is_gateway.store(true, Ordering::Relaxed);
         Channel::from_fn(move |request| {
             let inner = inner.clone();
             async move { Ok(inner.handle_request(request)) }
@@ -216,6 +221,22 @@ impl FlowServer {
             return Response::default();
         }
 
+        let is_isolated = self.views.is_isolated();
+        let marked = |mut response: Response| {
+            let mark = is_isolated.then(|| http::HeaderValue::from_static("1"));
+            response
+                .headers_mut()
+                .extend(mark.map(|mark| (ISOLATED, mark)));
+            response
+        };
+        if is_isolated && request.headers().contains_key(tunnel::HAS_ALTERNATIVE) {
+            let text = format!(
+                "the gateway {} reaches no leader of its datacenter",
+                self.node
+            );
+            return marked(Reason::Unreachable.status(text).into_http());
+        }
+
         let caller = tunnel::caller(request.headers()).map(str::to_owned);
         let (out, body) = outgoing();
         let stream = TunnelStream {
@@ -228,7 +249,7 @@ impl FlowServer {
             stop.run_until_cancelled(Box::pin(inner.serve(from, stream, Origin::Link, caller)))
                 .await
         });
-        Response::new(body)
+        marked(Response::new(body))
     }
 
     /// Ends those flows of a datacenter that still have no stream after a grace period. A new
@@ -662,6 +683,10 @@ impl FlowServer {
     async fn enforce_exports(self: Arc<Self>) {
         let mut tick = interval(EXPORTS_MAX_AGE);
         while self.stop.run_until_cancelled(tick.tick()).await.is_some() {
+            // This keeps the view open while the gateway is idle, as a standby's usually is.
+            if self.is_gateway.load(Ordering::Relaxed) {
+                self.views.is_isolated();
+            }
             let datacenters: Vec<String> = self.flows.lock().keys().cloned().collect();
             self.exports.evict(&datacenters);
             for from in datacenters {

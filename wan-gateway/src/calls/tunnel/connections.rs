@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -19,7 +19,7 @@ use causeway_proto::tunnel;
 use causeway_util::quota::Quotas;
 use causeway_util::tasks::Tasks;
 use futures::future::BoxFuture;
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, HeaderValue, StatusCode};
 use parking_lot::{Mutex, MutexGuard};
 use rustls_pki_types::UnixTime;
 use tokio::sync::{Notify, Semaphore};
@@ -28,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 
+use super::avoided::{Avoided, PathId};
 use super::pass;
 use crate::calls::relay::streams::PRIORITY;
 use crate::calls::routes::Routes;
@@ -126,6 +127,7 @@ enum ConnectError {
 
 /// A connection that carries flows.
 struct Connection {
+    number: u64,
     transport: Transport,
     datacenter: String,
     /// Whether we dialled it for one of several gateways behind an address. Another one may have to
@@ -151,6 +153,7 @@ struct Peer {
     over_links: Option<Instant>,
     /// When UDP may be tried again beside TCP connections.
     udp_at: Option<Instant>,
+    avoided: Avoided,
 }
 
 impl Peer {
@@ -203,6 +206,7 @@ struct Inner {
     peers: Mutex<BTreeMap<String, Peer>>,
     /// Pending dials requested by other datacenters.
     requested_dials: Arc<Quotas<String>>,
+    connections_made: AtomicU64,
 }
 
 /// The gateway's part of the tunnel; cheap to clone.
@@ -219,6 +223,22 @@ impl std::fmt::Debug for Tunnel {
 enum FlowPath {
     Own(Arc<Connection>),
     Link(Arc<Link>),
+}
+
+/// The next hop of a flow's stream.
+enum Hop {
+    Out(FlowPath),
+    Sibling(Arc<Sibling>),
+}
+
+impl Hop {
+    fn id(&self) -> PathId {
+        match self {
+            Self::Out(FlowPath::Own(connection)) => PathId::Connection(connection.number),
+            Self::Out(FlowPath::Link(link)) => PathId::Link(link.id),
+            Self::Sibling(sibling) => PathId::Sibling(sibling.name.clone()),
+        }
+    }
 }
 
 impl FlowPath {
@@ -291,6 +311,7 @@ impl Tunnel {
             parts,
             peers: Mutex::default(),
             requested_dials: Arc::default(),
+            connections_made: AtomicU64::new(0),
         }))
     }
 
@@ -421,8 +442,6 @@ impl Inner {
             .filter(|target| target != own);
         let target =
             target.ok_or_else(|| Reason::Invalid.status("flows go to other datacenters only"))?;
-        let unreachable =
-            |reason: String| Reason::Unreachable.status(format!("no path to {target}: {reason}"));
         let mut headers = HeaderMap::new();
         Meta {
             datacenter: Some(target.clone()),
@@ -430,24 +449,82 @@ impl Inner {
         }
         .write(&mut headers);
         tunnel::copy_caller(&parts.headers, &mut headers);
-        if let Some(sibling) = self
-            .sibling_for(&target)
-            .filter(|_| !is_from_sibling(&parts.headers, own))
+
+        let is_passed_on = is_from_sibling(&parts.headers, own);
+        let (hop, has_alternative) = self.select_hop(&target, is_passed_on).await?;
+        if (has_alternative || is_passed_on) && parts.headers.contains_key(tunnel::HAS_ALTERNATIVE)
         {
-            // A link of our own saves later flows a hop, and outlives the sibling.
-            self.parts
-                .routes
-                .load()
-                .request_link(&target, Urgency::Foreground);
-            return sibling
+            headers.insert(tunnel::HAS_ALTERNATIVE, HeaderValue::from_static("1"));
+        }
+        let id = hop.id();
+        let mut response = match hop {
+            Hop::Out(path) => self.send(&target, path, &headers, body).await?,
+            Hop::Sibling(sibling) => sibling
                 .open_stream(tunnel::OPEN, headers, body)
                 .await
-                .map_err(|error| unreachable(error.text));
+                .map_err(|error| no_path(&target, error.text))?,
+        };
+        let is_isolated = response.headers().contains_key(tunnel::ISOLATED);
+        let mut peers = self.peers();
+        if is_isolated || peers.contains_key(&target) {
+            let avoided = &mut peers.entry(target).or_default().avoided;
+            avoided.record(Instant::now(), id, is_isolated);
         }
+        // A sibling need not avoid this gateway while it has other paths.
+        if has_alternative {
+            response.headers_mut().remove(tunnel::ISOLATED);
+        }
+        Ok(response)
+    }
 
-        let head = frame::request_head(tunnel::OPEN, &headers)
+    /// The next hop of a new stream, and whether another one is left to try if it leads to an isolated
+    /// gateway. `is_passed_on`: whether a sibling has sent the stream.
+    async fn select_hop(
+        self: &Arc<Self>,
+        datacenter: &str,
+        is_passed_on: bool,
+    ) -> Result<(Hop, bool), Status> {
+        let usual = match self.sibling_for(datacenter).filter(|_| !is_passed_on) {
+            Some(sibling) => {
+                // A link of our own saves later flows a hop, and outlives the sibling.
+                let routes = self.parts.routes.load();
+                routes.request_link(datacenter, Urgency::Foreground);
+                Hop::Sibling(sibling)
+            }
+            None => Hop::Out(self.select_path(datacenter).await?),
+        };
+        let (routes, peers, now) = (self.parts.routes.load(), self.peers(), Instant::now());
+        let (links, siblings) = routes.ways(datacenter);
+        let links = links.iter().filter(|link| link.state() == State::Up);
+        let siblings = siblings.iter().filter(|_| !is_passed_on);
+        let Some(peer) = peers.get(datacenter).filter(|it| !it.avoided.is_empty()) else {
+            return Ok((usual, links.count() + siblings.count() > 1));
+        };
+
+        let open = peer.connections.iter().filter(|it| it.transport.is_open());
+        let others = open
+            .map(|connection| Hop::Out(FlowPath::Own(Arc::clone(connection))))
+            .chain(links.map(|link| Hop::Out(FlowPath::Link(Arc::clone(link)))))
+            .chain(siblings.map(|sibling| Hop::Sibling(Arc::clone(sibling))));
+        let is_welcome = |hop: &Hop| !peer.avoided.has(now, &hop.id());
+        let mut others = others.filter(is_welcome);
+        Ok(match is_welcome(&usual) {
+            true => (usual, true),
+            false => others.next().map_or((usual, false), |other| (other, true)),
+        })
+    }
+
+    /// Opens a stream to another datacenter.
+    async fn send(
+        &self,
+        datacenter: &str,
+        path: FlowPath,
+        headers: &HeaderMap,
+        body: Body,
+    ) -> Result<Response, Status> {
+        let unreachable = |reason: String| no_path(datacenter, reason);
+        let head = frame::request_head(tunnel::OPEN, headers)
             .map_err(|e| Reason::Invalid.status(e.to_string()))?;
-        let path = self.select_path(&target).await?;
         let busy = ActiveFlow::new(&path);
         let (send, recv, traffic) = timeout(OPEN_STREAM_TIMEOUT, path.open())
             .await
@@ -696,6 +773,7 @@ impl Inner {
         };
 
         let connection = Arc::new(Connection {
+            number: self.connections_made.fetch_add(1, Ordering::Relaxed),
             transport,
             datacenter: datacenter.clone(),
             is_detour,
@@ -916,6 +994,11 @@ impl Inner {
                 }
                 .write(request.headers_mut());
                 tunnel::copy_caller(headers, request.headers_mut());
+                if let Some(value) = headers.get(tunnel::HAS_ALTERNATIVE) {
+                    request
+                        .headers_mut()
+                        .insert(tunnel::HAS_ALTERNATIVE, value.clone());
+                }
                 match services.call(request).await {
                     Ok(response) => return self.answer(response, out).await,
                     Err(broken) => Reason::Unreachable.status(broken.text),
@@ -946,6 +1029,10 @@ impl Inner {
             () = cancelled => {}
         }
     }
+}
+
+fn no_path(datacenter: &str, reason: String) -> Status {
+    Reason::Unreachable.status(format!("no path to {datacenter}: {reason}"))
 }
 
 /// Measures for how long a counter has not grown.

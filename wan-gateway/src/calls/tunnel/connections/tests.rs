@@ -15,6 +15,7 @@ async fn add(peer: &mut Peer, kind: TransportKind) -> Tcp {
     let stream_permits = Arc::new(Semaphore::new(1));
     let (serving, busy, traffic) = Default::default();
     peer.connections.push(Arc::new(Connection {
+        number: 0,
         is_detour: false,
         transport,
         datacenter,
