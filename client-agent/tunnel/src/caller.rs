@@ -9,15 +9,17 @@
 //! * **The periodic task** ([`upkeep`]) applies the rules to each name whose inputs have changed
 //!   ([`selected`]), adjusts its ports ([`reconcile`]), and drops unused selections ([`eviction`]).
 //! * **A connection** arrives at a port of a name, or at the one port of the firewall rule
-//!   ([`redirect`]). [`accept_loop`] gives it a target under the rules of that moment, and [`dial`]
-//!   replaces its streams. From then on the flow does not depend on its name.
+//!   ([`redirect`]). [`accept_loop`] gives it a [`destination`], and [`dial`] replaces its streams.
+//!   From then on the flow does not depend on its name. Its fate may move lookups ([`outliers`]).
 //! * **A restart** brings back the names that programs may know ([`saving`]).
 
 mod accept_loop;
 mod claims;
 mod collisions;
+mod destination;
 mod dial;
 mod dial_queue;
+mod entrance;
 mod eviction;
 mod exports_file;
 mod life;
@@ -25,6 +27,7 @@ mod listeners;
 mod lookup;
 mod name;
 mod names_file;
+mod outliers;
 mod peers;
 mod ports;
 mod published;
@@ -32,6 +35,7 @@ mod reconcile;
 mod redirect;
 mod remote;
 mod remote_exports;
+mod rows;
 mod saving;
 mod selected;
 mod sockets;
@@ -39,6 +43,7 @@ mod sockets;
 mod tests;
 mod udp_sessions;
 mod upkeep;
+mod uses;
 mod ways;
 
 use std::collections::BTreeMap;
@@ -52,7 +57,6 @@ use arc_swap::ArcSwap;
 use causeway_agent::resolver::runtime::Resolver;
 use causeway_agent::views::{ViewVersion, Views};
 use causeway_proto::channel::Channel;
-use causeway_proto::selector::Selector;
 use causeway_util::files::SavedContent;
 use causeway_util::quota::Quotas;
 use causeway_util::tasks::Tasks;
@@ -68,18 +72,17 @@ use self::dial::Path;
 pub use self::listeners::Listener;
 use self::name::Name;
 pub use self::name::NameStatus;
+use self::outliers::Outliers;
 pub use self::published::{Addressing, Demand};
 use self::published::{DatacenterNames, NameTable};
 pub use self::remote::Remote;
-use self::selected::{Selected, SelectionError};
+use self::selected::Selected;
+use self::uses::Uses;
 pub use self::ways::{Asker, Family, Origin, Prospect};
 use crate::carrier::limits::{FileBudget, Sessions};
 use crate::carrier::memory_budget::Budgets;
 use crate::exports::Exports;
 use crate::host::Host;
-
-/// The service of a connection, and the conditions on its instance.
-type Destination = (Arc<str>, Option<Selector>);
 
 /// Registered ports of services on this machine, with their addresses.
 pub type LocalPorts = BTreeMap<u16, Vec<IpAddr>>;
@@ -184,6 +187,8 @@ struct Inner {
     flows: Arc<Quotas<Arc<Host>>>,
     sessions: Sessions<Arc<Host>>,
     budgets: Budgets,
+    uses: Uses,
+    outliers: Outliers,
     /// Whether a firewall rule redirects all virtual addresses to one listener.
     redirected: watch::Sender<bool>,
     redirect_rule_detected: OnceCell<()>,
@@ -331,36 +336,6 @@ impl Inner {
             }
             _ => self.publish(state),
         }
-    }
-
-    /// The exported service that a port belongs to, and the selector for its connections. `None`:
-    /// the port is not exported.
-    fn destination(
-        &self,
-        host: &Host,
-        port: u16,
-        udp: bool,
-    ) -> Option<Result<Destination, SelectionError>> {
-        let (exports, service, selected) = {
-            let state = self.state.lock();
-            let exports = state.datacenters.get(&host.datacenter)?.exports.clone()?;
-            let remote = state.hosts.get(host)?;
-            let ports = if udp {
-                &remote.udp.ports
-            } else {
-                &remote.tcp.ports
-            };
-            (exports, ports.get(&port)?.clone(), remote.selected.clone())
-        };
-        let Some(selected) = selected else {
-            return Some(Ok((service, None)));
-        };
-
-        let planned = selected.planned(&self.parts.resolver);
-        Some(planned.selector(&exports).map(|selector| {
-            let selector = (*selector != Selector::default()).then(|| selector.clone());
-            (planned.service.clone(), selector)
-        }))
     }
 
     /// The accept loop for a virtual address and port, if that accepts connections.

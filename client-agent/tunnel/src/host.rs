@@ -3,6 +3,7 @@
 use std::fmt;
 
 use causeway_agent::resolver::{Target, UNRESOLVED};
+use causeway_proto::query::ExecuteReply;
 use causeway_proto::selector::Selector;
 use prost::Message;
 
@@ -38,6 +39,24 @@ pub struct Scope {
     /// The lookup's own conditions.
     #[prost(message, required, tag = "2")]
     pub selector: Selector,
+    /// Set for the address of one row of a health list.
+    #[prost(message, optional, tag = "3")]
+    pub row: Option<Row>,
+}
+
+/// The instances on one node, for a program that chooses among the rows of a list itself.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Message)]
+pub struct Row {
+    /// The node, in lower case.
+    #[prost(string, tag = "1")]
+    pub node: String,
+    /// The tags that set the row apart, in lower case. Once the node has no healthy instance with
+    /// them, another one that has them stands in for a moment.
+    #[prost(string, repeated, tag = "2")]
+    pub tags: Vec<String>,
+    /// Whether it leads to the node's instances whatever their health, and never to others.
+    #[prost(bool, tag = "3")]
+    pub is_exact: bool,
 }
 
 /// A node of another datacenter, or a selection of a service's instances there. Each has a virtual
@@ -70,6 +89,7 @@ impl Host {
         let scope = Scope {
             subset: subset.to_owned(),
             selector,
+            row: None,
         };
         Self {
             scope: (scope != Scope::default()).then(|| Box::new(scope)),
@@ -87,6 +107,35 @@ impl Host {
         )
     }
 
+    /// The instances of a prepared query; `None`: its server does not report the conditions.
+    pub fn of_query(result: &ExecuteReply) -> Option<Self> {
+        let selector = result.query.as_ref()?.into();
+        Some(Self::selection(
+            &result.datacenter,
+            &result.service,
+            UNRESOLVED,
+            selector,
+        ))
+    }
+
+    /// The row that it stands for, if it is not the whole selection.
+    pub fn row(&self) -> Option<&Row> {
+        self.scope.as_ref()?.row.as_ref()
+    }
+
+    /// One row of the same selection, or with `None` all of it.
+    #[must_use]
+    pub fn with_row(&self, row: Option<Row>) -> Self {
+        let scope = Scope {
+            row,
+            ..self.scope.as_deref().cloned().unwrap_or_default()
+        };
+        Self {
+            scope: (scope != Scope::default()).then(|| Box::new(scope)),
+            ..self.clone()
+        }
+    }
+
     /// Describes the scope for operators. It is empty for a plain name.
     pub fn describe_scope(&self) -> String {
         let Some(scope) = &self.scope else {
@@ -97,7 +146,11 @@ impl Host {
             UNRESOLVED => "all subsets".to_owned(),
             name => format!("subset {name}"),
         };
-        let parts = [subset, scope.selector.to_string()];
+        let row = scope.row.as_ref().map(|row| match row.tags.as_slice() {
+            [] => format!("node {}", row.node),
+            tags => format!("node {} as {}", row.node, tags.join(" ")),
+        });
+        let parts = [subset, scope.selector.to_string(), row.unwrap_or_default()];
         let parts: Vec<String> = parts.into_iter().filter(|part| !part.is_empty()).collect();
         parts.join(", ")
     }

@@ -2,8 +2,15 @@
 //!
 //! Load balancers read only `Service.Address` and `Service.Port`. The catalog's address may lead
 //! nowhere from here, or to another machine.
+//!
+//! A row leads to an instance with that row's tags and metadata. Rows that are alike share the
+//! service's address, and others get one of their own. A client that names the datacenter may be
+//! monitoring, so each of its rows leads to that very instance.
+
+mod labels;
 
 use std::borrow::Cow;
+use std::cell::LazyCell;
 use std::net::IpAddr;
 
 use causeway_api::render::Rendering;
@@ -11,6 +18,10 @@ use causeway_api::wan_address::{node_address, service_address};
 use causeway_proto::catalog::{ServiceAddress, ServiceHealth};
 use causeway_proto::member::Member;
 use causeway_tunnel::Addressing;
+use causeway_tunnel::host::Host;
+
+use self::labels::{Labels, are_alike};
+use super::Call;
 
 /// The reason of a response with instances for which the agent cannot listen.
 pub(crate) const NO_ADDRESS: &str = "no-address";
@@ -72,10 +83,56 @@ impl<'a> Addresses<'a> {
             })
     }
 
+    /// The rows as the client gets them. `selection`: the tunnel's name for them. `is_whole`: whether
+    /// no instance is hidden from the client. `is_admitted`: whether connections may end at a row.
+    pub(crate) async fn apply_all<'r>(
+        &self,
+        call: &Call<'_>,
+        (selection, is_whole): (Option<Host>, bool),
+        rows: &[&'r ServiceHealth],
+        is_admitted: impl Fn(&ServiceHealth) -> bool,
+    ) -> Vec<(Cow<'r, ServiceHealth>, Rendering<'a>)> {
+        let is_ours = matches!(
+            self.addressing,
+            Addressing::Virtual(_) | Addressing::Listener(_)
+        ) && (self.is_chosen || self.translates && !self.is_inventory);
+        let may_share = || {
+            is_whole
+                && (rows.len() <= 1
+                    || self.is_chosen && rows.windows(2).all(|two| are_alike(two[0], two[1])))
+        };
+        if !is_ours || may_share() {
+            return rows
+                .iter()
+                .filter_map(|row| self.apply(row, &self.addressing))
+                .collect();
+        }
+
+        let mut own = Vec::new();
+        if let (Some(tunnel), Some(host)) = (call.asker().tunnel_to(self.datacenter), selection) {
+            let is_exact = |row| !self.is_chosen || !is_admitted(row);
+            let rows = Vec::from_iter(rows.iter().map(|row| (*row, is_exact(row))));
+            // Boxed to keep the future of other queries small.
+            own = Box::pin(tunnel.row_addresses(&host, &rows, call.tunnel_deadline())).await;
+        }
+        let common = LazyCell::new(|| Labels::common(rows));
+        let shown = |(at, row): (usize, &&'r ServiceHealth)| match own.get(at).copied().flatten() {
+            Some(address) => self.apply(row, &Addressing::Virtual(address)),
+            None if !self.is_chosen => self.apply(row, &Addressing::Direct),
+            None => {
+                let (mut row, rendering) = self.apply(row, &self.addressing)?;
+                common.replace_those_of(row.to_mut());
+                Some((row, rendering))
+            }
+        };
+        rows.iter().enumerate().filter_map(shown).collect()
+    }
+
     /// A row as the client gets it; `None`: its address would lead to the wrong machine.
-    pub(crate) fn apply<'r>(
+    fn apply<'r>(
         &self,
         row: &'r ServiceHealth,
+        addressing: &Addressing,
     ) -> Option<(Cow<'r, ServiceHealth>, Rendering<'a>)> {
         let unchanged = (Cow::Borrowed(row), self.of_catalog());
         let Some((host, port)) = endpoint(row, false) else {
@@ -83,7 +140,7 @@ impl<'a> Addresses<'a> {
         };
         let has_wan_address = endpoint(row, self.translates).is_some_and(|wan| wan.0 != host);
         let needs_translation = self.translates && !has_wan_address && !self.is_inventory;
-        let (address, usable_port) = match self.addressing {
+        let (address, usable_port) = match *addressing {
             _ if !self.is_chosen && !needs_translation => return Some(unchanged),
             Addressing::Direct => return Some(unchanged),
             Addressing::Unavailable(_) | Addressing::Unknown(_) => {
@@ -106,7 +163,7 @@ impl<'a> Addresses<'a> {
                 .tagged_addresses
                 .insert("catalog".to_owned(), registered);
             (service.address, service.port) = (address.to_string(), usable_port);
-            if let Addressing::Listener(_) = self.addressing {
+            if let Addressing::Listener(_) = addressing {
                 // A listener has only one port.
                 service.ports.clear();
             }
@@ -174,7 +231,7 @@ mod tests {
                     status: causeway_proto::member::MemberStatus::Alive,
                 }],
             };
-            let found = addresses.apply(&row).map(|(row, rendering)| {
+            let found = addresses.apply(&row, addressing).map(|(row, rendering)| {
                 let (host, port) = endpoint(&row, rendering.translate).unwrap();
                 format!("{host}:{port}")
             });

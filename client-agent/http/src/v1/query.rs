@@ -10,6 +10,7 @@ use causeway_proto::query::{
     ApplyRequest, ExecuteRequest, Failover, GetRequest, ListRequest, PreparedQuery, ServiceQuery,
     StringMap, Target, Template, Verb,
 };
+use causeway_tunnel::host::Host;
 use http::{HeaderName, Method, StatusCode};
 use serde::{Serialize, Serializer};
 use serde_json::Value;
@@ -476,12 +477,9 @@ async fn execute(call: &Call<'_>, name: &str) -> Result<Reply, Failure> {
         is_inventory: false,
         members: &call.ctx.members.members(),
     };
-    let rows = Vec::from_iter(
-        reply
-            .instances
-            .iter()
-            .filter_map(|row| addresses.apply(row)),
-    );
+    let rows = Vec::from_iter(&reply.instances);
+    let whole = (Host::of_query(&reply), !answer.filtered);
+    let rows = addresses.apply_all(call, whole, &rows, |_| true).await;
 
     let shown = call.json(&ExecuteJson {
         service: &reply.service,

@@ -13,6 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::dial::{Dial, Path};
+use super::entrance::Entrance;
 use super::{ACCEPT_RETRY_DELAY, Inner, MAX_FLOWS, MAX_FLOWS_PER_HOST};
 use crate::carrier::INITIAL_RECEIVE_WINDOW;
 use crate::carrier::flow_task::{FlowTask, OPEN_TIMEOUT, reset, set_socket_options};
@@ -100,7 +101,7 @@ impl AcceptLoop {
         // Without the rules there is no destination, and its error says so.
         let known = timeout_at(started + OPEN_TIMEOUT, self.wait_for_rules());
         self.inner.stop.run_until_cancelled(known).await;
-        let (service, selector) = match self.inner.destination(host, self.port, udp) {
+        let target = match self.inner.destination(host, self.port, udp) {
             Some(Ok(destination)) => destination,
             Some(Err(error)) => {
                 self.metrics
@@ -123,19 +124,8 @@ impl AcceptLoop {
             return None;
         };
         let target = Target {
-            service: service.to_string(),
-            port: u32::from(self.port),
-            from_node: parts.node.clone(),
-            node: if host.kind == Kind::Node {
-                host.name.clone()
-            } else {
-                String::new()
-            },
             from_port: program.map_or(0, |addr| u32::from(addr.port())),
-            udp,
-            selector: selector.map(Box::new),
-            avoided_nodes: Vec::new(),
-            is_vouched: false,
+            ..target
         };
         Some((channel, target))
     }
@@ -163,6 +153,9 @@ impl AcceptLoop {
             id,
             target,
             holder: Arc::default(),
+            entrance: Some(Arc::new(Entrance::new(&self.inner, host, self.port))),
+            detours: 0,
+            is_reported: false,
         };
         self.metrics.begin();
 

@@ -12,14 +12,13 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::dial_queue::DialQueue;
-use crate::carrier::flow_task::{NextStream, ReplacementStream, StreamSource};
+use super::entrance::Entrance;
+use crate::carrier::flow_task::{ACCEPT_TIMEOUT, NextStream, ReplacementStream, StreamSource};
 use crate::carrier::outcome::Outcome;
 use crate::carrier::recency::LastUse;
 use crate::carrier::stream::{StreamError, TunnelStream};
 use crate::frame::{FlowId, Frame, Position, Refusal, Target};
 
-/// Timeout for the other end's answer on a new stream.
-const ACCEPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay between attempts while no flow gets through.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum number of flows to one datacenter that open streams concurrently.
@@ -29,6 +28,9 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of nodes that may refuse a flow before it fails.
 const MAX_AVOIDED_NODES: usize = 3;
+
+/// Maximum number of further gateways through which a flow is tried that found no instance.
+const MAX_DETOURS: usize = 2;
 
 /// Channels to the gateways of this datacenter, in the order to try them.
 pub type Gateways = Arc<dyn Fn() -> Vec<Channel> + Send + Sync>;
@@ -79,6 +81,47 @@ pub(super) struct Dial {
     pub(super) target: Target,
     /// The node where the flow ends, once known.
     pub(super) holder: Arc<Mutex<String>>,
+    /// The address that the program has connected to.
+    pub(super) entrance: Option<Arc<Entrance>>,
+    /// The number of further gateways that have been tried after a refusal.
+    pub(super) detours: usize,
+    /// Whether the flow has been reported as failed.
+    pub(super) is_reported: bool,
+}
+
+/// The error of a flow that was never accepted, if its path is at fault. A limit says nothing about
+/// the path, and neither does a program that gives up.
+pub(super) fn path_error(ended: &Outcome) -> Option<&str> {
+    match ended {
+        Outcome::Refused(Refusal::Limit | Refusal::Unknown, _) => None,
+        Outcome::Refused(_, text) | Outcome::NoGateway(text) | Outcome::Lost(text) => Some(text),
+        Outcome::Regular | Outcome::Reset | Outcome::Withdrawn => None,
+    }
+}
+
+/// The error of a flow that has not been accepted in time.
+fn slow_error() -> String {
+    format!("no answer within {} s", ACCEPT_TIMEOUT.as_secs())
+}
+
+/// The other end's position, or its refusal. The outer error comes from the path to it. `holder` gets
+/// the node at which the flow ends.
+pub(super) async fn first_answer(
+    stream: &mut TunnelStream,
+    mut holder: impl FnMut(String),
+) -> Result<Result<Position, Outcome>, StreamError> {
+    let answer = async {
+        loop {
+            match stream.incoming.next().await? {
+                Frame::Holder(node) => holder(node),
+                Frame::Accept(at) => return Ok(Ok(at)),
+                Frame::Refuse(refusal, text) => return Ok(Err(Outcome::Refused(refusal, text))),
+                _ => return Err(StreamError::Broken("an answer out of turn".to_owned())),
+            }
+        }
+    };
+    let answer = timeout(ACCEPT_TIMEOUT, answer).await;
+    answer.unwrap_or_else(|_| Err(StreamError::Broken(slow_error())))
 }
 
 impl Dial {
@@ -170,27 +213,19 @@ impl Dial {
         first: &Frame,
     ) -> Result<Result<ReplacementStream, Outcome>, StreamError> {
         let mut stream = TunnelStream::open(channel, &self.datacenter, &self.target.service, first);
-        let answer = async {
-            loop {
-                match stream.incoming.next().await {
-                    Ok(Frame::Holder(node)) => self.set_holder(node),
-                    other => return other,
-                }
-            }
-        };
-        match timeout(ACCEPT_TIMEOUT, answer).await {
-            Ok(Ok(Frame::Accept(at))) => Ok(Ok(ReplacementStream {
-                stream,
-                at,
-                announce_as: None,
-            })),
-            Ok(Ok(Frame::Refuse(refusal, text))) => Ok(Err(Outcome::Refused(refusal, text))),
-            Ok(Ok(_)) => Err(StreamError::Broken("an answer out of turn".to_owned())),
-            Ok(Err(lost)) => Err(lost),
-            Err(_) => Err(StreamError::Broken(format!(
-                "no answer within {} s",
-                ACCEPT_TIMEOUT.as_secs()
-            ))),
+        let answer = first_answer(&mut stream, |node| self.set_holder(node)).await?;
+        Ok(answer.map(|at| ReplacementStream {
+            stream,
+            at,
+            announce_as: None,
+        }))
+    }
+
+    /// Reports the fate of a new flow: at most one failure, and its acceptance.
+    fn report(&mut self, error: Option<&str>) {
+        let is_repeated = error.is_some() && std::mem::replace(&mut self.is_reported, true);
+        if let Some(entrance) = self.entrance.as_ref().filter(|_| !is_repeated) {
+            entrance.record(error);
         }
     }
 
@@ -214,14 +249,42 @@ impl StreamSource for Dial {
 
     fn try_another(&mut self, refusal: Refusal) -> bool {
         let failed = std::mem::take(&mut *self.holder.lock());
-        let avoided = &mut self.target.avoided_nodes;
-        let may_retry = refusal == Refusal::NoInstance
-            && !failed.is_empty()
-            && avoided.len() < MAX_AVOIDED_NODES;
-        if may_retry {
-            avoided.push(failed);
+        if refusal != Refusal::NoInstance {
+            return false;
         }
-        may_retry
+        // The instance may have been withdrawn while the flow was on its way.
+        if let Some(next) = self
+            .entrance
+            .as_ref()
+            .and_then(|it| it.successor(&self.target))
+        {
+            self.target = next;
+            return true;
+        }
+        let avoided = &mut self.target.avoided_nodes;
+        if !failed.is_empty() && avoided.len() < MAX_AVOIDED_NODES {
+            avoided.push(failed);
+            return true;
+        }
+        // A firewall may keep only one gateway of the other datacenter from the instance.
+        self.detours += 1;
+        self.detours <= MAX_DETOURS && self.detours < (self.gateways)().len()
+    }
+
+    fn set_accepted(&mut self, is_accepted: bool) {
+        self.report((!is_accepted).then(slow_error).as_deref());
+    }
+
+    fn set_failed(&mut self, ended: &Outcome) {
+        if let Some(error) = path_error(ended) {
+            self.report(Some(error));
+        }
+    }
+
+    fn has_moved(&self) -> bool {
+        self.entrance
+            .as_ref()
+            .is_some_and(|entrance| entrance.has_moved())
     }
 
     fn last_error(&self) -> Option<StreamError> {
@@ -267,6 +330,9 @@ mod tests {
             id,
             target,
             holder: Arc::default(),
+            entrance: None,
+            detours: 0,
+            is_reported: false,
         };
         let withdrawn = CancellationToken::new();
         let is_connected = Arc::default();

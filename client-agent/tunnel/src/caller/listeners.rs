@@ -262,8 +262,12 @@ impl Inner {
             let evaluated = self
                 .selected(host)
                 .and_then(|selected| selected.evaluated());
-            let port = evaluated
-                .and_then(|evaluated| evaluated.draw_port(&self.parts.views, &mut rand::rng()));
+            let port = evaluated.and_then(|evaluated| {
+                let ports = evaluated
+                    .planned
+                    .draw_ports(&self.parts.views, "", &mut rand::rng());
+                ports.first().copied()
+            });
             let accepting = port.and_then(|port| self.accept_loop(&self.state.lock(), host, port));
             match accepting {
                 Some(accepting) => return accepting.spawn_flow(socket),

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use causeway_agent::resolver::{Matcher, UNRESOLVED};
+use causeway_agent::resolver::Matcher;
 use causeway_agent::views::{Inputs, LiveValue, ServiceView, ViewVersion};
 use causeway_proto::query::ExecuteReply;
 use tokio::time::{Instant, timeout};
@@ -124,13 +124,7 @@ impl Tunnel {
         if demand.ports.is_empty() {
             return Addressing::Direct;
         }
-        if let Some(query) = &result.query {
-            let host = Host::selection(
-                &result.datacenter,
-                &result.service,
-                UNRESOLVED,
-                query.into(),
-            );
+        if let Some(host) = Host::of_query(result) {
             return self.decide(&host, &demand, deadline).await;
         }
 

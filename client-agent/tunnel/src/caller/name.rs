@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::LocalPorts;
 use super::life::Life;
 use super::published::Addressing;
-use super::selected::Selected;
+use super::selected::{Roles, Selected};
 use crate::address;
 use crate::carrier::limits::{FileBudget, FileGuard, FileUse};
 use crate::carrier::metrics::{Counts, Metrics, Side};
@@ -87,8 +87,11 @@ pub(super) struct Name {
 
     pub(super) tcp: Listening,
     pub(super) udp: Listening,
-    /// The TCP ports that are exported in addition to the service's own.
+    /// The TCP ports that are exported in addition to the service's own, and the withdrawn ones.
     pub(super) further: BTreeSet<u16>,
+    /// Ports that have lost their last healthy instance, with the time at which they close.
+    pub(super) withdrawn: BTreeMap<u16, Instant>,
+    pub(super) roles: Roles,
     /// Ports that another name with the same address has.
     pub(super) taken: BTreeMap<u16, Host>,
     /// Ports on which local services run beside its sockets.
@@ -117,6 +120,8 @@ impl Name {
             tcp: Listening::default(),
             udp: Listening::default(),
             further: BTreeSet::new(),
+            withdrawn: BTreeMap::new(),
+            roles: Roles::new(),
             taken: BTreeMap::new(),
             beside: BTreeSet::new(),
             files: Vec::new(),
@@ -152,6 +157,7 @@ impl Name {
             && self.life.decided().is_some()
             && self.obstacle.is_none()
             && self.taken.is_empty()
+            && self.withdrawn.is_empty()
             && self.tcp.failed.is_empty()
             && self.udp.failed.is_empty()
             && !self.tcp.ports.keys().any(|port| local.contains_key(port))

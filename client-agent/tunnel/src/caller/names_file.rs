@@ -78,7 +78,7 @@ fn parse(line: &str) -> Option<Host> {
         (rest, SELECTION) => {
             let (name, scope) = rest.rsplit_once('.')?;
             let scope = Scope::decode(STANDARD.decode(scope).ok()?.as_slice()).ok()?;
-            Host::selection(datacenter, name, &scope.subset, scope.selector)
+            Host::selection(datacenter, name, &scope.subset, scope.selector).with_row(scope.row)
         }
         (name, kind) => {
             let mut kinds = [Kind::Service, Kind::Node].into_iter();
@@ -115,8 +115,13 @@ mod tests {
                     ..Selector::default()
                 },
             ),
+            Host::new("dc2", Kind::Service, "db").with_row(Some(crate::host::Row {
+                node: "n1".into(),
+                tags: vec!["primary".into()],
+                is_exact: false,
+            })),
         ];
-        let hosts = Vec::from_iter(hosts.into_iter().zip([1, 0, 2]));
+        let hosts = Vec::from_iter(hosts.into_iter().zip([1, 0, 2, 0]));
         write(&path, &hosts).unwrap();
         assert_eq!(read(&path), hosts);
         std::fs::write(&path, "\n.service.dc2\ndb.query.dc2\nweb.service.dc2\n").unwrap();

@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::accept_loop::AcceptLoop;
 use super::claims::Claims;
+use super::destination::WITHDRAWAL_GRACE;
 use super::dial::Path;
 use super::name::{Listening, Name, Ports};
 use super::ports::{self, UsedBy};
@@ -100,6 +101,47 @@ impl ConnectablePorts {
         Some(found)
     }
 
+    /// Adds the ports that a fallback has lost a moment ago; see [`super::destination`].
+    fn keep_withdrawn(
+        &mut self,
+        remote: &mut Name,
+        exports: &Exports,
+        is_fallback: impl Fn() -> bool,
+    ) {
+        let Some(evaluated) = remote.selected.as_ref().and_then(|it| it.evaluated()) else {
+            return;
+        };
+        let (service, now) = (&evaluated.planned.service, Instant::now());
+        let had_own = remote
+            .tcp
+            .ports
+            .keys()
+            .filter(|port| !remote.further.contains(port));
+        let lost = Vec::from_iter(
+            had_own
+                .filter(|port| !self.ports.contains_key(port))
+                .copied(),
+        );
+        if !lost.is_empty() && is_fallback() {
+            remote
+                .withdrawn
+                .extend(lost.into_iter().map(|port| (port, now + WITHDRAWAL_GRACE)));
+        }
+        let may_stay = evaluated.has_peers && self.obstacle.is_none() && exports.allow(service);
+        remote
+            .withdrawn
+            .retain(|port, end| may_stay && now < *end && !self.ports.contains_key(port));
+
+        remote
+            .roles
+            .retain(|port, _| remote.withdrawn.contains_key(port));
+        remote.roles.extend(evaluated.roles.clone());
+        for port in remote.withdrawn.keys() {
+            self.ports.insert(*port, service.clone());
+            self.further.insert(*port);
+        }
+    }
+
     fn all(&self) -> BTreeSet<u16> {
         self.ports.keys().chain(self.udp.keys()).copied().collect()
     }
@@ -153,10 +195,13 @@ impl Inner {
             remote.set_exists(evaluated.exists, Instant::now());
         }
 
-        let found = match host.kind {
+        let mut found = match host.kind {
             Kind::Service => ConnectablePorts::of_service(remote, exports),
             Kind::Node => ConnectablePorts::of_node(remote, exports),
         };
+        if let Some(found) = &mut found {
+            found.keep_withdrawn(remote, exports, || self.uses.only_plain(host).is_some());
+        }
         if found.is_none() && remote.life.decided().is_none() {
             return false;
         }

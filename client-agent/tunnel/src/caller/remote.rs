@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use causeway_agent::resolver::runtime::Selection;
-use causeway_agent::resolver::{Matcher, Place, UNRESOLVED};
+use causeway_agent::resolver::{Matcher, Place, Plan, UNRESOLVED};
 use causeway_agent::views::{Inputs, ServiceView, ViewVersion};
 use causeway_proto::query::ExecuteReply;
 use causeway_proto::selector::{Selector, has_tag, named_port};
@@ -22,6 +22,8 @@ pub struct Remote<'a> {
     demand: Demand,
     /// Set for a client on another machine.
     at_listener: Option<Addressing>,
+    /// The lookup of a service.
+    plan: Option<Arc<Plan>>,
 }
 
 /// Whether only instances with a port of this name listen at its numbers. The service's own address
@@ -68,6 +70,11 @@ impl<'a> Asker<'a> {
         }
     }
 
+    /// The name of a target's instances in this lookup.
+    pub fn host(&self, selection: &Selection) -> Host {
+        Host::of_target(&selection.target, self.named(selection))
+    }
+
     /// The answer with the instances of a target. `None`: it keeps the addresses of the catalog, or
     /// has none.
     pub fn service(
@@ -108,6 +115,7 @@ impl<'a> Asker<'a> {
             host: Host::of_target(target, selector),
             demand,
             at_listener: None,
+            plan: Some(selection.plan.clone()),
         })
     }
 
@@ -146,6 +154,7 @@ impl<'a> Asker<'a> {
                     tunnel,
                     host,
                     demand: Demand::default(),
+                    plan: Some(selection.plan.clone()),
                 })
             })
     }
@@ -157,6 +166,7 @@ impl<'a> Asker<'a> {
             host: Host::new(datacenter, Kind::Node, name),
             demand: Demand::of([], is_current),
             at_listener: None,
+            plan: None,
         })
     }
 
@@ -172,7 +182,9 @@ impl<'a> Asker<'a> {
     /// `false` if the tunnel does not have its name yet.
     pub fn track(&self, to: &Selection, inputs: &mut Inputs) -> bool {
         if let Some(tunnel) = self.tunnel_to(&to.target.id.datacenter) {
-            return tunnel.track(&Host::of_target(&to.target, self.named(to)), inputs);
+            let host = self.host(to);
+            tunnel.track_rows(&host, inputs);
+            return tunnel.track(&host, inputs);
         }
         if let Some(tunnel) = self.tunnel {
             inputs.add(&tunnel.0.exports_version);
@@ -190,25 +202,34 @@ impl Remote<'_> {
 
     /// The addressing, if it is known from memory.
     pub fn cached(&self) -> Option<Addressing> {
-        self.at_listener
-            .clone()
-            .or_else(|| self.tunnel.cached_addressing(&self.host, &self.demand))
+        let found = self.at_listener.clone();
+        let found = found.or_else(|| self.tunnel.cached_addressing(&self.host, &self.demand));
+        found.inspect(|addressing| self.record_use(addressing))
     }
 
     /// The addressing, once the agent listens.
     pub async fn decide(remote: Option<Self>, deadline: Instant) -> Addressing {
-        match remote {
-            Some(Self {
-                at_listener: Some(at_listener),
-                ..
-            }) => at_listener,
-            Some(remote) => {
+        let Some(remote) = remote else {
+            return Addressing::Direct;
+        };
+        let addressing = match remote.at_listener.clone() {
+            Some(at_listener) => at_listener,
+            None => {
                 remote
                     .tunnel
                     .decide(&remote.host, &remote.demand, deadline)
                     .await
             }
-            None => Addressing::Direct,
+        };
+        remote.record_use(&addressing);
+        addressing
+    }
+
+    fn record_use(&self, addressing: &Addressing) {
+        if let (Some(plan), Addressing::Virtual(_) | Addressing::Listener(_)) =
+            (&self.plan, addressing)
+        {
+            self.tunnel.0.uses.record(&self.host, plan);
         }
     }
 
@@ -220,6 +241,7 @@ impl Remote<'_> {
             host,
             demand,
             at_listener: None,
+            plan,
         }) = remote
         else {
             return Self::decide(remote, deadline).await;
@@ -228,7 +250,11 @@ impl Remote<'_> {
             is_current: true,
             ..demand
         };
-        tunnel.decide_without_route(&host, &demand, deadline).await
+        let addressing = tunnel.decide_without_route(&host, &demand, deadline).await;
+        if let (Some(plan), Addressing::Virtual(_)) = (plan, &addressing) {
+            tunnel.0.uses.record(&host, &plan);
+        }
+        addressing
     }
 }
 

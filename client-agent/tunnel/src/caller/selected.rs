@@ -4,7 +4,7 @@
 //! tunnel's state. Under that lock, only [`Selected::evaluated`] and
 //! [`Selected::is_current`] may be called.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock, Weak};
 
 use arc_swap::ArcSwapOption;
@@ -13,13 +13,14 @@ use causeway_agent::resolver::{
     Matcher, Place, Request, RuleError, Rules, Target, UNRESOLVED, order_by_weight,
 };
 use causeway_agent::views::{Inputs, Lookup, ServiceView, Views};
-use causeway_proto::selector::{LimitError, Selector, named_port};
+use causeway_proto::catalog::ServiceHealth;
+use causeway_proto::selector::{LimitError, Selector, has_tag, named_port};
 use causeway_util::filter::FilterError;
 use parking_lot::Mutex;
 use rand::RngExt;
 
 use crate::exports::Exports;
-use crate::host::Host;
+use crate::host::{Host, Row};
 use crate::instances;
 
 /// Why connections cannot follow a selection.
@@ -52,7 +53,8 @@ pub(super) struct Planned {
     dns_only_passing: bool,
     /// The service that connections go to. A redirect makes it another one than the name says.
     pub(super) service: Arc<str>,
-    target: Result<Arc<Target>, SelectionError>,
+    pub(super) target: Result<Arc<Target>, SelectionError>,
+    row: Option<Row>,
 }
 
 impl Planned {
@@ -77,11 +79,78 @@ impl Planned {
         )
     }
 
+    /// The healthy instances of a view, with their weights. For a row, those on any node that have its
+    /// tags.
+    fn peers<'a>(
+        &'a self,
+        view: &'a ServiceView,
+    ) -> impl Iterator<Item = (&'a ServiceHealth, u16)> {
+        let selected = self.target.iter().flat_map(|target| target.select(view));
+        selected
+            .map(|one| (&**one.instance, one.weight))
+            .filter(|(one, _)| {
+                let mut tags = self.row.iter().flat_map(|row| &row.tags);
+                tags.all(|tag| one.service.as_ref().is_some_and(|it| has_tag(it, tag)))
+            })
+    }
+
+    /// The instances of a view that the name leads to.
+    fn instances<'a>(&'a self, view: &'a ServiceView) -> Vec<&'a ServiceHealth> {
+        let is_on = |row: &Row, one: &ServiceHealth| {
+            let node = one.node.as_ref();
+            node.is_some_and(|node| node.name.eq_ignore_ascii_case(&row.node))
+        };
+        match &self.row {
+            Some(row) if row.is_exact => {
+                let all = view.instances.iter().map(|one| &**one);
+                all.filter(|one| is_on(row, one)).collect()
+            }
+            row => {
+                let peers = self.peers(view).map(|(one, _)| one);
+                peers
+                    .filter(|one| row.iter().all(|row| is_on(row, one)))
+                    .collect()
+            }
+        }
+    }
+
     /// The ports of the instances that it selects from a view.
     pub(super) fn ports(&self, view: &ServiceView) -> BTreeSet<u16> {
-        let selected = self.target.iter().flat_map(|target| target.select(view));
-        instances::ports(selected.map(|one| &**one.instance))
+        instances::ports(self.instances(view))
     }
+
+    /// The ports of the healthy instances, drawn by weight. `role`: the name of the port; empty: the
+    /// one that the lookup asks for, or else the default port.
+    pub(super) fn draw_ports(&self, views: &Views, role: &str, rng: &mut impl RngExt) -> Vec<u16> {
+        let Ok(target) = &self.target else {
+            return Vec::new();
+        };
+        let view = views.peek_service(&target.id.datacenter, &target.id.service);
+        let ports = view
+            .iter()
+            .flat_map(|view| self.peers(view))
+            .filter_map(|(one, weight)| {
+                let service = one.service.as_ref()?;
+                let port = match role {
+                    "" => named_port(service, &target.matcher.selector().port_name)
+                        .unwrap_or(service.port),
+                    name => named_port(service, name)?,
+                };
+                Some((u16::try_from(port).ok().filter(|port| *port > 0)?, weight))
+            });
+        order_by_weight(ports, rng)
+    }
+}
+
+/// The names of those ports that are no instance's default port.
+pub(super) type Roles = BTreeMap<u16, String>;
+
+fn roles(instances: &[&ServiceHealth]) -> Roles {
+    let services = instances.iter().flat_map(|one| &one.service);
+    let named = services.flat_map(|it| it.ports.iter().filter(|port| port.port != it.port));
+    named
+        .filter_map(|port| Some((u16::try_from(port.port).ok()?, port.name.to_lowercase())))
+        .collect()
 }
 
 /// A planned target, applied to a view.
@@ -95,25 +164,9 @@ pub(super) struct Evaluated {
     inputs: Inputs,
     /// The ports of the selected instances.
     pub(super) ports: BTreeSet<u16>,
-}
-
-impl Evaluated {
-    /// The port of an instance that is drawn by weight: the one that the name asks for, or else its
-    /// default port.
-    pub(super) fn draw_port(&self, views: &Views, rng: &mut impl RngExt) -> Option<u16> {
-        let target = self.planned.target.as_ref().ok()?;
-        let view = views.peek_service(&target.id.datacenter, &target.id.service)?;
-        let ports = target.select(&view).filter_map(|one| {
-            let service = one.instance.service.as_ref()?;
-            let port =
-                named_port(service, &target.matcher.selector().port_name).unwrap_or(service.port);
-            Some((
-                u16::try_from(port).ok().filter(|port| *port > 0)?,
-                one.weight,
-            ))
-        });
-        order_by_weight(ports, rng).first().copied()
-    }
+    pub(super) roles: Roles,
+    /// Whether any instance could stand in for one that is withdrawn.
+    pub(super) has_peers: bool,
 }
 
 /// The instances that the name of a service stands for.
@@ -191,6 +244,7 @@ impl Selected {
                 Err(_) => self.host.name.as_str().into(),
             },
             target,
+            row: self.host.row().cloned(),
             rules,
             is_provisional,
             dns_only_passing,
@@ -212,13 +266,45 @@ impl Selected {
         let same = self.evaluated().filter(|old| {
             Arc::ptr_eq(&old.planned, &planned) && old.view.as_ptr() == Arc::as_ptr(&live.value)
         });
+        let (ports, roles, has_peers) = match same {
+            Some(old) => (old.ports.clone(), old.roles.clone(), old.has_peers),
+            None => {
+                let selected = planned.instances(&live.value);
+                let has_peers = planned.peers(&live.value).next().is_some();
+                (
+                    instances::ports(selected.iter().copied()),
+                    roles(&selected),
+                    has_peers,
+                )
+            }
+        };
         self.evaluated.store(Some(Arc::new(Evaluated {
-            ports: same.map_or_else(|| planned.ports(&live.value), |old| old.ports.clone()),
+            ports,
+            roles,
+            has_peers,
             planned,
             view: Arc::downgrade(&live.value),
             exists: !live.value.instances.is_empty(),
             inputs,
         })));
+    }
+
+    /// Whether a selected instance has a port now, even if no evaluation has seen the last change.
+    /// `None`: the instances are not known.
+    pub(super) fn has_port(
+        &self,
+        planned: &Arc<Planned>,
+        views: &Views,
+        port: u16,
+    ) -> Option<bool> {
+        let view = views.peek_service(&self.host.datacenter, &planned.service)?;
+        let last = self.evaluated().filter(|last| {
+            Arc::ptr_eq(&last.planned, planned) && last.view.as_ptr() == Arc::as_ptr(&view)
+        });
+        Some(last.map_or_else(
+            || planned.ports(&view).contains(&port),
+            |it| it.ports.contains(&port),
+        ))
     }
 
     /// Whether the view is unchanged since the last evaluation.

@@ -134,11 +134,10 @@ impl AcceptLoop {
 
     /// Whether a new session would get another service or selector, since the rules have changed.
     fn is_outdated(&self, target: &Target) -> bool {
-        let Some(Ok((service, selector))) = self.inner.destination(&self.host, self.port, true)
-        else {
+        let Some(Ok(now)) = self.inner.destination(&self.host, self.port, true) else {
             return true;
         };
-        *service != *target.service || selector.as_ref() != target.selector.as_deref()
+        now.service != target.service || now.selector != target.selector
     }
 
     fn spawn_session(self: Arc<Self>, local: Local, chosen: Arc<OnceLock<Target>>) {

@@ -31,6 +31,9 @@ const GONE_NODES_PER_REFRESH: usize = 2;
 /// While nothing changes, only time can affect a name, so a scan may pause this long for each.
 const REST_PER_NAME: std::time::Duration = std::time::Duration::from_millis(1);
 
+/// Interval at which the uses of names are checked for their end.
+const USES_INTERVAL: std::time::Duration = std::time::Duration::from_secs(60);
+
 /// What the ports of all names depend on. While it stays the same, only unsettled names are
 /// reconciled.
 #[derive(PartialEq)]
@@ -57,6 +60,8 @@ impl Tunnel {
             flows: Arc::default(),
             sessions: Sessions::default(),
             budgets: Budgets::default(),
+            uses: Default::default(),
+            outliers: Default::default(),
             redirected: watch::Sender::new(false),
             redirect_rule_detected: OnceCell::new(),
             saved: tokio::sync::Mutex::default(),
@@ -90,10 +95,15 @@ impl Inner {
         let mut tick = interval(RECONCILE_INTERVAL);
         let mut last = None;
         let mut rest = None;
+        let mut uses_expired_at = Instant::now();
         let mut saved = (None, Instant::now());
         while self.stop.run_until_cancelled(tick.tick()).await.is_some() {
             let conditions = self.conditions();
             let (is_same, now) = (last.as_ref() == Some(&conditions), Instant::now());
+            if now >= uses_expired_at + USES_INTERVAL {
+                uses_expired_at = now;
+                self.expire_uses(now);
+            }
             let changes = ViewVersion::all_changes();
             let is_resting =
                 is_same && rest.is_some_and(|(seen, until)| seen == changes && now < until);

@@ -35,6 +35,13 @@ const ACK_DELAY: Duration = Duration::from_millis(40);
 const RESUME_TIMEOUT: Duration = Duration::from_secs(900);
 /// Timeout for a new flow to be accepted or refused.
 pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for the other end's answer on one stream.
+pub(crate) const ACCEPT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a flow survives without a stream once its name has moved. The agent acknowledges the
+/// program's packets, so the program's own keepalive never notices a dead datacenter.
+const MOVED_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval at which a flow without a stream asks again whether its name has moved.
+const MOVED_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for a gateway to explain why it stopped reading.
 const CLOSE_REASON_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for the last frames, and for reporting an abort to the other end.
@@ -65,6 +72,14 @@ pub(crate) trait StreamSource: Send {
     /// Reports that the other end has refused the flow. Returns whether another instance may accept
     /// it on the next stream.
     fn try_another(&mut self, _refusal: Refusal) -> bool {
+        false
+    }
+    /// Reports that the other end has accepted the flow, or has not done so in [`ACCEPT_TIMEOUT`].
+    fn set_accepted(&mut self, _is_accepted: bool) {}
+    /// Reports the end of a flow that was never accepted.
+    fn set_failed(&mut self, _ended: &Outcome) {}
+    /// Whether the program has connected by a name that leads to another datacenter now.
+    fn has_moved(&self) -> bool {
         false
     }
     /// Why the last attempt to open a stream failed, if that is known.
@@ -149,6 +164,9 @@ impl<C: StreamSource> FlowTask<C> {
         let mut program = Some(Program::new(socket));
         let mut stream = Some(stream);
         let ended = self.relay(&mut program, &mut stream, metrics).await;
+        if !self.accepted {
+            self.streams.set_failed(&ended);
+        }
 
         if let Some(Program { socket, .. }) = program {
             match ended {
@@ -181,6 +199,8 @@ impl<C: StreamSource> FlowTask<C> {
         let mut last_use = LastUse::new(began);
         let mut acknowledge_at: Option<Instant> = None;
         let mut give_up_at = (!self.accepted).then(|| self.started + OPEN_TIMEOUT);
+        let mut slow_at = Some(self.started + ACCEPT_TIMEOUT);
+        let mut moved_at: Option<Instant> = None;
         // The time at which the program's reset is passed on, even if its last bytes were not.
         let mut reset_at: Option<Instant> = None;
 
@@ -251,6 +271,21 @@ impl<C: StreamSource> FlowTask<C> {
                     };
                     return aborted.unwrap_or_else(|| Outcome::unconnected(last));
                 }
+                () = sleep_until_some(slow_at), if !self.accepted => {
+                    slow_at = None;
+                    self.streams.set_accepted(false);
+                    // Another gateway may get through.
+                    if stream.as_ref().is_some_and(|stream| !stream.incoming.is_answered()) {
+                        lost = Some(StreamError::Broken("the gateway does not answer".to_owned()));
+                    }
+                }
+                () = sleep_until_some(moved_at), if stream.is_none() => {
+                    if self.streams.has_moved() {
+                        let text = "no connection to the other datacenter, and its name has moved";
+                        return aborted.unwrap_or(Outcome::Lost(text.to_owned()));
+                    }
+                    moved_at = Some(Instant::now() + MOVED_INTERVAL);
+                }
                 replacement = async { match &mut next_stream { Some(next_stream) => next_stream.await, None => std::future::pending().await } } => {
                     next_stream = None;
                     match replacement {
@@ -258,7 +293,7 @@ impl<C: StreamSource> FlowTask<C> {
                             if let Err(error) = self.switch_stream(replacement, stream) {
                                 return Outcome::Lost(error.to_string());
                             }
-                            self.accepted = true;
+                            self.set_accepted();
                             if aborted.is_none() {
                                 give_up_at = None;
                             }
@@ -278,7 +313,7 @@ impl<C: StreamSource> FlowTask<C> {
                 }
                 frame = next_frame(stream) => match frame {
                     Ok(Frame::Accept(at)) if !self.accepted => {
-                        self.accepted = true;
+                        self.set_accepted();
                         if aborted.is_none() {
                             give_up_at = None;
                         }
@@ -341,9 +376,16 @@ impl<C: StreamSource> FlowTask<C> {
                     self.is_connected.store(false, Ordering::Relaxed);
                     self.flow.disconnected();
                     give_up_at.get_or_insert(Instant::now() + RESUME_TIMEOUT);
+                    moved_at = Some(Instant::now() + MOVED_TIMEOUT);
                 }
                 None => {}
             }
+        }
+    }
+
+    fn set_accepted(&mut self) {
+        if !std::mem::replace(&mut self.accepted, true) {
+            self.streams.set_accepted(true);
         }
     }
 
@@ -490,6 +532,40 @@ mod tests {
             (near.await.unwrap(), far.await.unwrap()),
             (Outcome::Regular, Outcome::Regular)
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flow_without_a_stream_ends_soon_only_if_its_name_has_moved() {
+        struct MovesAt(Instant);
+
+        impl StreamSource for MovesAt {
+            fn next(&mut self, _at: Position, _accepted: bool, _used: &mut LastUse) -> NextStream {
+                Box::pin(std::future::pending())
+            }
+
+            fn is_passive(&self) -> bool {
+                false
+            }
+
+            fn has_moved(&self) -> bool {
+                Instant::now() >= self.0
+            }
+        }
+
+        for (moves_after, ends_after) in [(2, 30), (58, 60), (1000, 900)] {
+            let start = Instant::now();
+            let mut end = end_with(
+                Flow::new(0),
+                MovesAt(start + Duration::from_secs(moves_after)),
+            );
+            let metrics = Metrics::new(Side::Caller, &Host::new("dc2", Kind::Service, "db"));
+            let ((out, _sent), (_, closed)) = (outgoing(), outgoing());
+            let incoming = Incoming::from_body(closed);
+            let mut stream = Some(TunnelStream { out, incoming });
+            let ended = end.relay(&mut None, &mut stream, &metrics).await;
+            assert!(matches!(ended, Outcome::Lost(_)), "{ended:?}");
+            assert_eq!(start.elapsed().as_secs(), ends_after);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -92,7 +92,11 @@ impl Query<'_> {
             let strict = target.matcher.clone().with_only_passing(true);
             found.retain(|row| !target.admits(row) || strict.check(there.datacenter, row).is_ok());
         }
-        let mut rows = Vec::from_iter(found.iter().filter_map(|row| there.apply(row)));
+        let host = is_remote.then(|| call.asker().host(selection));
+        let whole = (host, !serving.answer.filtered);
+        let mut rows = there
+            .apply_all(call, whole, &found, |row| target.admits(row))
+            .await;
 
         if is_remote && !local.is_empty() {
             let taken: HashSet<_> = local.iter().flat_map(identifiers).collect();

@@ -6,6 +6,8 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio_util::sync::DropGuard;
 
+use causeway_proto::selector::Selector;
+
 use super::*;
 use crate::caller::life::{IDLE_TIMEOUT, RENEWAL_INTERVAL, UNUSED_TIMEOUT};
 use crate::carrier::flow_task::OPEN_TIMEOUT;

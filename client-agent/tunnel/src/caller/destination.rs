@@ -1,0 +1,76 @@
+//! Decides where a connection to a port of a name goes, under the rules of that moment.
+//!
+//! Load balancers use an address for a moment after a deploy has withdrawn it. So the port of a
+//! fallback stays open for [`WITHDRAWAL_GRACE`], and leads to another healthy instance of the same
+//! selection. A withdrawn export still closes it at once.
+#![allow(clippy::disallowed_methods, reason = "draws random numbers")]
+
+use std::time::Duration;
+
+use causeway_proto::selector::{Selector, normalized};
+
+use super::Inner;
+use super::selected::SelectionError;
+use crate::frame::Target;
+use crate::host::{Host, Kind};
+
+/// The time for which a port stays open after its last healthy instance has gone.
+pub(super) const WITHDRAWAL_GRACE: Duration = Duration::from_secs(30);
+
+impl Inner {
+    /// The target of a flow to this port. `None`: the port is not exported.
+    pub(super) fn destination(
+        &self,
+        host: &Host,
+        port: u16,
+        udp: bool,
+    ) -> Option<Result<Target, SelectionError>> {
+        let (exports, service, selected, role) = {
+            let state = self.state.lock();
+            let exports = state.datacenters.get(&host.datacenter)?.exports.clone()?;
+            let remote = state.hosts.get(host)?;
+            let listening = if udp { &remote.udp } else { &remote.tcp };
+            let service = listening.ports.get(&port)?.clone();
+            let role = remote.roles.get(&port).cloned().unwrap_or_default();
+            (exports, service, remote.selected.clone(), role)
+        };
+        let mut target = Target {
+            service: service.to_string(),
+            port: port.into(),
+            from_node: self.parts.node.clone(),
+            udp,
+            ..Target::default()
+        };
+        if host.kind == Kind::Node {
+            target.node.clone_from(&host.name);
+        }
+        let Some(selected) = selected else {
+            return Some(Ok(target));
+        };
+
+        let (planned, views) = (selected.planned(&self.parts.resolver), &self.parts.views);
+        let mut selector = match planned.selector(&exports) {
+            Ok(selector) => selector.clone(),
+            Err(error) => return Some(Err(error)),
+        };
+        let is_withdrawn = !udp
+            && !exports.ports(&planned.service).contains(&port)
+            && selected.has_port(&planned, views, port) == Some(false)
+            && self.uses.only_plain(host).is_some();
+        let successor = is_withdrawn
+            .then(|| planned.draw_ports(views, &role, &mut rand::rng()))
+            .and_then(|ports| ports.first().copied());
+        match (host.row(), successor) {
+            (Some(row), None) => (target.node, selector) = (row.node.clone(), Selector::default()),
+            (Some(row), Some(_)) => {
+                selector.tags =
+                    normalized(selector.tags.iter().chain(&row.tags).map(String::as_str));
+            }
+            (None, _) => {}
+        }
+        target.service = planned.service.to_string();
+        target.port = successor.unwrap_or(port).into();
+        target.selector = (selector != Selector::default()).then(|| Box::new(selector));
+        Some(Ok(target))
+    }
+}
