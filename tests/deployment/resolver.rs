@@ -4,6 +4,7 @@
 mod addresses;
 mod callers;
 mod clients;
+mod deploys;
 mod from_nodes;
 mod listed;
 mod listeners;
@@ -11,6 +12,7 @@ mod locality;
 mod matrix;
 mod narrow_tokens;
 mod neighbours;
+mod nomad;
 mod outages;
 mod own_tokens;
 mod patroni;
