@@ -14,6 +14,11 @@ jobs:
       fail-fast: false
       matrix:
         part: [upgrades, consul, clients, kubernetes, timeouts, automation, pairs, seeds, mutations, advisories]
+        # All single faults would take longer than one job may run.
+        include:
+          - { part: single_faults, faults: "local:" }
+          - { part: single_faults, faults: "drained:" }
+          - { part: single_faults, faults: "failed over:" }
     runs-on: ubuntu-latest
     timeout-minutes: 300
     container:
@@ -23,6 +28,7 @@ jobs:
     env:
       # The checkout belongs to another user than the container's.
       GIT_CONFIG_PARAMETERS: "'safe.directory=*'"
+      FAULTS: ${{ matrix.faults }}
     steps:
       - uses: actions/checkout@v4
         with:

@@ -33,6 +33,7 @@ mod recovery;
 mod resolver;
 mod rotations;
 mod sick_machines;
+mod single_faults;
 mod tokens;
 mod verdict;
 mod zones;
