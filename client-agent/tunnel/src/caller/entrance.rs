@@ -1,4 +1,4 @@
-//! What a running flow needs to know of the name at which it has begun.
+//! Connects a running flow with the name at which it has begun.
 
 use std::sync::Arc;
 
