@@ -5,7 +5,7 @@
 //!    ([`register_with_gateways`]). If it belongs to a running flow, that flow takes it.
 //! 2. Otherwise [`connector`] checks the flow against the exports ([`exports_cache`]), and orders
 //!    the instances that it selects ([`picker`]). A gateway passes the stream on to the agent of the
-//!    first one, which starts again at step 1.
+//!    first one, which starts again at step 1. If it does not reach that machine, a sibling tries.
 //! 3. The node that keeps the stream counts it against the limits, checks the instance's address
 //!    ([`destination`]), and connects to it ([`sockets`]).
 //! 4. The [carrier](crate::carrier) moves the bytes, until the flow ends or loses its export.

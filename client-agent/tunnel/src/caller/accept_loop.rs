@@ -154,7 +154,6 @@ impl AcceptLoop {
             target,
             holder: Arc::default(),
             entrance: Some(Arc::new(Entrance::new(&self.inner, host, self.port))),
-            detours: 0,
             is_reported: false,
         };
         self.metrics.begin();

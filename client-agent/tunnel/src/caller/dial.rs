@@ -29,9 +29,6 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of nodes that may refuse a flow before it fails.
 const MAX_AVOIDED_NODES: usize = 3;
 
-/// Maximum number of further gateways through which a flow is tried that found no instance.
-const MAX_DETOURS: usize = 2;
-
 /// Channels to the gateways of this datacenter, in the order to try them.
 pub type Gateways = Arc<dyn Fn() -> Vec<Channel> + Send + Sync>;
 
@@ -83,8 +80,6 @@ pub(super) struct Dial {
     pub(super) holder: Arc<Mutex<String>>,
     /// The address that the program has connected to.
     pub(super) entrance: Option<Arc<Entrance>>,
-    /// The number of further gateways that have been tried after a refusal.
-    pub(super) detours: usize,
     /// Whether the flow has been reported as failed.
     pub(super) is_reported: bool,
 }
@@ -262,13 +257,9 @@ impl StreamSource for Dial {
             return true;
         }
         let avoided = &mut self.target.avoided_nodes;
-        if !failed.is_empty() && avoided.len() < MAX_AVOIDED_NODES {
-            avoided.push(failed);
-            return true;
-        }
-        // A firewall may keep only one gateway of the other datacenter from the instance.
-        self.detours += 1;
-        self.detours <= MAX_DETOURS && self.detours < (self.gateways)().len()
+        let may_retry = !failed.is_empty() && avoided.len() < MAX_AVOIDED_NODES;
+        avoided.extend(may_retry.then_some(failed));
+        may_retry
     }
 
     fn set_accepted(&mut self, is_accepted: bool) {
@@ -331,7 +322,6 @@ mod tests {
             target,
             holder: Arc::default(),
             entrance: None,
-            detours: 0,
             is_reported: false,
         };
         let withdrawn = CancellationToken::new();

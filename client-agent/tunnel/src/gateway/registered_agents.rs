@@ -10,22 +10,23 @@
     reason = "reads the clock and draws random numbers"
 )]
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use bytes::Bytes;
 use causeway_proto::channel::{Request, Response};
 use causeway_proto::member::Member;
-use causeway_proto::peer::Peer;
+use causeway_proto::peer::{Peer, Role};
 use causeway_proto::rejection::Reason;
 use causeway_proto::tunnel;
 use causeway_util::tasks::Tasks;
 use futures::future::join_all;
-use http::HeaderMap;
+use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body_util::BodyExt;
 use parking_lot::{Mutex, MutexGuard};
+use rand::seq::IteratorRandom;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::future::FutureExt;
 use tokio_util::sync::CancellationToken;
 
@@ -45,10 +46,24 @@ const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of nodes for which the end of that wait is remembered.
 const MAX_AWAITED_AGENTS: usize = 65_536;
 
+/// Header of a registration: the agent is a gateway that can be a deputy. Header of a fetched stream:
+/// it is to be one. Gateways of release 0.6.0 and before know neither.
+pub(crate) const DEPUTY: HeaderName = HeaderName::from_static("causeway-flow-deputy");
+
+/// The node to which a stream is passed.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Recipient<'a> {
+    /// The flow ends there.
+    Holder(&'a str),
+    /// Another gateway, which chooses the node anew.
+    Deputy(&'a str),
+}
+
 /// A stream that an agent has to fetch.
 struct PendingStream {
     stream: TunnelStream,
     first: Frame,
+    is_for_deputy: bool,
     /// Dropped when it is fetched.
     _waits: oneshot::Sender<()>,
 }
@@ -57,6 +72,8 @@ struct PendingStream {
 #[derive(Default)]
 pub(crate) struct FlowAgents {
     agents: Mutex<HashMap<String, mpsc::Sender<Bytes>>>,
+    /// Those that offer to be deputies, each with whether it may be one.
+    siblings: Mutex<BTreeMap<String, bool>>,
     waiting: Mutex<HashMap<Ticket, PendingStream>>,
     /// Nodes whose agents were missed, with the time until which flows wait for them.
     awaited: Mutex<HashMap<String, Instant>>,
@@ -75,12 +92,15 @@ impl FlowAgents {
         self.waiting.lock()
     }
 
-    /// Tells every agent to end the flows of a datacenter that have lost their stream.
-    pub(crate) async fn end_lost(&self, from: &str) {
-        let agents: Vec<_> = self.agents().values().cloned().collect();
+    /// Tells the agents to end the flows of a datacenter that have lost their stream. Siblings pass
+    /// that on to their own agents, so they do not get a notice that `is_repeated`.
+    pub(crate) async fn end_lost(&self, from: &str, is_repeated: bool) {
+        let siblings = self.siblings.lock().clone();
+        let mut agents = self.agents().clone();
+        agents.retain(|node, _| !is_repeated || !siblings.contains_key(node));
         let notifications = join_all(
             agents
-                .iter()
+                .values()
                 .map(|agent| agent.send(message(tickets::END, from))),
         );
         // Tickets wait for less time. An agent that takes longer does not respond, and will soon be
@@ -95,6 +115,15 @@ impl FlowAgents {
             .is_some_and(|agent| !agent.is_closed())
     }
 
+    /// One of the other gateways that are registered.
+    pub(crate) fn draw_deputy(&self) -> Option<String> {
+        let mut siblings = self.siblings.lock();
+        siblings.retain(|node, _| self.is_registered(node));
+        let allowed = siblings.iter().filter(|(_, is_allowed)| **is_allowed);
+        let drawn = allowed.choose(&mut rand::rng());
+        drawn.map(|(node, _)| node.clone())
+    }
+
     /// Whether an agent of this node was ever registered.
     pub(crate) fn was_registered(&self, node: &str) -> bool {
         self.agents().contains_key(&node.to_lowercase())
@@ -102,39 +131,48 @@ impl FlowAgents {
 
     /// Registers an agent of this datacenter for flows. Its address must be the one that gossip has
     /// for its node.
-    pub(crate) fn attach(&self, request: &Request, members: &[Member]) -> Response {
+    pub(crate) fn attach(
+        &self,
+        request: &Request,
+        datacenter: &str,
+        members: &[Member],
+    ) -> Response {
         let node = header_text(request.headers(), tunnel::NODE)
             .unwrap_or_default()
             .to_lowercase();
-        let from = request
-            .extensions()
-            .get::<Peer>()
-            .and_then(|peer| peer.addr)
-            .map(|addr| addr.ip().to_canonical());
-        let is_member = members
-            .iter()
-            .any(|m| m.name.eq_ignore_ascii_case(&node) && Some(m.ip().to_canonical()) == from);
-        if !is_member {
+        let peer = request.extensions().get::<Peer>();
+        let from = peer.and_then(|peer| Some(peer.addr?.ip().to_canonical()));
+        let is_it =
+            |m: &Member| m.name.eq_ignore_ascii_case(&node) && Some(m.ip().to_canonical()) == from;
+        let Some(peer) = peer.filter(|_| members.iter().any(is_it)) else {
             let text =
                 format!("{node:?} is no member of this datacenter with the address that asks");
             return Reason::Denied.status(text).into_http();
-        }
+        };
         let (tickets, body) = outgoing_with_capacity(MAX_UNREAD_TICKETS);
         tracing::debug!(node, "an agent registered to accept flows");
         self.awaited.lock().remove(&node);
+        // A deputy gets the connections to every service, so a certificate must allow that.
+        let roles = [Role::Gateway, Role::Server];
+        let is_allowed = !peer.verified || roles.iter().any(|it| peer.has_role(*it, datacenter));
+        let offer = request.headers().contains_key(DEPUTY);
+        let mut siblings = self.siblings.lock();
+        siblings.remove(&node);
+        siblings.extend(offer.then(|| (node.clone(), is_allowed)));
         self.agents().insert(node, tickets);
         Response::new(body)
     }
 
     /// Lets the agent of a node fetch a stream. Returns the stream if there is no agent, or if it
-    /// does not fetch it.
+    /// does not fetch it in time. `deadline` shortens that time.
     pub(crate) async fn pass_on(
         &self,
-        node: &str,
+        to: Recipient<'_>,
         from: &str,
-        stream: TunnelStream,
-        first: Frame,
+        (stream, first): (TunnelStream, Frame),
+        deadline: Option<Instant>,
     ) -> Result<(), (TunnelStream, Frame)> {
+        let (Recipient::Holder(node) | Recipient::Deputy(node)) = to;
         let Some(agent) = self.agents().get(&node.to_lowercase()).cloned() else {
             return Err((stream, first));
         };
@@ -145,6 +183,7 @@ impl FlowAgents {
             PendingStream {
                 stream,
                 first,
+                is_for_deputy: matches!(to, Recipient::Deputy(_)),
                 _waits,
             },
         );
@@ -156,7 +195,7 @@ impl FlowAgents {
             }
         };
         // Either way, the table tells whether it was fetched.
-        let _ = timeout(FETCH_TIMEOUT, offered).await;
+        let _ = timeout_at(deadline.unwrap_or(Instant::now() + FETCH_TIMEOUT), offered).await;
         match self.waiting().remove(&ticket) {
             Some(PendingStream { stream, first, .. }) => Err((stream, first)),
             None => Ok(()),
@@ -171,12 +210,10 @@ impl FlowAgents {
         stop: CancellationToken,
     ) -> Response {
         let ticket = header_text(request.headers(), tunnel::TICKET).and_then(unhex);
-        let Some(PendingStream { stream, first, .. }) =
-            ticket.and_then(|ticket| self.waiting().remove(&ticket))
-        else {
+        let Some(pending) = ticket.and_then(|ticket| self.waiting().remove(&ticket)) else {
             return Reason::NotFound.status("unknown flow ticket").into_http();
         };
-        let TunnelStream { out, incoming } = stream;
+        let TunnelStream { out, incoming } = pending.stream;
         let mut back = request.into_body();
         let pass = async move {
             while let Some(Ok(frame)) = back.frame().await {
@@ -188,12 +225,15 @@ impl FlowAgents {
             }
         };
         tasks.spawn(pass.with_cancellation_token_owned(stop));
-        Response::new(incoming.into_body(&first))
+        let mut response = Response::new(incoming.into_body(&pending.first));
+        let mark = pending.is_for_deputy.then(|| HeaderValue::from_static("1"));
+        response.headers_mut().extend(mark.map(|it| (DEPUTY, it)));
+        response
     }
 
     /// Waits for the agent of a node to register, as it does soon after this gateway or its own
     /// service has started. An agent that does not come delays only the first flows.
-    pub(crate) async fn wait_for(&self, node: &str) {
+    pub(crate) async fn wait_for(&self, node: &str, deadline: Option<Instant>) {
         if self.is_registered(node) {
             return;
         }
@@ -206,6 +246,7 @@ impl FlowAgents {
                 .entry(node.to_lowercase())
                 .or_insert_with(|| Instant::now() + REGISTRATION_TIMEOUT)
         };
+        let until = deadline.map_or(until, |deadline| deadline.min(until));
         while Instant::now() < until && !self.is_registered(node) {
             sleep(REGISTRATION_POLL_INTERVAL).await;
         }
@@ -215,10 +256,64 @@ impl FlowAgents {
 #[cfg(test)]
 mod tests {
     use bytes::BytesMut;
+    use causeway_proto::member::MemberStatus;
+    use causeway_proto::peer::Identity;
     use tonic::body::Body;
 
     use super::*;
     use crate::carrier::stream::{Incoming, outgoing};
+
+    #[test]
+    fn a_deputy_offers_itself_and_has_no_certificate_of_another_role() {
+        for (offers, certificate, is_deputy) in [
+            (true, Some("gateway.dc1.consul"), true),
+            (true, None, true),
+            (true, Some("agent.dc1.consul"), false),
+            (true, Some("gateway.dc2.consul"), false),
+            (false, Some("server.dc1.consul"), false),
+        ] {
+            let member = Member {
+                name: "other".into(),
+                addr: ([10, 0, 0, 7], 8301).into(),
+                tags: [].into(),
+                status: MemberStatus::Alive,
+            };
+            let mut request = Request::new(Body::empty());
+            let name = HeaderValue::from_static("other");
+            request
+                .headers_mut()
+                .extend(offers.then(|| (DEPUTY, name.clone())));
+            request.headers_mut().insert(tunnel::NODE, name);
+            let identity = certificate.and_then(|name| Identity::parse(name, "consul"));
+            request.extensions_mut().insert(Peer {
+                addr: Some(member.addr),
+                verified: identity.is_some(),
+                identities: Vec::from_iter(identity),
+            });
+
+            let agents = FlowAgents::default();
+            let registration = agents.attach(&request, "dc1", &[member]);
+            assert_eq!(agents.draw_deputy().is_some(), is_deputy, "{certificate:?}");
+            drop(registration);
+            assert_eq!(agents.draw_deputy(), None);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_repeated_notice_reaches_agents_and_no_sibling() {
+        let agents = FlowAgents::default();
+        let [mut agent, mut sibling] = ["agent", "sibling"].map(|node| {
+            let (queue, notices) = mpsc::channel(2);
+            agents.agents().insert(node.to_owned(), queue);
+            notices
+        });
+        agents.siblings.lock().insert("sibling".to_owned(), false);
+        for is_repeated in [false, true] {
+            agents.end_lost("dc2", is_repeated).await;
+            assert!(agent.try_recv().is_ok());
+            assert_eq!(sibling.try_recv().is_ok(), !is_repeated);
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn an_agent_gets_all_flows_of_a_burst() {
@@ -231,10 +326,14 @@ mod tests {
             out: outgoing().0,
             incoming: Incoming::from_body(Body::empty()),
         };
-        let burst = join_all(
-            (0..4 * MAX_UNREAD_TICKETS)
-                .map(|_| agents.pass_on("db-1", "dc2", stream(), Frame::Fin)),
-        );
+        let burst = join_all((0..4 * MAX_UNREAD_TICKETS).map(|_| {
+            agents.pass_on(
+                Recipient::Holder("db-1"),
+                "dc2",
+                (stream(), Frame::Fin),
+                None,
+            )
+        }));
         let fetches = async {
             while let Some(Ok(frame)) = registration.frame().await {
                 let (ticket, _) =

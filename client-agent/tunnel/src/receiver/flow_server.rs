@@ -1,6 +1,8 @@
 //! The service's end of a flow: accepts flows from other datacenters, as far as `exports` allow it.
 #![allow(clippy::disallowed_methods, reason = "reads the clock")]
 
+mod delivery;
+
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,10 +19,11 @@ use causeway_util::tasks::Tasks;
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, interval, sleep, timeout};
+use tokio::time::{Instant, interval, sleep, timeout, timeout_at};
 use tokio_util::future::FutureExt;
 use tokio_util::sync::CancellationToken;
 
+use self::delivery::Unserved;
 use super::connector::{
     Attempts, ConnectError, Connector, Instance, InstanceConnection, PortRule, RegisteredService,
 };
@@ -47,8 +50,6 @@ use crate::host::{Host, Kind};
 const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for flows to find another stream after their gateway's certificate was revoked.
 const REVOCATION_GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// Time after a start in which agents may still register, and the servers may still be found.
-const REGISTRATION_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// Maximum number of concurrent flows from one datacenter, to all services together.
 const MAX_FLOWS_PER_DATACENTER: usize = 20_000;
 
@@ -61,6 +62,8 @@ pub(super) enum Origin {
     Link,
     /// A gateway of this datacenter, which has chosen this node.
     Gateway,
+    /// A gateway of this datacenter, which has not reached the node of its choice.
+    Sibling,
 }
 
 /// A flow from another datacenter that ends here.
@@ -109,7 +112,7 @@ pub(super) struct FlowServer {
     metrics: Mutex<BTreeMap<(String, String), Arc<Metrics>>>,
     budgets: Budgets,
     started: Instant,
-    is_gateway: AtomicBool,
+    pub(super) is_gateway: AtomicBool,
     pub(super) tasks: Tasks,
     pub(super) stop: CancellationToken,
 }
@@ -195,7 +198,12 @@ impl TunnelServer {
 impl FlowServer {
     fn handle_request(self: &Arc<Self>, request: Request) -> Response {
         match request.uri().path() {
-            tunnel::ATTACH => return self.agents.attach(&request, &self.members.borrow().clone()),
+            tunnel::ATTACH => {
+                let members = self.members.borrow().clone();
+                return self
+                    .agents
+                    .attach(&request, self.views.datacenter(), &members);
+            }
             tunnel::TAKE => {
                 return self
                     .agents
@@ -214,8 +222,7 @@ impl FlowServer {
         };
         if request.uri().path() == tunnel::END {
             let inner = self.clone();
-            let ended =
-                async move { tokio::join!(inner.agents.end_lost(&from), inner.end_lost(&from)) };
+            let ended = async move { inner.end_lost(&from, Origin::Link).await };
             self.tasks
                 .spawn(ended.with_cancellation_token_owned(self.stop.clone()));
             return Response::default();
@@ -253,9 +260,10 @@ impl FlowServer {
     }
 
     /// Ends those flows of a datacenter that still have no stream after a grace period. A new
-    /// stream needs a gateway with a valid certificate.
-    pub(super) async fn end_lost(&self, from: &str) {
-        sleep(REVOCATION_GRACE_PERIOD).await;
+    /// stream needs a gateway with a valid certificate. A gateway also tells its agents.
+    pub(super) async fn end_lost(&self, from: &str, origin: Origin) {
+        let notices = self.agents.end_lost(from, origin != Origin::Link);
+        tokio::join!(notices, sleep(REVOCATION_GRACE_PERIOD));
         for served in self
             .flows
             .lock()
@@ -287,20 +295,8 @@ impl FlowServer {
         let (Frame::Open(id, _, at) | Frame::Resume(id, at, _)) = &first else {
             return;
         };
-        let announce_as = Some(self.node.clone());
-        let Some(ReplacementStream {
-            stream,
-            at,
-            announce_as,
-        }) = self.hand_over(
-            &from,
-            *id,
-            ReplacementStream {
-                stream,
-                at: *at,
-                announce_as,
-            },
-        )
+        let Some(ReplacementStream { stream, .. }) =
+            self.hand_over(&from, *id, self.joining(stream, *at))
         else {
             return;
         };
@@ -320,131 +316,16 @@ impl FlowServer {
             return refuse(stream, Refusal::NotExported, text).await;
         }
 
-        let mut attempts = None;
-        let node = match &first {
-            Frame::Open(_, target, _)
-                if origin == Origin::Link && Box::pin(self.names_agent(&from, target)).await =>
-            {
-                Some(target.node.clone())
-            }
-            Frame::Open(_, target, _) => {
-                let prepared =
-                    attempts.insert(Box::pin(self.connector.prepare(&from, target)).await);
-                match prepared
-                    .as_ref()
-                    .map(|attempts| attempts.candidates.first())
-                {
-                    // The caller retries when the stream ends without an answer.
-                    Err(error) if error.is_transient && self.is_starting() => return,
-                    Ok(Some(chosen)) if origin == Origin::Link => {
-                        if chosen.has_agent() && !self.is_own(chosen.node()) {
-                            self.agents.wait_for(chosen.node()).await;
-                        }
-                        Some(chosen.node().to_owned())
-                    }
-                    _ => None,
-                }
-            }
-            Frame::Resume(_, _, holder) => Some(holder.clone()),
-            _ => None,
-        };
-        let (stream, first) = match node.filter(|node| !self.is_own(node)) {
-            None => (stream, first),
-            Some(node) => match self.agents.pass_on(&node, &from, stream, first).await {
-                Ok(()) => return,
-                Err(back) => back,
-            },
-        };
+        self.deliver(&from, (stream, first), origin).await;
+    }
 
-        match first {
-            Frame::Open(id, target, _) => {
-                let mut attempts = match attempts {
-                    Some(attempts) => attempts,
-                    // The agent of the named node has not fetched the stream.
-                    None => Box::pin(self.connector.prepare(&from, &target)).await,
-                };
-                let instead_of = attempts
-                    .as_mut()
-                    .ok()
-                    .and_then(|attempts| self.keep_own_part(attempts, origin));
-                let joined = ReplacementStream {
-                    stream,
-                    at,
-                    announce_as,
-                };
-                self.start_flow(from, id, target, (attempts, instead_of), joined)
-                    .await;
-            }
-            // The agent has not registered with this gateway yet. The caller retries.
-            Frame::Resume(_, _, holder) if !self.is_own(&holder) && self.is_expected(&holder) => {}
-            _ => {
-                let text = "the flow has ended, or its process was restarted";
-                refuse(stream, Refusal::Unknown, text.to_owned()).await;
-            }
+    /// A stream whose other end is at this position, and waits for ours.
+    fn joining(&self, stream: TunnelStream, at: Position) -> ReplacementStream {
+        ReplacementStream {
+            stream,
+            at,
+            announce_as: Some(self.node.clone()),
         }
-    }
-
-    /// Whether a flow names another node whose agent is registered. That agent checks the flow with
-    /// its own view of the service, so this gateway needs none.
-    async fn names_agent(&self, from: &str, target: &Target) -> bool {
-        let node = &target.node;
-        if node.is_empty() || self.is_own(node) {
-            return false;
-        }
-        // The wait shows that the node exists, so it is only for services that are exported.
-        if !self.agents.is_registered(node) && self.is_alive(node) {
-            let exports = self.exports.get(from, EXPORTS_MAX_AGE).await;
-            if exports.is_ok_and(|exports| exports.allow(&target.service.to_lowercase())) {
-                self.agents.wait_for(node).await;
-            }
-        }
-        self.agents.is_registered(node)
-    }
-
-    /// Leaves the instances that other agents should connect to out of the attempts of this node.
-    /// If there are any, returns the node that the caller has to avoid in order to get to them.
-    fn keep_own_part(&self, attempts: &mut Attempts, origin: Origin) -> Option<String> {
-        let candidates = &mut attempts.candidates;
-        let all = candidates.len();
-        let node = match origin {
-            Origin::Link => candidates.first()?.node().to_owned(),
-            // If the gateway's view differs from this one, this agent connects to another node.
-            Origin::Gateway => candidates
-                .iter()
-                .map(|one| one.node())
-                .find(|node| self.is_own(node))?
-                .to_owned(),
-        };
-        candidates.retain(|one| {
-            one.node() == node || origin == Origin::Link && !self.agents.is_registered(one.node())
-        });
-        (candidates.len() < all).then_some(node)
-    }
-
-    fn is_own(&self, node: &str) -> bool {
-        node.eq_ignore_ascii_case(&self.node)
-    }
-
-    /// Whether this process may not have met the other nodes of its datacenter yet.
-    fn is_starting(&self) -> bool {
-        self.started.elapsed() < REGISTRATION_GRACE_PERIOD
-    }
-
-    /// Whether the agent of this node may register soon. For a node that never did, the answer must
-    /// not reveal whether it exists.
-    fn is_expected(&self, node: &str) -> bool {
-        match self.agents.was_registered(node) {
-            true => self.is_alive(node),
-            false => self.is_starting(),
-        }
-    }
-
-    /// Whether gossip lists a live node of this name.
-    fn is_alive(&self, node: &str) -> bool {
-        self.members
-            .borrow()
-            .iter()
-            .any(|m| m.is_alive() && m.name.eq_ignore_ascii_case(node))
     }
 
     /// Passes a stream to its flow. Returns the stream if there is no such flow.
@@ -463,15 +344,17 @@ impl FlowServer {
         None
     }
 
-    /// `instead_of`: the node that the caller has to avoid if these attempts fail.
+    /// Connects to an instance, and runs the flow. `instead_of`: the node that the caller has to avoid
+    /// if these attempts fail. With a `deadline`, the stream is returned if no instance accepts by then.
     async fn start_flow(
-        self: Arc<Self>,
+        &self,
         from: String,
         id: FlowId,
         target: Target,
         (attempts, instead_of): (Result<Attempts, ConnectError>, Option<String>),
         joined: ReplacementStream,
-    ) {
+        deadline: Option<Instant>,
+    ) -> Result<(), Unserved> {
         let (arrivals, arriving) = mpsc::channel(2);
         let withdrawn = self.stop.child_token();
         let is_connected = Arc::new(AtomicBool::new(true));
@@ -483,7 +366,7 @@ impl FlowServer {
                 // A retry of the caller, which came while the exports were read for the first
                 // attempt.
                 let _ = served.arrivals.try_send(Box::new(joined));
-                return;
+                return Ok(());
             }
             let is_at_limit = flows.len() >= MAX_FLOWS_PER_DATACENTER;
             if !is_at_limit {
@@ -513,7 +396,13 @@ impl FlowServer {
                 Err(ConnectError::new(Refusal::Limit, text))
             }
             Ok(attempts) => {
-                Box::pin(self.connector.connect(&from, &target, attempts, &displaced)).await
+                let connect =
+                    Box::pin(self.connector.connect(&from, &target, attempts, &displaced));
+                let Some(opened) = unless_unreached(deadline, connect).await else {
+                    self.remove_flow(&from, id);
+                    return Err((joined.stream, Frame::Open(id, target, joined.at)));
+                };
+                opened
             }
             Err(error) => Err(error),
         };
@@ -604,6 +493,7 @@ impl FlowServer {
                 refuse(joined.stream, refusal, text).await;
             }
         }
+        Ok(())
     }
 
     async fn run(
@@ -710,6 +600,18 @@ impl FlowServer {
             }
         }
     }
+}
+
+/// The result of connecting. With a deadline, it is `None` if no instance has accepted by then.
+async fn unless_unreached(
+    deadline: Option<Instant>,
+    connect: impl Future<Output = Result<InstanceConnection, ConnectError>>,
+) -> Option<Result<InstanceConnection, ConnectError>> {
+    let Some(deadline) = deadline else {
+        return Some(connect.await);
+    };
+    let result = timeout_at(deadline, connect).await.ok();
+    result.filter(|it| !matches!(it, Err(error) if error.refusal == Refusal::NoInstance))
 }
 
 /// Sends the reason of a refusal, and waits briefly until the other end has closed.

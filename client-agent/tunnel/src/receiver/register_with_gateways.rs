@@ -4,6 +4,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -16,6 +17,7 @@ use tonic::body::Body;
 
 use super::flow_server::{FlowServer, Origin, TunnelServer};
 use crate::carrier::stream::{Incoming, TunnelStream, outgoing, refusal};
+use crate::gateway::registered_agents::DEPUTY;
 use crate::gateway::tickets::{self, Ticket, hex};
 
 /// Interval at which the agent looks for gateways to register with.
@@ -104,6 +106,10 @@ impl FlowServer {
         request
             .headers_mut()
             .insert(tunnel::NODE, http::HeaderValue::try_from(&self.node).ok()?);
+        if self.is_gateway.load(Ordering::Relaxed) {
+            let offer = http::HeaderValue::from_static("1");
+            request.headers_mut().insert(DEPUTY, offer);
+        }
         let response = timeout(REGISTER_TIMEOUT, channel.call(request))
             .await
             .ok()?
@@ -132,7 +138,7 @@ impl FlowServer {
                 let stop = self.stop.clone();
                 let fetch = async move {
                     match ticket {
-                        tickets::END => server.end_lost(&from).await,
+                        tickets::END => server.end_lost(&from, Origin::Gateway).await,
                         ticket => server.fetch(&channel, ticket, from).await,
                     }
                 };
@@ -152,13 +158,17 @@ impl FlowServer {
             return;
         };
         if refusal(response.headers()).is_none() {
+            let origin = match response.headers().contains_key(DEPUTY) {
+                true => Origin::Sibling,
+                false => Origin::Gateway,
+            };
             self.serve(
                 from,
                 TunnelStream {
                     out,
                     incoming: Incoming::from_body(response.into_body()),
                 },
-                Origin::Gateway,
+                origin,
                 None,
             )
             .await;

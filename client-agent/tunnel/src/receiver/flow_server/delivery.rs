@@ -1,0 +1,192 @@
+//! Takes a stream to the node at which its flow ends: the agent beside the instance, or else a gateway.
+//!
+//! A firewall may keep only one gateway from a machine, and callers cannot choose the gateway. So a
+//! gateway that has not reached the machine within [`PATIENCE`] passes the stream to a sibling, its
+//! deputy. This needs no state and no connections for trials, and it delays such streams by that time.
+#![allow(clippy::disallowed_methods, reason = "reads the clock")]
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{FlowServer, Origin, refuse};
+use crate::carrier::stream::TunnelStream;
+use crate::frame::{Frame, Refusal, Target};
+use crate::gateway::registered_agents::Recipient;
+use crate::receiver::connector::Attempts;
+use crate::receiver::exports_cache::EXPORTS_MAX_AGE;
+
+/// The time in which a gateway with a deputy must reach a machine of its own datacenter.
+const PATIENCE: Duration = Duration::from_millis(500);
+/// Time after a start in which agents may still register, and the servers may still be found.
+const REGISTRATION_GRACE_PERIOD: Duration = Duration::from_secs(30);
+
+/// A stream that nobody has taken, with its first frame.
+pub(super) type Unserved = (TunnelStream, Frame);
+
+impl FlowServer {
+    /// Serves a stream here, passes it on, or refuses it.
+    pub(super) async fn deliver(&self, from: &str, mut unserved: Unserved, origin: Origin) {
+        let may_pass = origin == Origin::Link
+            && match &unserved.1 {
+                // A deputy that does not know the node ends the flow, so only a hopeless one goes there.
+                Frame::Resume(_, _, holder) => {
+                    !self.agents.is_registered(holder) && !self.is_starting()
+                }
+                _ => true,
+            };
+        let mut deputy = may_pass.then(|| self.agents.draw_deputy()).flatten();
+        while let Err(back) = self.attempt(from, unserved, origin, deputy.is_some()).await {
+            let Some(deputy) = deputy.take() else { return };
+            tracing::debug!(from, deputy, "passing a flow to another gateway");
+            let deadline = Some(Instant::now() + PATIENCE);
+            match self
+                .agents
+                .pass_on(Recipient::Deputy(&deputy), from, back, deadline)
+                .await
+            {
+                Ok(()) => return,
+                Err(back) => unserved = back,
+            }
+        }
+    }
+
+    /// Tries this node's own ways. It returns the stream only if it has a deputy.
+    async fn attempt(
+        &self,
+        from: &str,
+        (stream, first): Unserved,
+        origin: Origin,
+        has_deputy: bool,
+    ) -> Result<(), Unserved> {
+        let from_now = || has_deputy.then(|| Instant::now() + PATIENCE);
+        let mut attempts = None;
+        let (chooses, mut is_awaited) = (origin != Origin::Gateway, false);
+        let node = match &first {
+            Frame::Open(_, target, _)
+                if chooses && Box::pin(self.names_agent(from, target, from_now())).await =>
+            {
+                Some(target.node.clone())
+            }
+            Frame::Open(_, target, _) => {
+                let may_be_cut_off = self.is_starting() || origin == Origin::Sibling;
+                match attempts.insert(Box::pin(self.connector.prepare(from, target)).await) {
+                    // The caller retries when the stream ends without an answer.
+                    Err(error) if error.is_transient && may_be_cut_off => return Ok(()),
+                    Err(_) => None,
+                    Ok(attempts) => {
+                        let chosen = attempts.candidates.first().filter(|_| chooses);
+                        is_awaited = chosen.is_some_and(|it| it.has_agent());
+                        chosen.map(|it| it.node().to_owned())
+                    }
+                }
+            }
+            Frame::Resume(_, _, holder) => Some(holder.clone()),
+            _ => None,
+        };
+
+        // No deputy is needed for an instance on this machine, or where there is no instance.
+        let node = node.filter(|node| !self.is_own(node));
+        let deadline = from_now().filter(|_| node.is_some());
+        let mut unserved = (stream, first);
+        if let Some(node) = node {
+            if is_awaited {
+                self.agents.wait_for(&node, deadline).await;
+            }
+            match self
+                .agents
+                .pass_on(Recipient::Holder(&node), from, unserved, deadline)
+                .await
+            {
+                Ok(()) => return Ok(()),
+                Err(back) => unserved = back,
+            }
+        }
+
+        // A UDP socket does not show whether the machine can be reached, but its missing agent does.
+        let is_blind = is_awaited && matches!(&unserved.1, Frame::Open(_, it, _) if it.udp);
+        match unserved {
+            _ if deadline.is_some_and(|it| is_blind || it <= Instant::now()) => Err(unserved),
+            (stream, Frame::Open(id, target, at)) => {
+                let mut attempts = match attempts {
+                    Some(attempts) => attempts,
+                    // The agent of the named node has not fetched the stream.
+                    None => Box::pin(self.connector.prepare(from, &target)).await,
+                };
+                let own_part = |attempts| self.keep_own_part(attempts, chooses);
+                let instead_of = attempts.as_mut().ok().and_then(own_part);
+                let (attempts, joined) = ((attempts, instead_of), self.joining(stream, at));
+                self.start_flow(from.to_owned(), id, target, attempts, joined, deadline)
+                    .await
+            }
+            _ if deadline.is_some() => Err(unserved),
+            // The agent has not registered with this gateway yet. The caller retries.
+            (_, Frame::Resume(_, _, holder))
+                if !self.is_own(&holder) && self.is_expected(&holder) =>
+            {
+                Ok(())
+            }
+            (stream, _) => {
+                let text = "the flow has ended, or its process was restarted";
+                refuse(stream, Refusal::Unknown, text.to_owned()).await;
+                Ok(())
+            }
+        }
+    }
+
+    /// Whether a flow names another node whose agent is registered. That agent checks the flow with
+    /// its own view of the service, so this gateway needs none.
+    async fn names_agent(&self, from: &str, target: &Target, deadline: Option<Instant>) -> bool {
+        let node = &target.node;
+        if node.is_empty() || self.is_own(node) {
+            return false;
+        }
+        // The wait shows that the node exists, so it is only for services that are exported.
+        if !self.agents.is_registered(node) && self.is_alive(node) {
+            let exports = self.exports.get(from, EXPORTS_MAX_AGE).await;
+            if exports.is_ok_and(|exports| exports.allow(&target.service.to_lowercase())) {
+                self.agents.wait_for(node, deadline).await;
+            }
+        }
+        self.agents.is_registered(node)
+    }
+
+    /// Leaves the instances that other agents should connect to out of the attempts of this node.
+    /// If there are any, returns the node that the caller has to avoid in order to get to them.
+    /// `chooses`: whether this node has chosen the instance, and not a gateway before it.
+    fn keep_own_part(&self, attempts: &mut Attempts, chooses: bool) -> Option<String> {
+        let candidates = &mut attempts.candidates;
+        let all = candidates.len();
+        // If the gateway's view differs from this one, this agent connects to another node.
+        let mut nodes = candidates.iter().map(|one| one.node());
+        let node = nodes.find(|node| chooses || self.is_own(node))?.to_owned();
+        candidates
+            .retain(|one| one.node() == node || chooses && !self.agents.is_registered(one.node()));
+        (candidates.len() < all).then_some(node)
+    }
+
+    fn is_own(&self, node: &str) -> bool {
+        node.eq_ignore_ascii_case(&self.node)
+    }
+
+    /// Whether this process may not have met the other nodes of its datacenter yet.
+    fn is_starting(&self) -> bool {
+        self.started.elapsed() < REGISTRATION_GRACE_PERIOD
+    }
+
+    /// Whether the agent of this node may register soon. For a node that never did, the answer must
+    /// not reveal whether it exists.
+    fn is_expected(&self, node: &str) -> bool {
+        match self.agents.was_registered(node) {
+            true => self.is_alive(node),
+            false => self.is_starting(),
+        }
+    }
+
+    /// Whether gossip lists a live node of this name.
+    fn is_alive(&self, node: &str) -> bool {
+        let members = self.members.borrow();
+        let mut alive = members.iter().filter(|it| it.is_alive());
+        alive.any(|it| it.name.eq_ignore_ascii_case(node))
+    }
+}
