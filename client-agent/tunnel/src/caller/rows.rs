@@ -12,6 +12,7 @@ use causeway_proto::catalog::ServiceHealth;
 use causeway_proto::selector::{Selector, normalized};
 use futures::future::join_all;
 
+use super::name::Name;
 use super::{Demand, Tunnel};
 use crate::host::{Host, Row};
 use crate::instances;
@@ -72,6 +73,11 @@ fn describe(host: &Host, rows: &[(&ServiceHealth, bool)]) -> Vec<Option<Row>> {
     rows.iter().map(one).collect()
 }
 
+/// Whether a row has an instance, or may have one.
+fn exists(remote: &Name) -> bool {
+    remote.life.decided().is_none_or(|it| !it.ports.is_empty())
+}
+
 impl Tunnel {
     /// An address for each row of a selection, once the agent listens at it. Each row comes with
     /// [`Row::is_exact`]. `None`: the agent has none to give.
@@ -91,16 +97,31 @@ impl Tunnel {
         join_all(describe(host, rows).into_iter().zip(rows).map(decide)).await
     }
 
-    /// As [`Tunnel::track`], for the rows of a selection that lead anywhere.
+    /// As [`Tunnel::track`], for the rows of a selection that have an instance.
     pub(super) fn track_rows(&self, host: &Host, inputs: &mut Inputs) {
         let mut state = self.0.state.lock();
         let following = state.hosts.range_mut(host.with_row(Some(Row::default()))..);
         for (_, remote) in following.take_while(|(other, _)| other.with_row(None) == *host) {
-            if !remote.tcp.ports.is_empty() {
+            if exists(remote) {
                 remote.watch(&self.0.parts.files, tokio::time::Instant::now());
                 inputs.add(&remote.version);
             }
         }
+    }
+
+    /// The rows of a selection that lack their usual address, each with the one that it has instead.
+    /// This can change while the instances stay the same.
+    pub fn displaced_rows(&self, host: &Host) -> Vec<(Host, Option<Ipv4Addr>)> {
+        let state = self.0.state.lock();
+        let following = state.hosts.range(host.with_row(Some(Row::default()))..);
+        let rows = following.take_while(|(other, _)| other.with_row(None) == *host);
+        let displaced = |(row, remote): (&Host, &Name)| {
+            let decided = remote.life.decided();
+            let address = decided.and_then(|it| it.addressing.virtual_address());
+            (exists(remote) && (address.is_none() || remote.salt > 0))
+                .then(|| (row.clone(), address))
+        };
+        rows.filter_map(displaced).collect()
     }
 }
 

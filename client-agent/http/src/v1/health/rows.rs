@@ -16,9 +16,8 @@ use causeway_proto::catalog::{Check, ServiceHealth};
 use causeway_tunnel::Addressing;
 
 use super::listing::{Listing, Query, is_chosen};
-use super::steering::addressing;
+use super::steering::{address_fingerprint, addressing};
 use crate::call::addresses::{Addresses, NO_ADDRESS};
-use crate::call::turns::fingerprint;
 use crate::call::view::Found;
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
@@ -124,6 +123,7 @@ impl Query<'_> {
             reply = reply.reason(NO_ADDRESS);
         }
         let decides = there.is_chosen || there.translates && !there.is_inventory;
+        let fingerprint = |addressing| address_fingerprint(call, selection, addressing);
         Ok((reply, offered.filter(|_| decides).map(fingerprint)))
     }
 }

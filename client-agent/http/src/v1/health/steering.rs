@@ -29,6 +29,14 @@ pub(super) async fn addressing(
     Some(Remote::decide(Some(remote), call.tunnel_deadline()).await)
 }
 
+/// The fingerprint of the addresses at which the client gets the rows of a target.
+pub(super) fn address_fingerprint(call: &Call<'_>, to: &Selection, addressing: Addressing) -> u64 {
+    let asker = call.asker();
+    let tunnel = asker.tunnel_to(&to.target.id.datacenter);
+    let displaced = tunnel.map(|tunnel| tunnel.displaced_rows(&asker.host(to)));
+    fingerprint((addressing, displaced))
+}
+
 /// The way to a target.
 pub(crate) async fn way(
     call: &Call<'_>,
@@ -101,7 +109,7 @@ async fn current_address(call: &Call<'_>, resolver: &Resolver, to: &Selection) -
     let is_current = live.age(now()).is_none();
     addressing(call, call.asker(), to, &live.value, is_current)
         .await
-        .map(fingerprint)
+        .map(|addressing| address_fingerprint(call, to, addressing))
 }
 
 /// Completes when the client no longer gets `selection` for this decision, or gets it at another
