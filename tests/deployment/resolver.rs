@@ -135,7 +135,9 @@ fn register(
     mut fields: Value,
 ) {
     fields["Name"] = service.into();
-    fields["Port"] = PORT.into();
+    if fields["Port"].is_null() {
+        fields["Port"] = PORT.into();
+    }
     fields["Check"] = json!({ "TTL": "1h", "Status": status });
     let token = deployment.token(&machine.datacenter);
     wait("the registration", TEST_TIMEOUT, || {

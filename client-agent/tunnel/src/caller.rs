@@ -24,6 +24,7 @@ mod eviction;
 mod exports_file;
 mod life;
 mod listeners;
+mod local_services;
 mod lookup;
 mod name;
 mod names_file;
@@ -70,6 +71,7 @@ use self::claims::Claims;
 pub use self::dial::Gateways;
 use self::dial::Path;
 pub use self::listeners::Listener;
+use self::local_services::SharedPorts;
 use self::name::Name;
 pub use self::name::NameStatus;
 use self::outliers::Outliers;
@@ -172,6 +174,7 @@ struct State {
     claims: Claims,
     /// Ports that local programs used on all addresses, with the time they were last seen.
     in_use: BTreeMap<u16, Instant>,
+    shared_ports: SharedPorts,
     /// Local services whose connections the firewall rule took, with the time of the last one.
     captured: BTreeMap<SocketAddrV4, Instant>,
 }

@@ -3,12 +3,12 @@
 use std::fs;
 
 use causeway_testkit::deployment::container;
-use causeway_testkit::deployment::{Daemon, Machine, installed_in, succeeded};
+use causeway_testkit::deployment::{Daemon, Deployment, Machine, installed_in, succeeded};
 use causeway_testkit::harness::http;
 use serde_json::{Value, json};
 
 use super::callers::until;
-use super::write_resolver;
+use super::{Responder, ask_by_tcp, register, write_resolver};
 
 fn get(machine: &Machine, port: u16, path: &str) -> Result<Value, String> {
     machine
@@ -38,6 +38,50 @@ fn targets(machine: &Machine) -> Result<String, String> {
     Ok(found.join(" "))
 }
 
+/// Starts Prometheus beside the agent of dc1, with these settings of its discovery.
+fn start_prometheus(deployment: &Deployment, mut discovery: Value) -> Daemon {
+    let host = deployment.agent("dc1");
+    discovery["server"] = "127.0.0.1:8500".into();
+    discovery["token"] = deployment.token("dc1").into();
+    discovery["refresh_interval"] = "1s".into();
+    let config = json!({"scrape_configs": [{"job_name": "web", "consul_sd_configs": [discovery]}]});
+    fs::write(host.home.join("prometheus.yml"), config.to_string()).unwrap();
+    let mut prometheus = host.command(installed_in("bullseye/usr/bin", "prometheus"));
+    prometheus.args([
+        "--config.file=prometheus.yml",
+        "--storage.tsdb.path=series",
+        "--web.listen-address=127.0.0.1:9090",
+    ]);
+    Daemon::start(host, prometheus, "prometheus.log")
+}
+
+#[test]
+#[ignore = "needs clients and root"]
+fn prometheus_with_a_datacenter_keeps_the_instances_apart() {
+    let deployment = super::start_with("scrapes", |machine| {
+        machine.write_config("wan.json", &json!({"translate_wan_addrs": true}));
+    });
+    let _running = [deployment.server("dc2"), deployment.agent("dc2")].map(|machine| {
+        register(&deployment, machine, "db", "passing", json!({}));
+        Responder::start(machine, machine.address, &machine.name)
+    });
+    let discovery = json!({"services": ["db"], "datacenter": "dc2"});
+    let _prometheus = start_prometheus(&deployment, discovery);
+
+    let host = deployment.agent("dc1");
+    until(2, || {
+        targets(host).map(|all| all.split_whitespace().count())
+    });
+    let all = get(host, 9090, "/api/v1/targets?state=active").unwrap();
+    for target in all["data"]["activeTargets"].as_array().unwrap() {
+        let label = |name: &str| target["discoveredLabels"][name].as_str().unwrap();
+        for _ in 0..20 {
+            let reached = ask_by_tcp(host, label("__address__").parse().unwrap());
+            assert_eq!(reached.as_deref(), Ok(label("__meta_consul_node")));
+        }
+    }
+}
+
 #[test]
 #[ignore = "needs clients and root"]
 fn prometheus_without_a_datacenter_keeps_its_local_targets() {
@@ -48,18 +92,7 @@ fn prometheus_without_a_datacenter_keeps_its_local_targets() {
         json!({"Name": "*", "Hysteresis": "0s", "Failover": {"*": {"Datacenters": ["dc2"]}}}),
     );
 
-    let token = deployment.token("dc1");
-    let discovery = json!({"server": "127.0.0.1:8500", "token": token, "services": ["web"], "refresh_interval": "1s"});
-    let config = json!({"scrape_configs": [{"job_name": "web", "consul_sd_configs": [discovery]}]});
-    fs::write(host.home.join("prometheus.yml"), config.to_string()).unwrap();
-    let mut prometheus = host.command(installed_in("bullseye/usr/bin", "prometheus"));
-    prometheus.args([
-        "--config.file=prometheus.yml",
-        "--storage.tsdb.path=series",
-        "--web.listen-address=127.0.0.1:9090",
-    ]);
-    let _prometheus = Daemon::start(host, prometheus, "prometheus.log");
-
+    let _prometheus = start_prometheus(&deployment, json!({"services": ["web"]}));
     let expect = |watched: &str| until(watched, || targets(host));
     expect("dc1-agent:passing");
     host.set_healthy("web", false);

@@ -97,6 +97,56 @@ fn a_row_leads_to_an_instance_with_its_tags() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_watch_returns_when_a_row_gets_its_own_address() {
+    let deployment = start("row-watch");
+    let caller = deployment.agent("dc1");
+    let set = |machine, tag: &str, port: u16| {
+        let more = json!({"ID": tag, "Tags": [tag], "Port": port});
+        register(&deployment, machine, "db", "passing", more);
+    };
+    set(deployment.server("dc2"), "primary", PORT);
+    set(deployment.agent("dc2"), "replica", PORT);
+    let own = await_rows(caller, "db?passing", 2)["primary"].ip();
+
+    let squatter = caller.within(|| TcpListener::bind((own, PORT + 1)).unwrap());
+    set(deployment.server("dc2"), "primary", PORT + 1);
+    until(PORT + 1, || {
+        Ok(await_rows(caller, "db?passing", 2)["primary"].port())
+    });
+    let before = caller.get("/v1/health/service/db?passing", "");
+    assert_ne!(await_rows(caller, "db?passing", 2)["primary"].ip(), own);
+
+    drop(squatter);
+    let (index, seconds) = (before.index(), TEST_TIMEOUT.as_secs() / 2);
+    let path = format!("/v1/health/service/db?passing&wait={seconds}s&index={index}");
+    assert_ne!(caller.get(&path, "").index(), index);
+    assert_eq!(await_rows(caller, "db?passing", 2)["primary"].ip(), own);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_first_failover_of_a_stopped_local_service_gets_its_port_even_after_a_restart() {
+    let deployment = start("shared-port");
+    let (caller, owner) = (deployment.agent("dc1"), deployment.agent("dc2"));
+    let [local, _remote] = [caller, owner].map(|machine| {
+        register(&deployment, machine, "db", "passing", json!({}));
+        Responder::start(machine, machine.address, &machine.datacenter)
+    });
+    wait("the saved port", TEST_TIMEOUT, || {
+        caller.shell(&format!("grep -x {PORT} dc1/data/shared-ports"))
+    });
+
+    drop(local);
+    set_status(&deployment, caller, "db", "fail");
+    let ask = || ask_by_tcp(caller, caller.resolve("db.service.consul")?);
+    until("dc2", ask);
+    caller.kill();
+    caller.start();
+    until("dc2", ask);
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_withdrawn_port_leads_to_the_next_instance_and_a_connection_leaves_a_dead_site() {
     let deployment = start("deploys");
     let (caller, owner) = (deployment.agent("dc1"), deployment.agent("dc2"));
@@ -109,6 +159,8 @@ fn a_withdrawn_port_leads_to_the_next_instance_and_a_connection_leaves_a_dead_si
     let new = owner
         .within(|| TcpListener::bind((owner.address, PORT + 1)))
         .unwrap();
+    let limit = socket2::SockRef::from(&new).set_read_timeout(Some(TEST_TIMEOUT));
+    limit.unwrap();
     for (id, name) in [("new", "db"), ("named", "ledger")] {
         let definition = json!({"ID": id, "Name": name, "Port": PORT + 1}).to_string();
         owner

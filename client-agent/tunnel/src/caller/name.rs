@@ -94,8 +94,6 @@ pub(super) struct Name {
     pub(super) roles: Roles,
     /// Ports that another name with the same address has.
     pub(super) taken: BTreeMap<u16, Host>,
-    /// Ports on which local services run beside its sockets.
-    pub(super) beside: BTreeSet<u16>,
     /// The files that a selection has reserved for its sockets.
     pub(super) files: Vec<FileGuard>,
     /// Whether the firewall rule leaves its address out, and when that was found.
@@ -123,7 +121,6 @@ impl Name {
             withdrawn: BTreeMap::new(),
             roles: Roles::new(),
             taken: BTreeMap::new(),
-            beside: BTreeSet::new(),
             files: Vec::new(),
             exception: None,
             obstacle: None,

@@ -20,39 +20,6 @@ pub(super) fn are_too_many(tcp: usize, udp: usize) -> bool {
     tcp.max(udp) > MAX_PORTS
 }
 
-/// State of local services registered with a port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum UsedBy {
-    /// None is registered.
-    Nobody,
-    /// One is listening.
-    Running,
-    /// One is registered, but not running.
-    Stopped,
-}
-
-/// Whether a port is reserved for a local service, which may need it on all addresses when it
-/// starts. `beside`: ports on which a service ran beside our listener. Such a service has its own
-/// address, and the remote one is needed most while it is down.
-pub(super) fn is_reserved(
-    port: u16,
-    by: UsedBy,
-    is_listening: bool,
-    beside: &mut BTreeSet<u16>,
-) -> bool {
-    match by {
-        UsedBy::Nobody => {
-            beside.remove(&port);
-        }
-        UsedBy::Running if is_listening => {
-            beside.insert(port);
-        }
-        UsedBy::Running => {}
-        UsedBy::Stopped => return !beside.contains(&port),
-    }
-    false
-}
-
 /// Compares the open listeners with the wanted ones. `healthy`: ports of healthy instances; `None`:
 /// the datacenter cannot be asked now. Listeners then stay open, since the path may soon be
 /// restored.
@@ -81,27 +48,6 @@ mod tests {
     fn another_datacenter_has_an_agent_open_so_many_ports_at_most() {
         assert!(!are_too_many(MAX_PORTS, MAX_PORTS));
         assert!(are_too_many(MAX_PORTS + 1, 0) && are_too_many(0, MAX_PORTS + 1));
-    }
-
-    #[test]
-    fn a_service_that_ran_beside_a_listener_does_not_end_it_by_stopping() {
-        let mut beside = BTreeSet::new();
-        assert!(
-            is_reserved(5432, UsedBy::Stopped, true, &mut beside),
-            "it may want all addresses"
-        );
-        assert!(!is_reserved(5432, UsedBy::Running, false, &mut beside));
-        assert!(
-            is_reserved(5432, UsedBy::Stopped, false, &mut beside),
-            "it had them"
-        );
-        assert!(!is_reserved(5432, UsedBy::Running, true, &mut beside));
-        assert!(!is_reserved(5432, UsedBy::Stopped, true, &mut beside));
-        assert!(!is_reserved(5432, UsedBy::Nobody, true, &mut beside));
-        assert!(
-            is_reserved(5432, UsedBy::Stopped, true, &mut beside),
-            "another service"
-        );
     }
 
     #[test]

@@ -14,8 +14,9 @@ use super::accept_loop::AcceptLoop;
 use super::claims::Claims;
 use super::destination::WITHDRAWAL_GRACE;
 use super::dial::Path;
+use super::local_services::SharedPorts;
 use super::name::{Listening, Name, Ports};
-use super::ports::{self, UsedBy};
+use super::ports;
 use super::published::Decided;
 use super::sockets::{self, LISTEN_BACKLOG};
 use super::{Inner, LocalPorts, State};
@@ -278,7 +279,8 @@ impl Reconciliation<'_> {
         }
 
         self.adjust_udp(remote);
-        self.adjust_tcp(remote, is_known, &mut state.in_use);
+        let shared = is_known.then_some(&mut state.shared_ports);
+        self.adjust_tcp(remote, shared, &mut state.in_use);
 
         let addressing = remote.addressing(self.host, self.is_redirected);
         let has_changed = remote.life.decide(Decided { addressing, ports });
@@ -349,12 +351,17 @@ impl Reconciliation<'_> {
         found.registered
     }
 
-    /// Opens and closes TCP sockets. `is_known`: whether the name's ports have just been found.
-    fn adjust_tcp(&self, remote: &mut Name, is_known: bool, in_use: &mut BTreeMap<u16, Instant>) {
+    /// Opens and closes TCP sockets. `shared` is given if the name's ports have just been found.
+    fn adjust_tcp(
+        &self,
+        remote: &mut Name,
+        shared: Option<&mut SharedPorts>,
+        in_use: &mut BTreeMap<u16, Instant>,
+    ) {
         let Listening { ports, failed, .. } = &mut remote.tcp;
         failed.retain(|port, _| !self.is_redirected && ports.contains_key(port));
 
-        let free = is_known.then(|| self.spare_local_services(remote));
+        let free = shared.map(|shared| self.spare_local_services(remote, shared));
         let listening = remote.tcp.open.keys().copied().collect();
         let needs_sockets = self.is_exported && !self.is_redirected;
         let change = ports::change(&listening, needs_sockets, free.as_ref());
@@ -372,18 +379,11 @@ impl Reconciliation<'_> {
 
     /// Marks the TCP ports that are left to local services as failed, and returns the others.
     /// Without the rule, a socket could block a program that needs its port on all addresses.
-    fn spare_local_services(&self, remote: &mut Name) -> BTreeSet<u16> {
+    fn spare_local_services(&self, remote: &mut Name, shared: &mut SharedPorts) -> BTreeSet<u16> {
         let host = self.host;
         let all = remote.tcp.ports.keys().copied();
-        let (reserved, free): (BTreeSet<u16>, BTreeSet<u16>) = all.partition(|port| {
-            let by = if self.is_redirected {
-                UsedBy::Nobody
-            } else {
-                sockets::used_by(self.local, *port)
-            };
-            let is_listening = remote.tcp.open.contains_key(port);
-            ports::is_reserved(*port, by, is_listening, &mut remote.beside)
-        });
+        let (reserved, free): (BTreeSet<u16>, BTreeSet<u16>) =
+            all.partition(|port| !self.is_redirected && shared.is_reserved(self.local, *port));
 
         for port in reserved {
             let text = format!(

@@ -5,11 +5,14 @@
 )]
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 
+use causeway_util::files::SavedContent;
 use tokio::time::Instant;
 
 use super::exports_file::{ExportsByDatacenter, ExportsFile};
+use super::local_services::SharedPorts;
 use super::name::Name;
 use super::{Datacenter, Inner, Tunnel, names_file};
 use crate::address;
@@ -22,6 +25,51 @@ impl Tunnel {
 }
 
 impl Inner {
+    fn shared_ports_file(&self) -> Option<PathBuf> {
+        Some(
+            self.parts
+                .names_file
+                .as_ref()?
+                .with_file_name("shared-ports"),
+        )
+    }
+
+    /// Restores what the last run has learnt about local services, and returns it.
+    pub(super) async fn restore_shared_ports(&self) -> SavedContent<SharedPorts> {
+        let path = self.shared_ports_file();
+        let read = move || path.map(|path| SharedPorts::read(&path));
+        let read = tokio::task::spawn_blocking(read).await;
+        let ports = read.ok().flatten().unwrap_or_default();
+        self.state.lock().shared_ports = ports.clone();
+        SavedContent::new(ports)
+    }
+
+    /// Looks at the ports of local services, and saves the result if it has changed.
+    pub(super) async fn update_shared_ports(&self, saved: &mut SavedContent<SharedPorts>) {
+        let mut ports = self.state.lock().shared_ports.clone();
+        ports.observe(&(self.parts.local_ports)());
+        self.state.lock().shared_ports = ports.clone();
+
+        let now = Instant::now().into_std();
+        let Some(path) = self
+            .shared_ports_file()
+            .filter(|_| saved.is_due(now, &ports))
+        else {
+            return;
+        };
+        let write = move || (ports.write(&path), path, ports);
+        // Fails only when the runtime shuts down.
+        let Ok((written, path, ports)) = tokio::task::spawn_blocking(write).await else {
+            return;
+        };
+        if let Err(error) = written.as_ref()
+            && !saved.is_failing()
+        {
+            tracing::warn!(file = %path.display(), %error, "cannot save the ports of local services; retrying");
+        }
+        saved.record(now, ports, written.is_ok());
+    }
+
     /// Restores the names from the last run, and returns them.
     pub(super) async fn restore(self: &Arc<Self>) -> Vec<names_file::Salted> {
         let Some(path) = self.parts.names_file.clone() else {

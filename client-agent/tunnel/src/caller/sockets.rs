@@ -5,8 +5,6 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use tokio::net::{TcpListener, TcpSocket, UdpSocket};
 
-use super::LocalPorts;
-use super::ports::UsedBy;
 use crate::address;
 
 /// Backlog of a listener.
@@ -45,18 +43,4 @@ pub(super) fn is_used(address: Ipv4Addr, port: u16) -> bool {
 /// Whether a program listens on this port of all addresses.
 pub(super) fn is_used_everywhere(port: u16) -> bool {
     is_used(address::PROBE_ADDRESS, port)
-}
-
-/// The state of local services that are registered with this port.
-pub(super) fn used_by(local: &LocalPorts, port: u16) -> UsedBy {
-    let mut by = UsedBy::Nobody;
-    for ip in local.get(&port).into_iter().flatten() {
-        match open(*ip, port) {
-            Ok(_) => return UsedBy::Stopped,
-            Err(error) if error.kind() == ErrorKind::AddrInUse => by = UsedBy::Running,
-            // Usually not an address of this machine.
-            Err(_) => {}
-        }
-    }
-    by
 }

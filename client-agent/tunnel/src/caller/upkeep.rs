@@ -34,6 +34,9 @@ const REST_PER_NAME: std::time::Duration = std::time::Duration::from_millis(1);
 /// Interval at which the uses of names are checked for their end.
 const USES_INTERVAL: std::time::Duration = std::time::Duration::from_secs(60);
 
+/// Interval at which the agent looks at the addresses on which local services listen.
+const LOCAL_SERVICES_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
+
 /// What the ports of all names depend on. While it stays the same, only unsettled names are
 /// reconciled.
 #[derive(PartialEq)]
@@ -89,6 +92,7 @@ impl Tunnel {
 impl Inner {
     /// Keeps listeners and exports current.
     async fn run(self: Arc<Self>) {
+        let mut shared_ports = self.restore_shared_ports().await;
         let saved = self.restore().await;
         *self.saved.lock().await = Some(SavedContent::new(saved));
         let mut exports_file = self.restore_exports().await;
@@ -96,6 +100,7 @@ impl Inner {
         let mut last = None;
         let mut rest = None;
         let mut uses_expired_at = Instant::now();
+        let mut observe_at = Instant::now();
         let mut saved = (None, Instant::now());
         while self.stop.run_until_cancelled(tick.tick()).await.is_some() {
             let conditions = self.conditions();
@@ -103,6 +108,12 @@ impl Inner {
             if now >= uses_expired_at + USES_INTERVAL {
                 uses_expired_at = now;
                 self.expire_uses(now);
+            }
+            let may_listen =
+                !conditions.local.is_empty() || self.parts.resolver.rules().may_lead_elsewhere();
+            if may_listen && now >= observe_at {
+                observe_at = now + LOCAL_SERVICES_INTERVAL;
+                self.update_shared_ports(&mut shared_ports).await;
             }
             let changes = ViewVersion::all_changes();
             let is_resting =
