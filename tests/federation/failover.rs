@@ -24,6 +24,12 @@ use crate::trace::Trace;
 
 const HYSTERESIS: Duration = Duration::from_secs(1);
 
+/// Whether a view is recent enough to rely on.
+pub(crate) fn is_trusted(seen: &State<ServiceView>, now: Instant, follows_a_failure: bool) -> bool {
+    seen.age(now)
+        .is_none_or(|age| age < trusted_age(follows_a_failure))
+}
+
 /// One agent's failover state, and what the checks need to judge it.
 pub(crate) struct Failover {
     own: usize,
@@ -128,10 +134,7 @@ impl Failover {
                 .position(|datacenter| datacenter.name() == name)
                 .expect("a known datacenter")
         };
-        let is_trusted = |seen: &State<ServiceView>| {
-            let age = seen.age(start + now);
-            age.is_none_or(|age| age < trusted_age(seen.up))
-        };
+        let is_trusted = |seen| is_trusted(seen, start + now, false);
         let view = |target: &Target| {
             let seen = views[number(&target.id.datacenter)].seen();
             Some(Snapshot::of(seen.value.as_ref()?.get()?, is_trusted(seen)))

@@ -32,6 +32,8 @@
 //! - Tokens are known everywhere, new datacenters have joined, views are current, healthy services
 //!   answer, and connections go on.
 //!
+//! [`single_faults`] applies each fault alone, and judges a program's requests.
+//!
 //! `SEED=7` runs one seed, `SEEDS=10000` that many on all cores, from `SEED` on. `SECONDS=60`
 //! injects faults for that long in each, `FLAW=Lease` puts a bug into the model of Raft ([`Flaw`]).
 //! For the first failing seed, the test prints the fewest faults that still make it fail; with
@@ -51,6 +53,7 @@ mod raft_tests;
 mod route;
 mod shrink;
 mod simulation;
+mod single_faults;
 mod subscriber;
 mod tokens;
 mod trace;

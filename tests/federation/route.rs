@@ -31,6 +31,17 @@ impl Route {
         wan: &mut World,
         random: f64,
     ) -> Option<Self> {
+        Self::starting_at((random * 100.0) as usize, from, to, datacenters, wan)
+    }
+
+    /// The same, from the gateway with this position on.
+    pub(crate) fn starting_at(
+        first: usize,
+        from: usize,
+        to: (usize, usize),
+        datacenters: &[Datacenter],
+        wan: &mut World,
+    ) -> Option<Self> {
         let route = |gateways| Self {
             from,
             to,
@@ -42,7 +53,7 @@ impl Route {
             return Some(route(Vec::new())).filter(arrives);
         }
         let mut near: Vec<(usize, usize)> = gateways(wan, from, datacenters.len()).collect();
-        let first = (random * 100.0) as usize % near.len();
+        let first = first % near.len();
         near.rotate_left(first);
         near.retain(|(_, at)| datacenters[from].passes(AGENT, *at));
         let paths = near

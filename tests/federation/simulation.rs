@@ -193,6 +193,13 @@ impl Federation {
         })
     }
 
+    /// Advances by one step of the agents. Returns the time, the first agent's views, and the world.
+    pub(crate) fn step(&mut self) -> (Duration, &[Subscriber], &[Datacenter], &mut World) {
+        self.advance_to(self.now + STEP_INTERVAL);
+        let views = &self.subscribers[..self.datacenters.len()];
+        (self.now, views, &self.datacenters, &mut self.wan)
+    }
+
     /// Advances the simulation to this time.
     fn advance_to(&mut self, until: Duration) {
         loop {
@@ -295,7 +302,6 @@ impl Federation {
     pub(crate) fn inject_faults(&mut self, faults: &[Fault], time: Duration) {
         for fault in faults {
             self.advance_to(fault.at);
-            self.trace.event(self.now, format_args!("fault: {fault}"));
             self.inject(*fault);
         }
         // The same time for any faults, so that later events do not depend on them.
@@ -308,15 +314,15 @@ impl Federation {
         self.wan.heal_all();
     }
 
-    fn inject(
-        &mut self,
-        Fault {
+    /// Injects a fault now, whatever its start.
+    pub(crate) fn inject(&mut self, fault: Fault) {
+        self.trace.event(self.now, format_args!("fault: {fault}"));
+        let Fault {
             duration,
             datacenter: i,
             what,
             ..
-        }: Fault,
-    ) {
+        } = fault;
         let gateways: Vec<(usize, usize)> = self.gateways(i).collect();
         let on = |host: usize| {
             gateways

@@ -2,7 +2,8 @@
 //! forward it, and the agent's state machine.
 //!
 //! Streams advance step by step and imitate the runtime: a silent stream is closed and reopened at
-//! any server. A link has a limited rate, and a new stream on it sends only what the gateway lacks.
+//! any server that answers, and so is one at a server that stays behind while another is current. A
+//! link has a limited rate, and a new stream on it sends only what the gateway lacks.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -35,6 +36,9 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// event may have been in flight for almost [`SILENCE`], the stream may have been silent since for
 /// [`BEHIND`], and its server may have heard no leader for as long, which it reports each second.
 const MAX_UNSEEN_CHANGE_AGE: Duration = Duration::from_secs(10);
+
+/// The time without a leader after which a server's notice has reached the agents, and they have moved.
+const LAGGARD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Bytes a second that a link leaves for one view. Services are small here, so this is too.
 const LINK_RATE: f64 = 2000.0;
@@ -148,6 +152,12 @@ impl Stream {
     }
 }
 
+/// Whether a server stays behind while another one is current.
+fn is_laggard(datacenter: &Datacenter, server: usize) -> bool {
+    let is_current = |other| datacenter.runs(other) && datacenter.contact(other) < STALE_THRESHOLD;
+    datacenter.contact(server) > LAGGARD_TIMEOUT && (0..SERVER_COUNT).any(is_current)
+}
+
 fn subject() -> Subject {
     Subject::Service(SERVICE.into())
 }
@@ -211,7 +221,11 @@ impl Subscriber {
             };
         }
         if self.stream.is_none() && self.retry_at <= now {
-            self.stream = self.open(now, datacenters, wan, random);
+            let first = (random * SERVER_COUNT as f64) as usize;
+            self.stream = (first..first + SERVER_COUNT)
+                .map(|server| server % SERVER_COUNT)
+                .filter(|server| !is_laggard(source, *server))
+                .find_map(|server| self.open(now, server, datacenters, wan, random));
             let contact = self
                 .stream
                 .as_ref()
@@ -225,6 +239,7 @@ impl Subscriber {
             .stream
             .as_mut()
             .filter(|stream| stream.route.is_intact(datacenters, wan))
+            .filter(|stream| !is_laggard(source, stream.route.host()))
         else {
             if self.retry_at <= now {
                 self.fail(now, random);
@@ -276,12 +291,12 @@ impl Subscriber {
     fn open(
         &self,
         now: Duration,
+        server: usize,
         datacenters: &[Datacenter],
         wan: &mut World,
         random: f64,
     ) -> Option<Stream> {
         let source = &datacenters[self.source];
-        let server = (random * SERVER_COUNT as f64) as usize;
         let route = Route::find(self.own, (self.source, server), datacenters, wan, random)?;
         // A server that has heard no leader since its start does not know its own staleness, and
         // its view does not report one.

@@ -10,8 +10,6 @@ use super::{KnownDatacenter, Plan, Target};
 use crate::views::ServiceView;
 use crate::views::view::STREAM_TIMEOUT;
 
-/// The age at which the view of a datacenter without a leader is old. Elections are shorter.
-const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(8);
 /// The longest probation, in periods of the hysteresis.
 const MAX_PROBATION: u32 = 7;
 /// The time without a lapse after which the earlier ones are forgotten, in the same periods.
@@ -56,14 +54,14 @@ impl Snapshot {
     }
 }
 
-/// The age below which a view that is not confirmed still counts as current. A stream that is
-/// subscribing again says nothing about its target, so it gets the time that a silent one has.
-pub fn trusted_age(is_stream_up: bool) -> Duration {
-    if is_stream_up {
-        LEADERLESS_TIMEOUT
-    } else {
-        STREAM_TIMEOUT
-    }
+/// The age below which a view that is not confirmed still counts as current. A broken or silent stream
+/// says nothing about its target, so this leaves the time to notice it, and to subscribe at another
+/// server. Elections are shorter, too.
+///
+/// If connections to a preferred target fail as well, the agent is probably cut off from all of them.
+/// Programs should then not try one after the other.
+pub fn trusted_age(follows_a_failure: bool) -> Duration {
+    STREAM_TIMEOUT * if follows_a_failure { 1 } else { 2 }
 }
 
 /// The state of one target.

@@ -184,7 +184,7 @@ impl Inner {
         }
         machine.share(choice.shared.lock().clone());
         // A healthy service is not moved to a later target because its view has arrived first.
-        let (mut can_wait, mut is_waiting) = (false, false);
+        let (mut can_wait, mut is_waiting, mut has_failure) = (false, false, false);
         let view = |target: &Target| {
             let live = match self.track(target, &mut inputs) {
                 _ if is_waiting && target.id != last.target.id => return None,
@@ -198,16 +198,17 @@ impl Inner {
             can_wait |= last.split.is_none()
                 && target.id == choice.plan.first.id
                 && has_instance(target, &live);
-            let trusted_for = live
-                .age(now)
-                .map(|age| trusted_age(live.up).saturating_sub(age));
+            let is_failing = self.failures.reason(target).is_some();
+            has_failure |= is_failing;
+            let limit = trusted_age(has_failure);
+            let trusted_for = live.age(now).map(|age| limit.saturating_sub(age));
             if let Some(left) = trusted_for.filter(|left| !left.is_zero()) {
                 inputs.expire_at(now + left);
             }
             Some(Snapshot {
                 view: live.value,
                 is_current: trusted_for != Some(Duration::ZERO),
-                is_failing: self.failures.reason(target).is_some(),
+                is_failing,
             })
         };
         let resolution = resolver::resolve(

@@ -36,7 +36,7 @@ pub(super) struct Datacenters {
 ///
 /// One that has just started calls every datacenter unreachable until it has dialled it, although its
 /// siblings have links. So a gateway's first reports take down only the links that it has had itself.
-/// If a link is really down, the views through it become old in the same time.
+/// If a link is really down, a later report says so.
 #[derive(Debug)]
 pub(super) struct Reporter {
     gateway: String,
