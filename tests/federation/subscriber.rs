@@ -298,6 +298,10 @@ impl Subscriber {
     ) -> Option<Stream> {
         let source = &datacenters[self.source];
         let route = Route::find(self.own, (self.source, server), datacenters, wan, random)?;
+        // Without a response, the call goes to the next server.
+        if !route.passes_in(datacenters, wan) {
+            return None;
+        }
         // A server that has heard no leader since its start does not know its own staleness, and
         // its view does not report one.
         let is_dated = source.contact(server) < Duration::MAX;
