@@ -8,6 +8,7 @@
 //! | Variable | Effect |
 //! |---|---|
 //! | `FAULTS` | Selects the rows whose names contain one of its texts, which `;` separates. If it selects none, the test lists all names |
+//! | `FAULTS_AT_ONCE` | Sets the number of federations that share the rows. An optimised `CAUSEWAY_BIN` allows five on two cores |
 //! | `FAULT_SECONDS` | Limits the wait for requests to arrive again, so that a failing row costs less |
 //! | `FAULT_REQUESTS` | Sets the number of consecutive requests that must arrive after each fault |
 
@@ -19,8 +20,10 @@ mod program;
 mod topology;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use causeway_testkit::deployment::Slot;
 use causeway_testkit::harness::TEST_TIMEOUT;
 
 use self::faults::Row;
@@ -30,9 +33,11 @@ use self::program::Program;
 use self::topology::Topology;
 
 /// The rows that run before every change. Each has caused an outage or a needless move.
-const KNOWN_ROWS: [&str; 6] = [
+const KNOWN_ROWS: [&str; 8] = [
     "drained: the servers of dc1 restart in turn",
     "drained: the LAN packets of dc2-external are dropped (external instance)",
+    "drained: packets from dc2-server-1 to dc2-external are dropped (external instance)",
+    "drained: packets from dc2-server-2 to dc2-external are dropped (external instance)",
     "failed over: the LAN packets of dc2-external are dropped (external instance)",
     "failed over: the LAN packets of dc2's busy gateway are dropped",
     "failed over: the export of dc2 lacks the service",
@@ -80,15 +85,42 @@ fn number_from(variable: &str) -> Option<u32> {
     Some(number.unwrap_or_else(|error| panic!("{variable} must be a number: {error}")))
 }
 
-/// Runs the rows in one federation, and reports all that fail. After each fault, `observed` requests
-/// must arrive without a failure between them.
+/// Runs the rows, and reports all that fail. After each fault, `observed` requests must arrive without
+/// a failure between them.
 fn run_all(rows: &[Row], observed: u32) {
     let observed = number_from("FAULT_REQUESTS").unwrap_or(observed) as usize;
     let patience =
         number_from("FAULT_SECONDS").map_or(TEST_TIMEOUT, |it| Duration::from_secs(it.into()));
+    println!("{}", Figures::HEADING);
+    let series = Mutex::new(rows.chunk_by(Row::is_continued_by));
+    let share = || {
+        let own = std::iter::from_fn(|| series.lock().unwrap().next());
+        run_in_one_federation(own.flatten(), observed, patience)
+    };
+    let failures = std::thread::scope(|scope| {
+        let further = 1..number_from("FAULTS_AT_ONCE").unwrap_or(1);
+        let threads = Vec::from_iter(further.map(|_| scope.spawn(|| Slot::exempt(share))));
+        let mut failures = share();
+        failures.extend(threads.into_iter().flat_map(|it| it.join().unwrap()));
+        failures
+    });
+    assert!(
+        failures.is_empty(),
+        "{} of {} rows failed:\n{}",
+        failures.len(),
+        rows.len(),
+        failures.join("\n")
+    );
+}
+
+/// Returns the rows that fail, each with its reasons.
+fn run_in_one_federation<'a>(
+    rows: impl Iterator<Item = &'a Row>,
+    observed: usize,
+    patience: Duration,
+) -> Vec<String> {
     let mut failures = Vec::new();
     let mut reusable = None;
-    println!("{}", Figures::HEADING);
     for row in rows {
         let mut topology = reusable.take().unwrap_or_else(Topology::start);
         let began = Instant::now();
@@ -117,13 +149,7 @@ fn run_all(rows: &[Row], observed: u32) {
             failures.push(format!("{row}{reasons}"));
         }
     }
-    assert!(
-        failures.is_empty(),
-        "{} of {} rows failed:\n{}",
-        failures.len(),
-        rows.len(),
-        failures.join("\n")
-    );
+    failures
 }
 
 /// Applies and judges each fault of a row, repairs them, and waits until all is as before.

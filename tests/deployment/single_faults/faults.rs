@@ -4,6 +4,7 @@
 //! of a datacenter in consecutive rows: a role stays with its server until that one is hit.
 
 use std::fmt;
+use std::mem::discriminant;
 
 use super::topology::{Datacenter, Host, Placement, RESOURCES, Setting, Situation};
 
@@ -68,6 +69,12 @@ impl Row {
         found.retain(|row| row.to_string() == name);
         assert_eq!(found.len(), 1, "the number of rows named {name:?}");
         found.remove(0)
+    }
+
+    /// Whether the next row must run in the same federation, because it may hit the next server.
+    pub(super) fn is_continued_by(&self, next: &Self) -> bool {
+        let kind = |row: &Self| (row.situation, row.placement, discriminant(&row.faults[0]));
+        kind(self) == kind(next)
     }
 
     /// The same row with only its first faults.
