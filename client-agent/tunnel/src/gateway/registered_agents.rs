@@ -36,8 +36,11 @@ use crate::frame::Frame;
 
 /// Maximum number of tickets that an agent has not read yet.
 const MAX_UNREAD_TICKETS: usize = 64;
-/// Timeout for an agent to fetch a stream.
+/// Timeout for an agent to fetch a stream. It begins with the first stream since its last fetch, so that
+/// a frozen agent does not delay each flow anew.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time that even such an agent gets, since it may run again.
+const MIN_FETCH_TIME: Duration = Duration::from_millis(500);
 
 /// How long the first flows to a node wait for its agent. Agents look for gateways every second.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -77,6 +80,8 @@ pub(crate) struct FlowAgents {
     waiting: Mutex<HashMap<Ticket, PendingStream>>,
     /// Nodes whose agents were missed, with the time until which flows wait for them.
     awaited: Mutex<HashMap<String, Instant>>,
+    /// Registered agents that have not fetched a stream, with the time at which it was offered.
+    unanswered: Mutex<HashMap<String, Instant>>,
 }
 
 fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
@@ -152,6 +157,7 @@ impl FlowAgents {
         let (tickets, body) = outgoing_with_capacity(MAX_UNREAD_TICKETS);
         tracing::debug!(node, "an agent registered to accept flows");
         self.awaited.lock().remove(&node);
+        self.unanswered.lock().remove(&node);
         // A deputy gets the connections to every service, so a certificate must allow that.
         let roles = [Role::Gateway, Role::Server];
         let is_allowed = !peer.verified || roles.iter().any(|it| peer.has_role(*it, datacenter));
@@ -173,9 +179,12 @@ impl FlowAgents {
         deadline: Option<Instant>,
     ) -> Result<(), (TunnelStream, Frame)> {
         let (Recipient::Holder(node) | Recipient::Deputy(node)) = to;
-        let Some(agent) = self.agents().get(&node.to_lowercase()).cloned() else {
+        let (node, now) = (node.to_lowercase(), Instant::now());
+        let Some(agent) = self.agents().get(&node).cloned() else {
             return Err((stream, first));
         };
+        let silent_since = *self.unanswered.lock().entry(node.clone()).or_insert(now);
+        let usual = (silent_since + FETCH_TIMEOUT).max(now + MIN_FETCH_TIME);
         let ticket: Ticket = rand::random();
         let (_waits, fetched) = oneshot::channel();
         self.waiting().insert(
@@ -195,10 +204,13 @@ impl FlowAgents {
             }
         };
         // Either way, the table tells whether it was fetched.
-        let _ = timeout_at(deadline.unwrap_or(Instant::now() + FETCH_TIMEOUT), offered).await;
+        let _ = timeout_at(deadline.unwrap_or(usual), offered).await;
         match self.waiting().remove(&ticket) {
             Some(PendingStream { stream, first, .. }) => Err((stream, first)),
-            None => Ok(()),
+            None => {
+                self.unanswered.lock().remove(&node);
+                Ok(())
+            }
         }
     }
 
@@ -211,6 +223,8 @@ impl FlowAgents {
     ) -> Response {
         let ticket = header_text(request.headers(), tunnel::TICKET).and_then(unhex);
         let Some(pending) = ticket.and_then(|ticket| self.waiting().remove(&ticket)) else {
+            // An agent that comes too late is slow, and not frozen.
+            self.unanswered.lock().clear();
             return Reason::NotFound.status("unknown flow ticket").into_http();
         };
         let TunnelStream { out, incoming } = pending.stream;
@@ -313,6 +327,31 @@ mod tests {
             assert!(agent.try_recv().is_ok());
             assert_eq!(sibling.try_recv().is_ok(), !is_repeated);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_first_flow_waits_long_for_a_frozen_agent() {
+        let (agents, (queue, _unread)) = (FlowAgents::default(), outgoing_with_capacity(8));
+        agents.agents().insert("db-1".to_owned(), queue);
+        let wait = async || {
+            let stream = TunnelStream {
+                out: outgoing().0,
+                incoming: Incoming::from_body(Body::empty()),
+            };
+            let (to, began) = (Recipient::Holder("db-1"), Instant::now());
+            let passed = agents.pass_on(to, "dc2", (stream, Frame::Fin), None).await;
+            passed.err().map(|_| began.elapsed())
+        };
+        assert_eq!(wait().await, Some(FETCH_TIMEOUT));
+        assert_eq!(wait().await, Some(MIN_FETCH_TIME));
+
+        let fetch = async { agents.waiting().clear() };
+        assert_eq!(futures::join!(wait(), fetch).0, None);
+        assert_eq!(wait().await, Some(FETCH_TIMEOUT));
+
+        let late = Request::new(Body::empty());
+        agents.hand_out(late, &Tasks::new(), CancellationToken::new());
+        assert_eq!(wait().await, Some(FETCH_TIMEOUT));
     }
 
     #[tokio::test(start_paused = true)]
