@@ -1,6 +1,6 @@
 //! Measures many services and thin lines with the reference company. It needs root.
 //!
-//! Arguments select the rows: `views`, `replicas`, `idle`, `websocket`, and for blocking queries
+//! Arguments select the rows: `views`, `replicas`, `idle`, `monitored`, `websocket`, and for blocking queries
 //! `watch`, `local` and `consul`, which needs `CONSUL_BIN`. `SERVICES` (500) and `PROGRAMS` (1) set the
 //! number of those queries, and `PATIENCE` (300) the seconds after which a figure counts as never reached.
 #![allow(clippy::disallowed_methods, reason = "a benchmark touches the world")]
@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use causeway_testkit::company::{Company, READS_CATALOG, Size, VALUE_BYTES};
 use causeway_testkit::deployment::Machine;
 use causeway_testkit::traffic::{self, Program, Site};
+use causeway_testkit::usage;
 
 fn setting(name: &str, default: usize) -> usize {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())
@@ -181,6 +182,44 @@ fn idle() {
     }
 }
 
+/// The cost of the whole company while nothing is wrong, and Prometheus scrapes every server.
+fn monitored() {
+    const SCRAPE_INTERVAL: Duration = Duration::from_secs(15);
+    let company = start(Size::at_scale(1.0), &["dc3", "dc4"]);
+    let deployment = &company.deployment;
+    company.watch("dc1", 1, company.catalog.size.names, false);
+    let running = Vec::from_iter(deployment.machines.iter().filter(|it| it.is_running()));
+    let (pids, token) = (
+        Vec::from_iter(running.iter().map(|it| it.pid())),
+        deployment.token("dc1"),
+    );
+    let totals = || {
+        let lines = ["dc2", "dc3", "dc4"].map(|name| deployment.namespaces().bytes(name));
+        (usage::cpu(&pids), lines.as_flattened().iter().sum::<u64>())
+    };
+    let scrape = |times| {
+        for _ in 0..times {
+            for server in running.iter().filter(|it| it.is_server()) {
+                server
+                    .get("/v1/agent/metrics?format=prometheus", &token)
+                    .ok()
+                    .unwrap();
+            }
+            sleep(SCRAPE_INTERVAL);
+        }
+    };
+    scrape(3);
+    let (before, began) = (totals(), Instant::now());
+    scrape(8);
+    let (after, seconds) = (totals(), began.elapsed().as_secs_f64());
+    println!(
+        "all nodes: {:.1} % of a core, {:.0} bytes a second on all lines",
+        100.0 * (after.0 - before.0) / seconds,
+        (after.1 - before.1) as f64 / seconds
+    );
+    print!("{}", deployment.server("dc1").run(&["health"]));
+}
+
 /// The failed requests of real programs, and how soon they arrive again.
 fn requests() {
     let outcomes = traffic::run(Site::DialsOut, &Program::ALL);
@@ -200,12 +239,13 @@ fn requests() {
 }
 
 fn main() {
-    let rows: [(&str, fn()); 8] = [
+    let rows: [(&str, fn()); 9] = [
         ("requests", requests),
         ("websocket", websocket::compare),
         ("views", views),
         ("replicas", replicas),
         ("idle", idle),
+        ("monitored", monitored),
         ("watch", watches::through_a_drain),
         ("local", watches::without_a_rule),
         ("consul", watches::on_consul),

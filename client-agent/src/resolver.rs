@@ -22,6 +22,7 @@ mod area;
 mod availability;
 pub mod machine;
 mod matcher;
+pub mod readiness;
 pub(crate) mod recovery;
 mod rules;
 pub mod runtime;

@@ -179,6 +179,10 @@ interface Drain {
   keep: number;
   /** Milliseconds by this browser's clock. */
   ends: number;
+  /** Connections through the gateways that still lead there. */
+  open: number;
+  /** Whether all datacenters that follow it have counted theirs. */
+  isCounted: boolean;
   /** Datacenters that follow it. */
   by: string[];
   /** Datacenters whose list lacks it. */
@@ -331,4 +335,5 @@ interface Finding {
   Since: string | null;
   Cause?: { Datacenter: string; Name: string } | null;
   Application?: boolean;
+  Services?: string[];
 }

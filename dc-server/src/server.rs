@@ -235,6 +235,7 @@ impl Server {
             pilot.clone(),
             primary.clone(),
             copies.clone(),
+            exports.clone(),
         ));
         let services = rpc::services(handlers.clone())
             .with(raft)

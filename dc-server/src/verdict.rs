@@ -3,8 +3,8 @@
 //!
 //! Any server can report, so a datacenter without a leader still does. That server asks its
 //! gateways about the links, and every server about itself. The leader adds what concerns the whole
-//! datacenter. A report calls no other datacenter, except those that a role names, and
-//! those of which an agent has old views.
+//! datacenter. A report calls no other datacenter, except those that a role or a failover rule
+//! names, and those of which an agent has old views.
 #![allow(
     clippy::disallowed_methods,
     reason = "reads the clock, and remembers in a file that DNS was published"
@@ -15,6 +15,7 @@ mod hashes;
 mod links;
 mod lookups;
 mod members;
+mod readiness;
 mod replicas;
 mod services;
 
@@ -23,13 +24,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
+use causeway_proto::access::{Authorizer, DefaultPolicy, Ruleset};
 use causeway_proto::channel::{Channel, MAX_MESSAGE_BYTES};
 use causeway_proto::findings::Kind;
+use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
 use causeway_proto::verdict::verdicts_client::VerdictsClient;
 use causeway_proto::verdict::verdicts_server::Verdicts;
 use causeway_proto::verdict::{
-    Finding, HashReply, HashRequest, ReportReply, ReportRequest, Severity,
+    Finding, HashReply, HashRequest, ReadinessReply, ReadinessRequest, ReportReply, ReportRequest,
+    Severity,
 };
 use causeway_util::clock::unix_ms;
 use causeway_util::duration;
@@ -40,6 +44,8 @@ use tonic::{Code, Request, Response, Status};
 use self::dates::FirstSeen;
 use self::hashes::Comparison;
 use self::lookups::Lookups;
+use crate::access::acl::Credential;
+use crate::access::exports::enforcer::Exports;
 use crate::consensus::{Consensus, Leadership};
 use crate::leader::autopilot::monitor::Pilot;
 use crate::leader::peers::admission::{Obstacle, Outsider};
@@ -57,10 +63,14 @@ const UPKEEP_INTERVAL: Duration = Duration::from_secs(30);
 /// The largest difference of clocks that delays on a full line can feign.
 const MAX_CLOCK_SKEW_MS: u64 = 60_000;
 
+type LaterFindings = BoxFuture<'static, Vec<Finding>>;
+
 /// The process in which the server runs.
 pub struct Process {
     /// Returns the findings on it.
-    pub findings: Box<dyn Fn() -> BoxFuture<'static, Vec<Finding>> + Send + Sync>,
+    pub findings: Box<dyn Fn() -> LaterFindings + Send + Sync>,
+    /// Adds to the leader's findings what the agent's resolver knows of failovers.
+    pub failovers: Box<dyn Fn(Vec<Finding>, ReportRequest) -> LaterFindings + Send + Sync>,
     /// Whether it is a gateway with the key of the CA.
     pub has_ca_key: bool,
     /// Its `bootstrap_expect` as of the last reload.
@@ -120,6 +130,7 @@ pub struct Inspector {
     pilot: Arc<Pilot>,
     primary: Arc<Primary>,
     prefixes: ReplicatedPrefixes,
+    exports: Exports,
     lookups: Lookups,
     comparison: Comparison,
     process: OnceLock<Process>,
@@ -136,6 +147,7 @@ impl Inspector {
         pilot: Arc<Pilot>,
         primary: Arc<Primary>,
         prefixes: ReplicatedPrefixes,
+        exports: Exports,
     ) -> Self {
         Self {
             node: node.to_owned(),
@@ -143,6 +155,7 @@ impl Inspector {
             pilot,
             primary,
             prefixes,
+            exports,
             lookups: Lookups::new(node, data_dir),
             comparison: Comparison::default(),
             process: OnceLock::new(),
@@ -289,8 +302,10 @@ impl Inspector {
 
     /// This server's part of the report.
     async fn part(&self, request: ReportRequest) -> ReportReply {
-        let (part, own) =
-            tokio::join!(Box::pin(self.leaders_part()), Box::pin(self.own_findings()));
+        let (part, own) = tokio::join!(
+            Box::pin(self.leaders_part(request)),
+            Box::pin(self.own_findings())
+        );
         let mut part = part.unwrap_or_default();
         part.time_ms = now_ms();
         part.findings.splice(0..0, own);
@@ -346,7 +361,7 @@ impl Inspector {
     }
 
     /// The findings on the whole datacenter; `None`: this server cannot prove that it leads.
-    async fn leaders_part(&self) -> Option<ReportReply> {
+    async fn leaders_part(&self, request: ReportRequest) -> Option<ReportReply> {
         let Leadership::Here(term) = self.consensus.leadership() else {
             return None;
         };
@@ -367,6 +382,9 @@ impl Inspector {
         findings.extend(drains(&state, &parts.datacenter));
         let (of_services, checks) = services::findings(parts, &state).await;
         findings.extend(of_services);
+        if let Some(process) = self.process.get() {
+            findings = (process.failovers)(findings, request).await;
+        }
         Some(ReportReply {
             findings,
             checks,
@@ -374,13 +392,32 @@ impl Inspector {
             ..ReportReply::default()
         })
     }
+
+    /// The permissions of a token, which are none if it is refused; `None`: access control is off.
+    async fn permissions(&self, token: Credential<'_>) -> Result<Option<Authorizer>, Status> {
+        let Some(acls) = &self.primary.parts.acls else {
+            return Ok(None);
+        };
+        match timeout(QUESTION_TIMEOUT, Box::pin(acls.resolve(token))).await {
+            Ok(Ok(identity)) => Ok(Some(Authorizer::clone(&identity.authorizer))),
+            Ok(Err(status)) if Reason::from_status(&status) == Reason::Denied => Ok(Some(
+                Authorizer::new(&Ruleset::default(), DefaultPolicy::Deny),
+            )),
+            Ok(Err(status)) => Err(status),
+            Err(_) => Err(Reason::Deadline.status("the token could not be checked in time")),
+        }
+    }
 }
 
 fn drains(state: &State, own: &str) -> Vec<Finding> {
     let findings = state.drains(now_ms()).into_iter().map(|drain| {
-        let subject = match drain.service.as_str() {
-            "" => drain.datacenter.clone(),
-            service => format!("{service} in {}", drain.datacenter),
+        let there = &drain.datacenter;
+        let (subject, operands) = match drain.service.as_str() {
+            "" => (there.clone(), there.clone()),
+            service => (
+                format!("{service} in {there}"),
+                format!("-service {service} {there}"),
+            ),
         };
         let left = duration::format(Duration::from_secs(drain.remaining_ms / 1000));
         let finding = Finding::new(
@@ -392,7 +429,9 @@ fn drains(state: &State, own: &str) -> Vec<Finding> {
         .because(drain.reason)
         .costs(
             format!("Lookups from {own} avoid it for another {left}"),
-            "When the work is done, end it with `causeway federation drain -undo`",
+            format!(
+                "When the work is done, end it with `causeway federation drain -undo {operands}`"
+            ),
         );
         Finding {
             service: drain.service,
@@ -461,6 +500,31 @@ impl Verdicts for Inspector {
         request: Request<ReportRequest>,
     ) -> Result<Response<ReportReply>, Status> {
         Ok(Response::new(self.part(request.into_inner()).await))
+    }
+
+    async fn readiness(
+        &self,
+        request: Request<ReadinessRequest>,
+    ) -> Result<Response<ReadinessReply>, Status> {
+        let (parts, meta) = (&self.primary.parts, Meta::read(request.metadata().as_ref()));
+        let own = parts
+            .acls
+            .as_ref()
+            .and_then(|it| it.settings().tokens.dns());
+        let token = self.permissions(Credential::of(&meta)).await?;
+        let own_token = self
+            .permissions(Credential::new(own.as_deref(), false))
+            .await?;
+        let exports = self.exports.watch().borrow().clone();
+        let question = readiness::Question {
+            request: request.get_ref(),
+            state: &parts.store.state(),
+            exports: &exports,
+            from: meta.from.as_deref(),
+            token: token.as_ref(),
+            own_token: own_token.as_ref(),
+        };
+        Ok(Response::new(question.answer()))
     }
 
     async fn report(

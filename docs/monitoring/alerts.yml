@@ -70,6 +70,22 @@ groups:
           severity: warning
         annotations:
           summary: 'Agents of {{ $labels.dc }} answer for {{ $labels.datacenter }} from outdated views.'
+      # Drains, shares and datacenters without an instance of their own move names on purpose.
+      - alert: CausewayFailedOver
+        expr: 'max by (dc, service, datacenter) (causeway_failover_moved{local="down"}) > 0'
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.service }} has failed over from {{ $labels.dc }} to {{ $labels.datacenter }}. `causeway resolve {{ $labels.service }}` shows why.'
+      # The delay lets the few refusals of a deploy pass.
+      - alert: CausewayConnectionsRefused
+        expr: 'sum by (dc, side, datacenter, service) (increase(causeway_flows_refused_total{why!="withdrawn"}[2m]) > 0 or (causeway_flows_refused_total{why!="withdrawn"} > 0 unless causeway_flows_refused_total offset 2m))'
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Connections between {{ $labels.dc }} and {{ $labels.datacenter }}{{ with $labels.service }} to {{ . }}{{ end }} keep failing. `causeway reach list` on a calling machine shows the error.'
       - alert: CausewayRaftSnapshotFails
         expr: 'increase(causeway_raft_snapshot_failures_total[15m]) > 0 or (causeway_raft_snapshot_failures_total > 0 unless causeway_raft_snapshot_failures_total offset 15m)'
         for: 0m

@@ -17,6 +17,8 @@ pub const ROLE_KEY: &str = "causeway-one-of";
 pub const MAINTENANCE: &str = "maintenance";
 /// The status of the checks of an instance whose role another one holds.
 pub const STANDBY: &str = "standby";
+/// The number of names that a finding spells out.
+const MAX_NAMES: usize = 10;
 
 impl Severity {
     /// Its name in the API and in the metric.
@@ -138,7 +140,8 @@ impl ReportReply {
         self.checks
             .retain(|check| sees(&check.node, &check.service_name));
         self.findings.retain(|finding| {
-            let is_seen = sees(&finding.node, &finding.service);
+            let is_seen = sees(&finding.node, &finding.service)
+                && finding.services.iter().all(|service| sees("", service));
             if !is_seen && finding.severity().rank() <= Severity::Unknown.rank() {
                 hides_fault = true;
                 hides_applications &= finding.is_application();
@@ -152,6 +155,14 @@ impl ReportReply {
             });
         }
         hides_fault
+    }
+}
+
+/// The first of some names, and the number of the others.
+pub fn some_of(names: &[String]) -> String {
+    match names.split_at_checked(MAX_NAMES) {
+        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
     }
 }
 

@@ -194,6 +194,28 @@ fn the_dashboard_has_data_and_a_fault_fires_each_alert() {
         },
     );
 
+    prometheus.await_data("absent(ALERTS)");
+
+    let agent = deployment.agent("dc1");
+    prometheus.expect(&["CausewayFailedOver"], || {
+        let rule = json!({"Kind": "service-resolver", "Name": "web", "Failover": {"*": {"Datacenters": ["dc2"]}}});
+        first.put("/v1/config", token, &rule.to_string()).ok().unwrap();
+        agent.set_healthy("web", false);
+    });
+    prometheus.expect(&["CausewayConnectionsRefused"], || {
+        let closed = json!({"Name": "closed", "Port": free_port()}).to_string();
+        let (path, there) = ("/v1/agent/service/register", deployment.agent("dc2"));
+        there
+            .put(path, &deployment.token("dc2"), &closed)
+            .ok()
+            .unwrap();
+        let name = "closed.service.dc2.consul";
+        wait(name, TEST_TIMEOUT, || {
+            crate::manual::virtual_address(first, name)
+        });
+        assert!(first.connect(name).is_err());
+    });
+
     let dashboard: Value = serde_json::from_str(DASHBOARD).unwrap();
     for panel in dashboard["panels"].as_array().unwrap() {
         for target in panel["targets"].as_array().unwrap() {
@@ -205,7 +227,7 @@ fn the_dashboard_has_data_and_a_fault_fires_each_alert() {
             });
         }
     }
-    prometheus.await_data("absent(ALERTS)");
+    agent.set_healthy("web", true);
 
     prometheus.await_data("causeway_replication_index > 0");
     prometheus.expect(&["hold"], || {

@@ -16,6 +16,7 @@ mod nomad;
 mod outages;
 mod own_tokens;
 mod patroni;
+mod readiness;
 mod requests;
 mod rules;
 mod sockets;

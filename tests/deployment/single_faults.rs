@@ -180,6 +180,7 @@ fn run(
         violations.extend(judge::check_moves(&expectation, usual, &requests));
         let figures = Figures::of(&expectation.working, usual, &requests);
         println!("{figures} {so_far} |");
+        violations.extend(judge::check_warnings(&so_far, topology, patience));
     }
 
     for fault in row.faults.iter().rev() {

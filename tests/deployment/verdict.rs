@@ -12,13 +12,15 @@ use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
 
 /// The findings whose faults take long to set up, and which other tests pass to [`await_finding`]:
-/// those of `membership`, `health`, `quorum`, `recovery`, `company` and `outcomes`, and the one with an earlier
+/// those of `membership`, `health`, `quorum`, `recovery`, `company`, `readiness` and `outcomes`, and the one with an earlier
 /// release below. `rotations` checks `retired` with the command alone.
-const CAUSED_ELSEWHERE: [&str; 12] = [
+const CAUSED_ELSEWHERE: [&str; 14] = [
     "address",
     "agent",
     "clock",
     "disk",
+    "failover",
+    "line",
     "standby",
     "name",
     "gateways",

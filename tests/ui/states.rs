@@ -214,6 +214,8 @@ fn a_drain_begins(browser: &Browser, federation: &Federation) {
         text.contains("dc2").then_some(()).ok_or(text)
     });
     browser.see("[...document.querySelectorAll('li')].some(e => e.innerText.includes('web is answered by dc2') && e.querySelector('.sign.off'))");
+    browser.read("Open connections through the gateways: ");
+    browser.screenshot("drained");
 }
 
 fn a_drain_ends_where_it_can(browser: &Browser, federation: &mut Federation) {

@@ -6,6 +6,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use causeway_proto::catalog::ServiceHealth;
+use causeway_proto::findings::ROLE_KEY;
+
 use super::{KnownDatacenter, Plan, Target};
 use crate::views::ServiceView;
 use crate::views::view::STREAM_TIMEOUT;
@@ -74,7 +77,20 @@ pub struct Assessment {
     /// See [`Plan::strength`].
     pub(super) strength: f64,
     /// Whether its datacenter has a link, so that connections may work although its view is old.
-    pub(super) is_linked: bool,
+    is_linked: bool,
+    /// Whether it has instances that would qualify if they were healthy, and none that is. The standby
+    /// of a role does not count.
+    pub is_down: bool,
+    /// The default port of one qualifying instance in another datacenter.
+    pub port: Option<u16>,
+}
+
+impl Assessment {
+    /// Whether connections to it work, or may work although its instances are old.
+    pub(super) fn may_work(&self) -> bool {
+        self.availability > Some(Availability::Old)
+            || self.availability == Some(Availability::Old) && self.is_linked
+    }
 }
 
 /// Judges a target. `has_last_resort`: whether failing local instances answer if nothing else does.
@@ -101,7 +117,17 @@ pub(super) fn assess(
             () => Availability::Yes,
         }
     });
+    let remote = snapshot.filter(|_| !plan.is_own(datacenter));
+    let instance = remote.and_then(|snapshot| target.select(&snapshot.view).next());
+    let port = instance.and_then(|one| u16::try_from(one.instance.service.as_ref()?.port).ok());
+    let should_serve = |one: &Arc<ServiceHealth>| {
+        target.matcher.check_scope(datacenter, one).is_ok()
+            && one.service.iter().all(|it| !it.meta.contains_key(ROLE_KEY))
+    };
     Assessment {
+        is_down: strength <= 0.0
+            && snapshot.is_some_and(|it| it.view.instances.iter().any(should_serve)),
+        port: port.filter(|port| *port > 0),
         target,
         availability,
         strength,
@@ -123,6 +149,14 @@ struct Lapses {
 #[derive(Debug, Clone)]
 pub(super) struct Probation<T>(BTreeMap<T, Lapses>);
 
+impl Lapses {
+    /// The end of the probation of a path that has worked since then.
+    fn end(&self, since: Instant, hysteresis: Duration) -> Instant {
+        let periods = 2_u32.saturating_pow(self.count - 1) - 1;
+        since + hysteresis * periods.min(MAX_PROBATION)
+    }
+}
+
 impl<T> Default for Probation<T> {
     fn default() -> Self {
         Self(BTreeMap::new())
@@ -130,6 +164,12 @@ impl<T> Default for Probation<T> {
 }
 
 impl<T: Clone + Ord> Probation<T> {
+    /// The end of a target's last probation, if its path works.
+    pub(super) fn end(&self, target: &T, hysteresis: Duration) -> Option<Instant> {
+        let lapses = self.0.get(target)?;
+        Some(lapses.end(lapses.works_since?, hysteresis))
+    }
+
     /// Records the availability of a target. Returns the end of its probation, if it is on one.
     pub(super) fn observe(
         &mut self,
@@ -139,10 +179,6 @@ impl<T: Clone + Ord> Probation<T> {
         availability: Availability,
     ) -> Option<Instant> {
         let is_broken = matches!(availability, Availability::Failing | Availability::Old);
-        let end = |lapses: &Lapses, since: Instant| {
-            let periods = 2_u32.saturating_pow(lapses.count - 1) - 1;
-            since + hysteresis * periods.min(MAX_PROBATION)
-        };
         let Some(lapses) = self.0.get_mut(target) else {
             let first = Lapses {
                 count: 1,
@@ -160,7 +196,8 @@ impl<T: Clone + Ord> Probation<T> {
             }
             since if is_broken => {
                 // A probation that has outlasted the working time is long enough.
-                lapses.count += u32::from(since.is_some_and(|since| now >= end(lapses, since)));
+                lapses.count +=
+                    u32::from(since.is_some_and(|since| now >= lapses.end(since, hysteresis)));
                 (lapses.last, lapses.works_since) = (now, None);
                 None
             }
@@ -170,7 +207,7 @@ impl<T: Clone + Ord> Probation<T> {
                     lapses.last = now;
                 }
                 let since = *lapses.works_since.get_or_insert(now);
-                Some(end(lapses, since)).filter(|end| now < *end)
+                Some(lapses.end(since, hysteresis)).filter(|end| now < *end)
             }
         }
     }

@@ -131,6 +131,13 @@ impl<T: Clone + Ord + Debug> Machine<T> {
         self.better_since.contains_key(&None)
     }
 
+    /// When the hysteresis of a preferred target ends, or else its probation.
+    pub fn waits_until(&self, target: &T, is_first: bool, hysteresis: Duration) -> Option<Instant> {
+        let since = self.better_since.get(&(!is_first).then(|| target.clone()));
+        let due = since.map(|since| *since + hysteresis);
+        due.or_else(|| self.probation.end(target, hysteresis))
+    }
+
     /// Sets the target that serves other lookups of the service. It wins over one at a similar
     /// distance, so that DNS and HTTP agree.
     pub fn share(&mut self, target: Option<T>) {

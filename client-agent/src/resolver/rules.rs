@@ -679,6 +679,20 @@ impl Plan {
         self.failover.as_ref().is_some_and(|rule| rule.nearest)
     }
 
+    /// Whether the rule spells out this datacenter, and does not merely find it by its distance.
+    pub(super) fn names_datacenter(&self, datacenter: &str) -> bool {
+        let names = |to: &Reference| to.place().eq_ignore_ascii_case(datacenter);
+        let lists = |rule: &FailoverRule| rule.listed().iter().chain([&rule.default]).any(names);
+        *self.first.id.datacenter == *datacenter
+            || self.shares.contains_key(datacenter)
+            || self.failover.as_ref().is_some_and(lists)
+    }
+
+    /// Whether the entry for all services is the only one that applies.
+    pub fn is_for_all(&self) -> bool {
+        self.entries == [ANY_SERVICE]
+    }
+
     /// Whether a target may be another service than the requested one.
     pub fn names_other_services(&self) -> bool {
         let service = &self.request.service;

@@ -100,7 +100,7 @@ pub use self::failures::Pool;
 use self::follower::NewChoices;
 pub use self::listed::ListedService;
 pub use self::reader::{Instances, Reader, Sought};
-pub use self::report::{Explanation, RemoteServices};
+pub use self::report::{Explanation, Followed, RemoteServices};
 use self::rules::RulesState;
 pub use self::selection::{Guard, Selection};
 pub use self::takeover::Obstacle;

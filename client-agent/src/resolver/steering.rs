@@ -55,10 +55,8 @@ impl Steering {
         let mut ranked = Vec::from_iter(considered.iter().filter(has_instance));
         ranked.sort_by_key(|one| Reverse(one.availability));
         let has_alternative = !plan.is_own(&chosen.target.id.datacenter) && ranked.len() > 1;
-        let (working, broken): (Vec<_>, Vec<_>) = ranked.into_iter().partition(|one| {
-            one.availability > Some(Availability::Old)
-                || is(Availability::Old)(one) && one.is_linked
-        });
+        let (working, broken): (Vec<_>, Vec<_>) =
+            ranked.into_iter().partition(|one| one.may_work());
         let has_part = |one: &&Assessment| split.parts().iter().any(|(it, _)| *it == one.target);
         let sharing = considered
             .iter()

@@ -5,9 +5,10 @@
 //! collide with 127.0.0.1 and its usual neighbours. Two names may share an address (the chance is 1
 //! in 8 with 1,000 names). Only if their ports collide as well, a service gets a [`salted`] one.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use causeway_proto::virtual_address::{NAME_HASH_BITS, NETWORK, hash};
+use causeway_util::network::is_instance_service;
 use prost::Message;
 
 use crate::host::Host;
@@ -25,6 +26,16 @@ pub fn network() -> String {
 /// Whether an address lies in the network of virtual addresses.
 pub fn is_virtual(ip: Ipv4Addr) -> bool {
     u32::from(ip) >> NAME_HASH_BITS == NETWORK >> NAME_HASH_BITS
+}
+
+/// Whether no service can have the address. Clouds give out credentials at link-local addresses,
+/// and a virtual address would lead on to a third datacenter.
+pub(crate) fn is_reserved(ip: IpAddr) -> bool {
+    let is_special = match ip {
+        IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast() || is_virtual(ip),
+        IpAddr::V6(ip) => ip.is_unicast_link_local() || is_instance_service(ip),
+    };
+    is_special || ip.is_unspecified() || ip.is_multicast()
 }
 
 /// The address of a service or node. Services see the address of the caller's node, and may connect

@@ -12,6 +12,8 @@
 //!   ([`redirect`]). [`accept_loop`] gives it a [`destination`], and [`dial`] replaces its streams.
 //!   From then on the flow does not depend on its name. Its fate may move lookups ([`outliers`]).
 //! * **A restart** brings back the names that programs may know ([`saving`]).
+//!
+//! The reports for operators, [`outlook`] and [`rehearsal`], add no name.
 
 mod accept_loop;
 mod claims;
@@ -29,11 +31,13 @@ mod lookup;
 mod name;
 mod names_file;
 mod outliers;
+mod outlook;
 mod peers;
 mod ports;
 mod published;
 mod reconcile;
 mod redirect;
+mod rehearsal;
 mod remote;
 mod remote_exports;
 mod rows;
@@ -75,8 +79,10 @@ use self::local_services::SharedPorts;
 use self::name::Name;
 pub use self::name::NameStatus;
 use self::outliers::Outliers;
+pub use self::outlook::{Moved, Outlook};
 pub use self::published::{Addressing, Demand};
 use self::published::{DatacenterNames, NameTable};
+pub use self::rehearsal::{Doubt, RehearsalError};
 pub use self::remote::Remote;
 use self::selected::Selected;
 use self::uses::Uses;

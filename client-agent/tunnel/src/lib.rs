@@ -64,8 +64,8 @@ mod instances;
 mod receiver;
 
 pub use caller::{
-    Addressing, Asker, Demand, Family, Gateways, Listener, LocalPorts, NameStatus, Origin,
-    Prospect, Remote, Tunnel, TunnelParts,
+    Addressing, Asker, Demand, Doubt, Family, Gateways, Listener, LocalPorts, Moved, NameStatus,
+    Origin, Outlook, Prospect, RehearsalError, Remote, Tunnel, TunnelParts,
 };
 pub use carrier::limits::FileBudget;
 pub use carrier::metrics::Counts;

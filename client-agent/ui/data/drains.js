@@ -2,12 +2,12 @@
 
 import { merged } from '../model/drains.js';
 import { FEW } from '../model/federation.js';
-import { useRead, useReads, useWrites } from './live.js';
+import { inDc, useRead, useReads, useWrites } from './live.js';
 
 export const DRAINS = '/v1/operator/drain';
 
 /**
- * The API cannot wait for a change of this list, so it is polled. The other datacenters are read again as soon as our own list changes.
+ * The list has no blocking query, so it is polled. A change of our own makes the others be read again.
  * @param {Datacenter[]} all our own first
  * @param {boolean} [everywhere] whether all are asked in a large federation, too
  * @returns {{drains: Drain[], unread: string[], error?: string}} `unread`: datacenters whose list is not known;
@@ -19,7 +19,7 @@ export function useDrains(all, everywhere) {
   const members = all.filter((dc) => !dc.left);
   const others = everywhere || all.length <= FEW ? members.slice(1).filter((dc) => dc.reachable) : [];
   const version = `${writes} ${own?.data?.map((/** @type {any} */ drain) => `${drain.Datacenter} ${drain.Service}`)}`;
-  const answers = useReads(others.map(({ name }) => ({ path: `${DRAINS}?dc=${encodeURIComponent(name)}`, every: 15_000, version })));
+  const answers = useReads(others.map(({ name }) => ({ path: `${DRAINS}?${inDc(name)}`, every: 15_000, version })));
   const lists = new Map([[all[0].name, own]]);
   others.forEach(({ name }, i) => lists.set(name, answers[i]));
   const unread = members.map(({ name }) => name).filter((name) => !lists.has(name) || lists.get(name)?.error);

@@ -4,7 +4,7 @@ import { FAILING, failingIn, seesAll } from '../model/federation.js';
 import { causes, worse } from '../model/health.js';
 import { checkKey, checksAfter, maintained, since } from '../model/journal.js';
 import { useEffect, useMemo, useState } from '../ui.js';
-import { toldBy, useJournal, useReads } from './live.js';
+import { inDc, toldBy, useJournal, useReads } from './live.js';
 
 /** Milliseconds after which our own lists are read again: while a check goes on failing, the journal does not tell what it says. */
 const WHOLE = 60_000;
@@ -20,7 +20,7 @@ export function useFailing(all) {
   const own = useOwn();
   const reads = all.filter((dc) => !dc.local).flatMap((dc) =>
     failingIn(dc).map((status) => ({
-      dc: dc.name, path: `/v1/health/state/${status}?stale&dc=${encodeURIComponent(dc.name)}`, version: `${dc.catalog?.version} ${dc.reachable}`,
+      dc: dc.name, path: `/v1/health/state/${status}?stale&${inDc(dc.name)}`, version: `${dc.catalog?.version} ${dc.reachable}`,
     })),
   );
   const others = useReads(reads.map(({ path, version }) => ({ path, version })));

@@ -4,7 +4,7 @@ import { config } from '../config.js';
 import { aged, asUsual, datacenters, hasAges, memory } from '../model/federation.js';
 import { useEffect, useState } from '../ui.js';
 import { LINKS } from './hub.js';
-import { useRead } from './live.js';
+import { inDc, useRead } from './live.js';
 
 /** Seconds after which round trips and losses are told anew, though nothing changed. */
 const MEASURED = 10;
@@ -12,7 +12,7 @@ const MEASURED = 10;
 export const RECENT = 100;
 
 /** The links of a datacenter with their last changes. @param {number} most changes @param {string} from empty: our own */
-export const historyPath = (most, from) => `${LINKS}?changes=${most}${from && `&dc=${encodeURIComponent(from)}`}`;
+export const historyPath = (most, from) => `${LINKS}?changes=${most}${from && `&${inDc(from)}`}`;
 
 /**
  * What a datacenter said last, and what is remembered of it. `''` is our own.
@@ -34,7 +34,7 @@ const ALONE = [
  *   token that may not see the others, has `all` of one.
  */
 export function useFederation(from = '') {
-  const answer = useRead(`${LINKS}${from && `?dc=${encodeURIComponent(from)}`}`, { wait: MEASURED });
+  const answer = useRead(`${LINKS}${from && `?${inDc(from)}`}`, { wait: MEASURED });
   const last = seen.get(from) ?? { at: 0, all: [], memory: memory() };
   if (answer !== last.answer) {
     last.answer = answer;

@@ -4,7 +4,7 @@ import { described } from '../model/federation.js';
 import { instanceTone, outOfService, toneOf } from '../model/health.js';
 import { useDrains } from './drains.js';
 import { useFailing } from './failing.js';
-import { useReads } from './live.js';
+import { inDc, useReads } from './live.js';
 
 /** Nodes in maintenance that are looked up. */
 const MOST = 40;
@@ -18,7 +18,7 @@ export function useImpact(all, { everywhere } = {}) {
   const failing = useFailing(all);
   const drains = useDrains(all, everywhere);
   const nodes = [...failing.checks].flatMap(([dc, checks]) => [...outOfService(checks).nodes].filter(([, own]) => instanceTone(own) === 'off').map(([name]) => ({ dc, name })));
-  const hosted = useReads(nodes.slice(0, MOST).map(({ dc, name }) => ({ path: `/v1/catalog/node/${encodeURIComponent(name)}?stale&dc=${encodeURIComponent(dc)}`, version: '', every: 20_000 })));
+  const hosted = useReads(nodes.slice(0, MOST).map(({ dc, name }) => ({ path: `/v1/catalog/node/${encodeURIComponent(name)}?stale&${inDc(dc)}`, version: '', every: 20_000 })));
 
   const maintenance = new Map([...failing.checks].map(([dc, checks]) => {
     const own = checks.filter((check) => check.ServiceID && toneOf(check) === 'off').map((check) => `${check.Node} ${check.ServiceID}`);

@@ -15,6 +15,8 @@ const answers = new Map();
 /** What is wanted, and by whom. @type {Map<string, {want: Omit<Want, 'have'>, readers: Set<() => void>}>} */
 const wanted = new Map();
 
+export const inDc = (/** @type {string} */ name) => `dc=${encodeURIComponent(name)}`;
+
 /** @param {{data: {key: string, answer: Answer}}} message */
 function hear({ data: { key, answer } }) {
   if (answers.get(key)?.id === answer.id) return;

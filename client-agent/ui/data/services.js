@@ -2,7 +2,7 @@
 
 import { changedSince, updated } from '../model/services.js';
 import { useEffect, useMemo, useState } from '../ui.js';
-import { toldBy, useJournal, useRead, useReads } from './live.js';
+import { inDc, toldBy, useJournal, useRead, useReads } from './live.js';
 
 /** Milliseconds after which the whole list is read again in any case. */
 const WHOLE = 60_000;
@@ -12,7 +12,7 @@ const WHOLE = 60_000;
  * @returns {{answer?: Answer, list: Summary[]}}
  */
 export function useServices(dc) {
-  const query = `dc=${encodeURIComponent(dc)}`;
+  const query = inDc(dc);
   const journal = useJournal(dc && 'health,registration', `&${query}`);
   const told = toldBy(journal);
   // Without a journal, the list itself is followed.

@@ -14,10 +14,12 @@ export function merged(lists, now) {
   const all = new Map();
   const answered = lists.filter(([, answer]) => answer?.data).map(([name]) => name);
   for (const [name, answer] of lists) {
-    for (const { Datacenter: dc, Service: service, Reason: reason, KeepPercent: keep, RemainingMs: left } of answer?.data ?? []) {
+    for (const { Datacenter: dc, Service: service, Reason: reason, KeepPercent: keep, RemainingMs: left, OpenConnections: open } of answer?.data ?? []) {
       const ends = (answer?.at ?? now) + left;
       if (ends <= now) continue;
-      const drain = all.get(`${dc} ${service}`) ?? { dc, service, reason, keep, ends, by: /** @type {string[]} */ ([]), missing: answered };
+      const drain = all.get(`${dc} ${service}`) ?? { dc, service, reason, keep, ends, by: /** @type {string[]} */ ([]), missing: answered, open: 0, isCounted: true };
+      drain.open += open ?? 0;
+      drain.isCounted &&= open >= 0 || name === dc;
       all.set(`${dc} ${service}`, { ...drain, by: [...drain.by, name], missing: drain.missing.filter((other) => other !== name) });
     }
   }
@@ -26,6 +28,10 @@ export function merged(lists, now) {
 
 /** What is drained: `dc2`, or `web in dc2`. @param {Pick<Drain, 'dc' | 'service'>} drain */
 export const subject = ({ dc, service }) => (service ? `${service} in ${dc}` : dc);
+
+/** @param {Drain} drain @param {string[]} unread */
+export const openLine = ({ open, isCounted, missing }, unread) =>
+  `Open connections through the gateways: ${isCounted && !missing.length && !unread.length ? '' : 'at least '}${open}. Those over a route are not counted.`;
 
 /** The drains of one datacenter in a few words; empty if it has none. @param {Drain[]} drains a drain of all services first @param {number} now */
 export function drainLine(drains = [], now) {

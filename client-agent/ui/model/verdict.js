@@ -34,7 +34,7 @@ export function outage(dc, verdicts) {
 }
 
 /** A name at the beginning keeps its case. @param {Finding} finding */
-export const title = ({ Summary: text, Subject: name }) => (name && text.startsWith(name) ? text : capital(text));
+export const title = ({ Summary: text, Subject: name, Services }) => (Services || (name && text.startsWith(name)) ? text : capital(text));
 
 /**
  * All of it in one sentence.

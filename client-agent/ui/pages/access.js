@@ -2,7 +2,7 @@
 
 import { config } from '../config.js';
 import { useOwnToken } from '../data/identity.js';
-import { useRead, useWrites } from '../data/live.js';
+import { inDc, useRead, useWrites } from '../data/live.js';
 import { may, useMayWrite } from '../data/rights.js';
 import { Answers, Denied } from '../parts/answers.js';
 import { NewPolicy, NewToken } from '../parts/create.js';
@@ -34,7 +34,7 @@ const sources = (item) => [
 
 /** @param {{dc: string, kind: keyof typeof NAMES, name?: string}} props */
 export function Access({ dc, kind, name }) {
-  const query = `?dc=${encodeURIComponent(dc)}`;
+  const query = `?${inDc(dc)}`;
   const answer = useRead(`/v1/acl/${kind}${query}`, { every: 10_000, version: useWrites() });
   const Create = useMayWrite('acl') && CREATE[kind];
   const [creating, create] = useState(false);
@@ -89,7 +89,7 @@ const title = (item) => item.Name || item.Description || item.AccessorID;
 
 /** @param {{dc: string, kind: keyof typeof NAMES, name: string}} props */
 function Item({ dc, kind, name }) {
-  const answer = useRead(`/v1/acl/${ONE[kind]}/${encodeURIComponent(name)}?dc=${encodeURIComponent(dc)}`, { every: 10_000 });
+  const answer = useRead(`/v1/acl/${ONE[kind]}/${encodeURIComponent(name)}?${inDc(dc)}`, { every: 10_000 });
   const item = answer?.data;
   const [shown, show] = useState(false);
   return html`<section class="panel"><h2>${item ? title(item) : name}</h2>

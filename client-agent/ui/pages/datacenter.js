@@ -3,7 +3,7 @@
 import { config } from '../config.js';
 import { useFederation, useHistory } from '../data/federation.js';
 import { useImpact } from '../data/impact.js';
-import { useRead } from '../data/live.js';
+import { inDc, useRead } from '../data/live.js';
 import { request } from '../data/request.js';
 import { useMayWrite } from '../data/rights.js';
 import { Answers } from '../parts/answers.js';
@@ -30,7 +30,7 @@ export function Datacenter({ dc: name }) {
   const writes = useMayWrite('operator');
   const [removing, remove] = useState(false);
   const [removedHere, setRemovedHere] = useState(false);
-  const query = `?dc=${encodeURIComponent(name)}`;
+  const query = `?${inDc(name)}`;
   const servers = useRead(`/v1/operator/autopilot/state${query}`, { every: 3000 });
   const exports = useRead(`/v1/internal/exports${query}`, { every: 30_000 });
   const copies = useRead(`/v1/internal/replication${query}`, { every: 5000 });

@@ -4,7 +4,7 @@ import { useParameter } from '../address.js';
 import { config } from '../config.js';
 import { useFederation, useHistory } from '../data/federation.js';
 import { useImpact } from '../data/impact.js';
-import { useReads } from '../data/live.js';
+import { inDc, useReads } from '../data/live.js';
 import { useMayWrite } from '../data/rights.js';
 import { request } from '../data/request.js';
 import { Answers } from '../parts/answers.js';
@@ -58,7 +58,7 @@ function useThen(from, at) {
   const { all, answer } = useFederation(from);
   const history = useHistory(CHANGES, from);
   const places = Number.isNaN(at) || all.length > FEW ? [] : all;
-  const query = (/** @type {Datacenter} */ dc) => `stale&dc=${encodeURIComponent(dc.name)}`;
+  const query = (/** @type {Datacenter} */ dc) => `stale&${inDc(dc.name)}`;
   const answers = useReads(
     places.flatMap((dc) => [
       { path: `/v1/health/state/critical?${query(dc)}`, every: 30_000 },

@@ -2,7 +2,7 @@
 
 import { go } from '../address.js';
 import { useGuest } from '../data/identity.js';
-import { useRead } from '../data/live.js';
+import { inDc, useRead } from '../data/live.js';
 import { Refusal, request } from '../data/request.js';
 import { useMayWrite } from '../data/rights.js';
 import { Answers } from '../parts/answers.js';
@@ -21,7 +21,7 @@ const ROW = 28;
 
 /** @param {{dc: string, path?: string, make?: boolean}} props `path`: a key, or the folder that is open */
 export function Keys({ dc, path = '', make }) {
-  const answer = useRead(`/v1/kv/?keys&stale&dc=${encodeURIComponent(dc)}`);
+  const answer = useRead(`/v1/kv/?keys&stale&${inDc(dc)}`);
   // 404: there is no key at all.
   const none = answer?.status === 404;
   /** @type {string[]} */
@@ -67,7 +67,7 @@ export function Keys({ dc, path = '', make }) {
 /** @param {{dc: string, name: string}} props */
 function Value({ dc, name }) {
   const lost = isUnreachable(name);
-  const path = `/v1/kv/${escape(name)}?dc=${encodeURIComponent(dc)}`;
+  const path = `/v1/kv/${escape(name)}?${inDc(dc)}`;
   const answer = useRead(lost ? '' : path);
   const writes = useMayWrite('key', name);
   const [state, set] = useState(/** @type {'' | 'edit' | 'delete' | 'move'} */ (''));
@@ -118,7 +118,7 @@ async function swapped(done) {
 
 /** Who holds the lock. @param {{dc: string, session: string}} props */
 function Holder({ dc, session }) {
-  const answer = useRead(`/v1/session/info/${session}?dc=${encodeURIComponent(dc)}`);
+  const answer = useRead(`/v1/session/info/${session}?${inDc(dc)}`);
   const held = answer?.data?.[0];
   return html`${held && html`${held.Name || 'a session'} on <${Link} to=${to.node(dc, held.Node)}>${held.Node}<//> `}<code>${session}</code>`;
 }
@@ -165,7 +165,7 @@ function Move({ dc, entry, close }) {
     const made = { KV: { Verb: 'cas', Key: name, Value: entry.Value, Flags: entry.Flags, Index: 0 } };
     const gone = { KV: { Verb: 'delete-cas', Key: entry.Key, Index: entry.ModifyIndex } };
     try {
-      await request('PUT', `/v1/txn?dc=${encodeURIComponent(dc)}`, keep ? [made] : [made, gone]);
+      await request('PUT', `/v1/txn?${inDc(dc)}`, keep ? [made] : [made, gone]);
     } catch (refusal) {
       if (!(refusal instanceof Refusal) || refusal.status !== 409) throw refusal;
       // Each error says which of the operations it is of.
@@ -188,7 +188,7 @@ function New({ dc, folder }) {
   const field = useRef(/** @type {HTMLInputElement | null} */ (null));
   useEffect(() => field.current?.focus(), []);
   const act = async () => {
-    const done = await request('PUT', `/v1/kv/${escape(name)}?dc=${encodeURIComponent(dc)}&cas=0`, value);
+    const done = await request('PUT', `/v1/kv/${escape(name)}?${inDc(dc)}&cas=0`, value);
     if (done !== true) throw new Error(`The key ${name} already exists.`);
     go(to.keys(dc, name));
   };

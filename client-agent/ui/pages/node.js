@@ -2,7 +2,7 @@
 
 import { config } from '../config.js';
 import { go } from '../address.js';
-import { useReads } from '../data/live.js';
+import { inDc, useReads } from '../data/live.js';
 import { request } from '../data/request.js';
 import { useMayWrite } from '../data/rights.js';
 import { Answers } from '../parts/answers.js';
@@ -24,7 +24,7 @@ const NEAREST = 8;
 
 /** @param {{dc: string, name: string}} props */
 export function Node({ dc, name }) {
-  const query = `?stale&dc=${encodeURIComponent(dc)}`;
+  const query = `?stale&${inDc(dc)}`;
   const one = encodeURIComponent(name);
   const [answer, sessions, coordinates] = useReads([
     { path: `/v1/internal/ui/node/${one}${query}` },
@@ -71,7 +71,7 @@ export function Node({ dc, name }) {
     html`<${Confirm} title=${`Deregister ${name}`} button="Deregister" type=${services.length ? name : undefined} close=${() => remove(false)}
       text=${`No agent is running on the node. It will be removed from the catalog of ${dc}, with ${count(services.length, 'service')}.`}
       act=${async () => {
-        await request('PUT', `/v1/catalog/deregister?dc=${encodeURIComponent(dc)}`, { Node: name });
+        await request('PUT', `/v1/catalog/deregister?${inDc(dc)}`, { Node: name });
         go(to.nodes(dc));
       }} />`}`;
 }

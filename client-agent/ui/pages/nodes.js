@@ -1,7 +1,7 @@
 /** Nodes of one datacenter. */
 
 import { config } from '../config.js';
-import { useReads } from '../data/live.js';
+import { inDc, useReads } from '../data/live.js';
 import { Answers } from '../parts/answers.js';
 import { Search, Table, useSearch } from '../parts/table.js';
 import { Tags } from '../parts/values.js';
@@ -14,7 +14,7 @@ import { html, useMemo } from '../ui.js';
 
 /** @param {{dc: string}} props */
 export function Nodes({ dc }) {
-  const query = `stale&dc=${encodeURIComponent(dc)}`;
+  const query = `stale&${inDc(dc)}`;
   // The nodes and what fails: all checks of all nodes would be a hundred times as much.
   const answers = useReads([{ path: `/v1/catalog/nodes?${query}` }, { path: `/v1/health/state/critical?${query}` }, { path: `/v1/health/state/warning?${query}` }]);
   const [nodes, critical, warning] = answers;

@@ -2,7 +2,7 @@
 
 import { config } from '../config.js';
 import { RECENT, useFederation, useHistory } from '../data/federation.js';
-import { toldBy, useJournal, useRead, useReads } from '../data/live.js';
+import { inDc, toldBy, useJournal, useRead, useReads } from '../data/live.js';
 import { useImpact } from '../data/impact.js';
 import { useGuest } from '../data/identity.js';
 import { Answers } from '../parts/answers.js';
@@ -22,7 +22,7 @@ import { judged, merged, outage, sentence } from '../model/verdict.js';
 import { to } from '../route.js';
 import { html, useEffect, useMemo, useState } from '../ui.js';
 
-/** Causes that are listed at first, so that what is below them is seen, and when all are wanted. */
+/** The number of causes that are listed at first, and on request. */
 const LISTED = 12;
 const MOST = 500;
 /** The same of links, and of datacenters that say nothing. */
@@ -37,7 +37,7 @@ export function Now() {
   const { all: counted, drains, failing } = useImpact(linked);
   const isLarge = linked.length > MESH;
   const [every, setEvery] = useState(POLL);
-  const verdict = useRead(answer ? `/v1/health/verdict${isLarge ? `?dc=${encodeURIComponent(config.datacenter)}` : ''}` : '', { every });
+  const verdict = useRead(answer ? `/v1/health/verdict${isLarge ? `?${inDc(config.datacenter)}` : ''}` : '', { every });
   const verdicts = (!verdict?.error && verdict?.data) || [];
   useEffect(() => setEvery(POLL * Math.min(10, 1 + Math.floor(merged(verdicts).length / 10))), [verdict?.id]);
   const found = failing.causes.map((cause) => judged(cause, verdicts)).sort(worse);
@@ -47,7 +47,7 @@ export function Now() {
   });
   const asked = all.length <= FEW ? all.filter((dc) => dc.reachable) : all.slice(0, 1);
   const states = useReads(
-    asked.map((dc) => ({ path: `/v1/operator/autopilot/state?dc=${encodeURIComponent(dc.name)}`, every: dc.local ? 3000 : 15_000 })),
+    asked.map((dc) => ({ path: `/v1/operator/autopilot/state?${inDc(dc.name)}`, every: dc.local ? 3000 : 15_000 })),
   );
   const guest = useGuest();
   const partly = guest || !failing.whole || !seesAll([answer]);
@@ -112,7 +112,7 @@ function Away({ version, drains = [] }) {
     )}</ul>`;
 }
 
-/** A datacenter that does not say what fails there: all that is known is how many. @param {{dc: Datacenter}} props */
+/** A datacenter of whose failing checks only the number is known. @param {{dc: Datacenter}} props */
 function Silent({ dc: { name, catalog } }) {
   const failing = catalog && catalog.critical + catalog.warning;
   return html`<li><${Sign} tone="none" /><p><${Link} to=${to.datacenter(name)} class="name">${name}<//> does not report its checks${failing ? `; ${count(failing, 'instance')} failed at the last contact` : ''}</p></li>`;

@@ -3,7 +3,7 @@
 import { config } from '../config.js';
 import { useFederation } from '../data/federation.js';
 import { useGuest } from '../data/identity.js';
-import { useRead, useReads } from '../data/live.js';
+import { inDc, useRead, useReads } from '../data/live.js';
 import { request } from '../data/request.js';
 import { useMayWrite } from '../data/rights.js';
 import { Answers } from '../parts/answers.js';
@@ -31,10 +31,10 @@ export function Service({ dc, name }) {
   const guest = useGuest();
   const [explains, explain] = useState(false);
   const resolvers = useRead('/v1/config/service-resolver', { every: 10_000 });
-  const readers = useRead(`/v1/internal/readers/${encodeURIComponent(name)}?dc=${encodeURIComponent(first)}`, { every: 5000 });
+  const readers = useRead(`/v1/internal/readers/${encodeURIComponent(name)}?${inDc(first)}`, { every: 5000 });
   const answers = useReads(
     places.map((one) => ({
-      path: `${path}?stale&subset=*&dc=${encodeURIComponent(one.name)}`,
+      path: `${path}?stale&subset=*&${inDc(one.name)}`,
       version: one.name === first ? undefined : `${one.catalog?.version} ${one.reachable}`,
     })),
   );
@@ -64,7 +64,7 @@ export function Service({ dc, name }) {
       <dt>DNS names</dt>
       <dd><${Copy} text=${`${name}.service.${config.domain}`} /> <${Copy} text=${`${name}.service.${first}.${config.domain}`} /></dd>
       <dt>HTTP</dt>
-      <dd><${Copy} text=${`curl ${quoted(`${location.origin}${path}?passing&dc=${encodeURIComponent(first)}`)}`} /></dd>
+      <dd><${Copy} text=${`curl ${quoted(`${location.origin}${path}?passing&${inDc(first)}`)}`} /></dd>
     </dl>
     <details class="resolution" onToggle=${(/** @type {any} */ event) => explain(event.currentTarget.open)}>
       <summary>How the name resolves</summary>
@@ -155,7 +155,7 @@ function Remove({ node, service, checks, dc, close }) {
   const act = () =>
     by === 'agent'
       ? request('PUT', `/v1/agent/service/deregister/${encodeURIComponent(service.ID)}`)
-      : request('PUT', `/v1/catalog/deregister?dc=${encodeURIComponent(dc)}`, { Node: node.Node, ServiceID: service.ID });
+      : request('PUT', `/v1/catalog/deregister?${inDc(dc)}`, { Node: node.Node, ServiceID: service.ID });
   const text = by === 'agent' ? `This agent, ${node.Node}, will deregister the instance.` : `No agent is running on ${node.Node}, so the instance will be removed from the catalog of ${dc}.`;
   return html`<${Confirm} title=${title} text=${text} button="Deregister" act=${act} close=${close} />`;
 }

@@ -3,7 +3,7 @@
 import { useParameter } from '../address.js';
 import { useFailing } from '../data/failing.js';
 import { useFederation } from '../data/federation.js';
-import { useReads } from '../data/live.js';
+import { inDc, useReads } from '../data/live.js';
 import { useServices } from '../data/services.js';
 import { Answers } from '../parts/answers.js';
 import { Search, Table, useSearch } from '../parts/table.js';
@@ -30,7 +30,7 @@ export function Services({ dc }) {
   // One datacenter is followed; of many, each is read again when the digest of its catalog changes.
   const of = useServices(any ? '' : single);
   const reads = useReads(
-    places.map((one) => ({ path: `/v1/internal/ui/services?stale&dc=${encodeURIComponent(one.name)}`, version: `${one.catalog?.version} ${one.reachable}` })),
+    places.map((one) => ({ path: `/v1/internal/ui/services?stale&${inDc(one.name)}`, version: `${one.catalog?.version} ${one.reachable}` })),
   );
   const answers = any ? reads : [of.answer];
   const names = any ? places.map((one) => one.name) : [single];

@@ -1,7 +1,7 @@
 /** Dialogs that create ACL tokens and policies. */
 
 import { go } from '../address.js';
-import { useRead, useWrites, wrote } from '../data/live.js';
+import { inDc, useRead, useWrites, wrote } from '../data/live.js';
 import { request } from '../data/request.js';
 import { byName } from '../model/order.js';
 import { to } from '../route.js';
@@ -21,7 +21,7 @@ export function NewPolicy({ dc, close }) {
   const [description, setDescription] = useState('');
   const [rules, setRules] = useState('');
   const act = async () => {
-    const policy = await request('PUT', `/v1/acl/policy?dc=${encodeURIComponent(dc)}`, { Name: name.trim(), Description: description, Rules: rules });
+    const policy = await request('PUT', `/v1/acl/policy?${inDc(dc)}`, { Name: name.trim(), Description: description, Rules: rules });
     wrote();
     close();
     go(to.access(dc, 'policies', policy.ID));
@@ -36,7 +36,7 @@ export function NewPolicy({ dc, close }) {
 
 /** @param {Props} props */
 export function NewToken({ dc, close }) {
-  const query = `?dc=${encodeURIComponent(dc)}`;
+  const query = `?${inDc(dc)}`;
   const [description, setDescription] = useState('');
   const [service, setService] = useState('');
   const [expiry, setExpiry] = useState('');

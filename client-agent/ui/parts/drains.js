@@ -1,6 +1,6 @@
 /** The drains that are in effect, with the time that each has left. */
 
-import { subject } from '../model/drains.js';
+import { openLine, subject } from '../model/drains.js';
 import { list } from '../model/federation.js';
 import { span } from '../model/time.js';
 import { to } from '../route.js';
@@ -14,6 +14,7 @@ export function Drains({ drains, unread, error, button }) {
     <ul class="causes drains">${drains.map((drain) => html`<li key=${subject(drain)}><${Sign} tone="off" word="planned" />
       <div><p><${Link} to=${to.datacenter(drain.dc)} class="name">${subject(drain)}<//> is drained, ${span(drain.ends - Date.now())} left${drain.keep > 0 && `, and keeps ${drain.keep}% of its lookups`}</p>
       ${drain.reason && html`<p>${drain.reason}</p>`}
+      <p class="dim">${openLine(drain, unread)}</p>
       <p class="dim">In effect in ${list(drain.by)}.${unread.length > 0 && html` <span class="warn">Not confirmed for ${list(unread)}.</span>`}</p>
       ${drain.missing.length > 0 && html`<p class="warn">Not in effect in ${list(drain.missing)}. Start the drain again, or end it.</p>`}</div>
       ${button?.(drain)}</li>`)}</ul>`;

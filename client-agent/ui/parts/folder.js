@@ -1,7 +1,7 @@
 /** A folder of keys as a whole: what changed in it, and how to copy, rename, export, import and delete it. */
 
 import { go } from '../address.js';
-import { toldBy, useJournal } from '../data/live.js';
+import { inDc, toldBy, useJournal } from '../data/live.js';
 import { Refusal, request } from '../data/request.js';
 import { count } from '../model/federation.js';
 import { batches, copying, exported, imported, isUnreachable } from '../model/keys.js';
@@ -38,7 +38,7 @@ export function Folder({ dc, name, keys, writes }) {
     ${doing === 'delete' &&
     html`<${Confirm} title="Delete a prefix" button="Delete" type=${name} close=${close} text=${html`<code>${name}</code> will be deleted from ${dc} with its ${whole}.`}
       act=${async () => {
-        await request('DELETE', `/v1/kv/${escape(name)}?recurse&dc=${encodeURIComponent(dc)}`);
+        await request('DELETE', `/v1/kv/${escape(name)}?recurse&${inDc(dc)}`);
         go(to.keys(dc, name.slice(0, name.lastIndexOf('/', name.length - 2) + 1)));
       }} />`}
   </section>`;
@@ -46,7 +46,7 @@ export function Folder({ dc, name, keys, writes }) {
 
 /** What was written last; the journal has no values. @param {{dc: string, folder: string}} props */
 function Changes({ dc, folder }) {
-  const journal = useJournal('key', `&stale&dc=${encodeURIComponent(dc)}`);
+  const journal = useJournal('key', `&stale&${inDc(dc)}`);
   const all = (toldBy(journal)?.Changes ?? []).filter(({ Key: key = '' }) => key.startsWith(folder)).slice(-LAST).reverse();
   if (!all.length) return null;
   return html`<h3>Recent changes</h3>
@@ -56,7 +56,7 @@ function Changes({ dc, folder }) {
 }
 
 /** Its entries, as the API has them. @param {string} dc @param {string} name @returns {Promise<Entry[]>} */
-const read = (dc, name) => request('GET', `/v1/kv/${escape(name)}?recurse&dc=${encodeURIComponent(dc)}`);
+const read = (dc, name) => request('GET', `/v1/kv/${escape(name)}?recurse&${inDc(dc)}`);
 
 /** No entries, for a folder that is missing or that the token may not list. @param {unknown} refusal @returns {Entry[]} */
 function none(refusal) {
@@ -65,7 +65,7 @@ function none(refusal) {
 }
 
 /** Whether there is such a key. @param {string} dc @param {string} key @returns {Promise<boolean>} */
-export const isThere = async (dc, key) => (await request('GET', `/v1/kv/${escape(key)}?keys&dc=${encodeURIComponent(dc)}`).catch(() => [])).includes(key);
+export const isThere = async (dc, key) => (await request('GET', `/v1/kv/${escape(key)}?keys&${inDc(dc)}`).catch(() => [])).includes(key);
 
 /** @param {string} text @param {string} name of the file */
 function download(text, name) {
@@ -87,7 +87,7 @@ async function apply(dc, all, done) {
   let before = 0;
   for (const some of batches(all)) {
     try {
-      await request('PUT', `/v1/txn?dc=${encodeURIComponent(dc)}`, some);
+      await request('PUT', `/v1/txn?${inDc(dc)}`, some);
     } catch (refusal) {
       const far = `${before} of ${all.length} keys were ${done} before the failure.`;
       if (!(refusal instanceof Refusal) || refusal.status !== 409) throw new Error(`${refusal instanceof Error ? refusal.message : refusal} ${far}`);

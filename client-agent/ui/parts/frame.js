@@ -4,7 +4,7 @@ import { go, open } from '../address.js';
 import { config } from '../config.js';
 import { useFederation } from '../data/federation.js';
 import { useOwnToken } from '../data/identity.js';
-import { useRead } from '../data/live.js';
+import { inDc, useRead } from '../data/live.js';
 import { to } from '../route.js';
 import { html, useEffect, useState } from '../ui.js';
 import { Link, Since } from './words.js';
@@ -64,7 +64,7 @@ export function Frame({ route, children }) {
 
 /** A waiting read does not notice that the leader is gone. @param {{dc: string}} props */
 function Leaderless({ dc }) {
-  const answer = useRead(`/v1/status/leader?dc=${encodeURIComponent(dc)}`, { every: 3000 });
+  const answer = useRead(`/v1/status/leader?${inDc(dc)}`, { every: 3000 });
   const isSilent = dc === config.datacenter && (answer?.status ?? 0) >= 500;
   if (!isSilent && (answer?.error || answer?.data !== '')) return null;
   return html`<p class="note bad" role="alert">The servers of ${dc} ${isSilent ? 'do not answer' : 'have no leader'}. Its data is not current.</p>`;

@@ -1,13 +1,13 @@
 /** The decision behind a service's name, as `causeway resolve` prints it. */
 
-import { useRead } from '../data/live.js';
+import { inDc, useRead } from '../data/live.js';
 import { span } from '../model/time.js';
 import { html } from '../ui.js';
 import { useFirst } from './words.js';
 
 /** The agent is asked only while the section is open, since it follows every target for the answer. Without `dc`, the name may fail over. @param {{name: string, dc?: string}} props */
 export function Resolution({ name, dc }) {
-  const query = dc ? `?dc=${encodeURIComponent(dc)}` : '';
+  const query = dc ? `?${inDc(dc)}` : '';
   const answer = useRead(`/v1/internal/resolve/${encodeURIComponent(name)}${query}`, { every: 2000 });
   if (!answer) return html`<p class="note waiting">Resolving …</p>`;
   const decision = /** @type {Decision | undefined} */ (answer.data);

@@ -1,7 +1,7 @@
 /** Dialogs that start and end a drain. Like `causeway federation drain`, they write to every datacenter. */
 
 import { DRAINS } from '../data/drains.js';
-import { wrote } from '../data/live.js';
+import { inDc, wrote } from '../data/live.js';
 import { request } from '../data/request.js';
 import { subject } from '../model/drains.js';
 import { count } from '../model/federation.js';
@@ -56,7 +56,7 @@ export function StartDrain({ dc, all, close }) {
   const [keep, setKeep] = useState('0');
   const service = typed.trim() === '*' ? '' : typed.trim();
   const send = async (/** @type {string} */ name) => {
-    await request('PUT', `${DRAINS}?dc=${encodeURIComponent(name)}`, { Datacenter: dc, Service: service, Reason: reason, KeepPercent: Number(keep), Duration: duration });
+    await request('PUT', `${DRAINS}?${inDc(name)}`, { Datacenter: dc, Service: service, Reason: reason, KeepPercent: Number(keep), Duration: duration });
     return `avoids ${subject({ dc, service })} for ${duration}`;
   };
   return html`<${Everywhere} title=${`Drain ${dc}`} button="Start the drain" all=${all} send=${send} close=${close}>
@@ -73,7 +73,7 @@ export function StartDrain({ dc, all, close }) {
 /** @param {{drain: Drain, all: Datacenter[], close: () => void}} props */
 export function EndDrain({ drain, all, close }) {
   const send = async (/** @type {string} */ name) => {
-    const existed = await request('DELETE', `${DRAINS}?dc=${encodeURIComponent(name)}&drained=${encodeURIComponent(drain.dc)}&service=${encodeURIComponent(drain.service)}`);
+    const existed = await request('DELETE', `${DRAINS}?${inDc(name)}&drained=${encodeURIComponent(drain.dc)}&service=${encodeURIComponent(drain.service)}`);
     return existed ? `uses ${subject(drain)} again` : 'had no such drain';
   };
   return html`<${Everywhere} title=${`End the drain of ${subject(drain)}`} button="End the drain" all=${all} send=${send} close=${close}>

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
-import { drainLine, merged } from '../model/drains.js';
+import { drainLine, merged, openLine } from '../model/drains.js';
 import { asUsual, datacenters, described, linkTone, memory, tolerance, tone } from '../model/federation.js';
 import { causes, outOfService } from '../model/health.js';
 import { periods } from '../model/history.js';
@@ -29,6 +29,12 @@ test('the lists of drains are merged, and a list that was not read is not taken 
   const all = merged(lists, 2000);
   assert.deepEqual(all.map(({ service, ends, by, missing }) => [service, ends, by, missing]), [['', 7_202_000, ['dc2'], ['dc1']], ['web', 121_000, ['dc1', 'dc2'], []]]);
   assert.deepEqual([all, all.slice(1), []].map((some) => drainLine(some, 2000)), ['drained, 2 h left', 'partly drained, 1 min left', '']);
+});
+
+test('open connections are added up, and a missing count is not taken for none', () => {
+  const list = (OpenConnections) => ({ data: [{ ...drain('dc2', 1000), OpenConnections }] });
+  const line = (third, unread = []) => openLine(merged([['dc1', list(5)], ['dc2', list()], ['dc3', third]], 0)[0], unread).split(/: |\./)[1];
+  assert.deepEqual([line(list(2)), line(list()), line({ data: [] }), line(list(2), ['dc4'])], ['7', 'at least 5', 'at least 5', 'at least 7']);
 });
 
 test('a datacenter is red only if it is unreachable, and a drain does not hide that', () => {

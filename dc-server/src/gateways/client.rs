@@ -4,21 +4,26 @@
     reason = "draws the gateway to begin with, and waits for answers"
 )]
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use causeway_proto::channel::Channel;
+use causeway_proto::channel::{Channel, MAX_MESSAGE_BYTES};
 use causeway_proto::federation::directory_client::DirectoryClient;
-use causeway_proto::federation::{DirectoryRequest, GatewayStatus};
+use causeway_proto::federation::{DirectoryRequest, GatewayStatus, open_flows};
 use causeway_proto::member::{Member, MemberStatus, Members};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::{Reason, UNREACHABLE};
 use causeway_rpc::transfer::Transfer;
+use futures::future::join_all;
 use tokio::sync::watch;
 use tonic::Status;
 
 use super::{may_try_another, priority, rendezvous};
+
+/// Timeout for a gateway to list what it knows.
+const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The gateways of this datacenter.
 #[derive(Clone)]
@@ -97,16 +102,33 @@ impl Gateways {
     pub(crate) async fn directory(&self) -> Option<Vec<GatewayStatus>> {
         for channel in self.channels() {
             let mut client = DirectoryClient::new(channel);
-            let response = tokio::time::timeout(
-                Duration::from_secs(2),
-                client.sites(DirectoryRequest::default()),
-            )
-            .await;
+            let response =
+                tokio::time::timeout(DIRECTORY_TIMEOUT, client.sites(DirectoryRequest::default()))
+                    .await;
             let Ok(Ok(reply)) = response else { continue };
             return Some(reply.into_inner().gateways);
         }
         // Without gateways there are no other datacenters.
         (!self.exist()).then(Vec::new)
+    }
+
+    /// The flows that all live gateways carry; `None`: one of them does not say.
+    pub(crate) async fn open_flows(&self) -> Option<Vec<open_flows::Count>> {
+        let ask = |channel| async move {
+            let mut client =
+                DirectoryClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
+            let request = DirectoryRequest {
+                flows: true,
+                ..DirectoryRequest::default()
+            };
+            let reply = tokio::time::timeout(DIRECTORY_TIMEOUT, client.sites(request)).await;
+            let reply = reply.ok()?.ok()?.into_inner();
+            Some((reply.gateway, reply.flows?.counts))
+        };
+        // The gateway in this process has two channels.
+        let replies = join_all(self.channels().into_iter().map(ask)).await;
+        let by_gateway: BTreeMap<_, _> = replies.into_iter().collect::<Option<_>>()?;
+        Some(by_gateway.into_values().flatten().collect())
     }
 
     /// Calls another datacenter through one gateway after the other, until one returns a response.

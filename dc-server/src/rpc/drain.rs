@@ -100,6 +100,23 @@ async fn repeat(
 }
 
 impl<L: Log> Handlers<L> {
+    /// The drains in effect, with the connections that still lead from here to what they avoid.
+    pub(super) async fn listed_drains(&self) -> Vec<Drain> {
+        let mut drains = self.drains.active(&self.store.state());
+        if let Some(primary) = self.primary.as_ref().filter(|_| !drains.is_empty())
+            && let Some(flows) = primary.parts.gateways.open_flows().await
+        {
+            for drain in &mut drains {
+                let into = flows.iter().filter(|it| {
+                    it.datacenter == drain.datacenter
+                        && (drain.service.is_empty() || it.service == drain.service)
+                });
+                drain.open_flows = Some(into.map(|it| it.open).sum());
+            }
+        }
+        drains
+    }
+
     /// Starts, changes or ends a drain. Returns whether there was one.
     pub(super) async fn order_drain(
         &self,
@@ -242,6 +259,7 @@ fn checked(mut drain: Drain) -> Result<Drain, Status> {
     drain.datacenter = name::own_datacenter(&drain.datacenter)
         .map_err(|error| refuse(format!("the drain needs a valid datacenter: {error}")))?;
     drain.service = drain.service.to_lowercase();
+    drain.open_flows = None;
 
     if Duration::from_millis(drain.remaining_ms) > MAX_DURATION {
         let hours = MAX_DURATION.as_secs() / 3600;

@@ -46,7 +46,7 @@ impl<L: Log> Operator for Service<L> {
         &self,
         _: Request<ListDrainsRequest>,
     ) -> Result<Response<ListDrainsReply>, Status> {
-        let drains = self.drains.active(&self.store.state());
+        let drains = self.listed_drains().await;
         Ok(self.answer(1).response(ListDrainsReply { drains }))
     }
 

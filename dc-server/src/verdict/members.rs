@@ -52,7 +52,8 @@ pub(super) async fn troubles(
 pub(super) fn reports(members: &[Member], counts: impl Fn(&str) -> bool) -> Vec<Finding> {
     let findings = members.iter().filter_map(|member| {
         let (outcome, reason) = Outcome::of(member)?;
-        (outcome != Outcome::Stale || counts(reason)).then(|| outcome.finding(&member.name, reason))
+        let finding = outcome.finding(&member.name, reason);
+        finding.filter(|_| outcome != Outcome::Stale || counts(reason))
     });
     findings.collect()
 }

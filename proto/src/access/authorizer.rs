@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::rules::{Access, Kind, Ruleset};
 
 /// Applies where no rule matches (`acl.default_policy`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum DefaultPolicy {
     /// Allows everything except the access control itself and snapshots.
     Allow,
@@ -63,7 +63,7 @@ impl RuleIndex {
 }
 
 /// Permissions of a token.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Authorizer {
     /// Accessor ID for error messages; empty: unknown.
     accessor: String,

@@ -326,6 +326,8 @@ pub const TABLE: &[(&str, Need)] = &[
     ("/causeway.txn.v1.Txn/Read", Need::Txn),
     ("/causeway.verdict.v1.Verdicts/Hash", Need::Open),
     ("/causeway.verdict.v1.Verdicts/Inspect", Need::Open),
+    // The handler lists only what the token may read.
+    ("/causeway.verdict.v1.Verdicts/Readiness", Need::Open),
     ("/causeway.verdict.v1.Verdicts/Report", Need::Verdict),
     (
         "/causeway.view.v1.Views/Subscribe",

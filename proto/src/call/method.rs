@@ -220,6 +220,7 @@ pub const TABLE: &[Method] = &[
         Kind::Servers,
         false,
     ),
+    row("/causeway.verdict.v1.Verdicts/Readiness", Kind::Read, true),
     row("/causeway.verdict.v1.Verdicts/Report", Kind::Local, true),
     row("/causeway.view.v1.Views/Subscribe", Kind::Stream, true),
 ];

@@ -40,11 +40,13 @@ kinds! {
     Configuration = "configuration",
     Disk = "disk",
     Drain = "drain",
+    Failover = "failover",
     Gateways = "gateways",
     Hidden = "hidden",
     Hold = "hold",
     Kubernetes = "kubernetes",
     KvReplication = "kv-replication",
+    Line = "line",
     Link = "link",
     Lookups = "lookups",
     Name = "name",
@@ -67,7 +69,6 @@ kinds! {
     Connections = "connections",
     Datacenters = "datacenters",
     FarEnd = "far end",
-    Line = "line",
     Membership = "membership",
     Mtu = "mtu",
     Names = "names",
@@ -132,6 +133,7 @@ impl Finding {
     pub fn follows_from(&self, outage: &Self) -> bool {
         match self.kind() {
             Some(Kind::Link) => outage.is(Kind::Link),
+            Some(Kind::Failover) => outage.is(Kind::Link) && !self.source.is_empty(),
             Some(Kind::Agent) => self.severity() == Severity::Failure,
             Some(Kind::Server) => outage.is(Kind::Servers),
             Some(

@@ -26,6 +26,41 @@ pub enum Outcome {
     SecondCa,
     /// Its files hold retired secrets. The reason has their names.
     Retired,
+    /// It cannot listen on the port of a failover's target. The reason is that port.
+    Port,
+    /// Its connections to a target fail, so its lookups avoid that. The reason is a [`Blocked`].
+    Avoiding,
+    /// Its lookups lead to a target that its programs cannot reach. The reason is a [`Blocked`].
+    Stranded,
+}
+
+/// A service in another datacenter that an agent's programs do not reach.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Blocked {
+    /// Its datacenter.
+    pub datacenter: String,
+    /// Its name.
+    pub service: String,
+    /// Its port, if the cause is that the agent cannot listen on it.
+    pub port: Option<u16>,
+}
+
+impl Blocked {
+    /// The reason in a report.
+    pub fn to_reason(&self) -> String {
+        let port = self.port.unwrap_or(0);
+        format!("{port} {} {}", self.datacenter, self.service)
+    }
+
+    /// Parses the reason in a report.
+    pub fn parse(reason: &str) -> Option<Self> {
+        let mut parts = reason.splitn(3, ' ');
+        Some(Self {
+            port: Some(parts.next()?.parse().ok()?).filter(|port| *port > 0),
+            datacenter: parts.next()?.to_owned(),
+            service: parts.next()?.to_owned(),
+        })
+    }
 }
 
 impl Outcome {
@@ -38,7 +73,18 @@ impl Outcome {
             Self::Limit => "limit",
             Self::SecondCa => "second-ca",
             Self::Retired => "retired",
+            Self::Port => "port",
+            Self::Avoiding => "avoiding",
+            Self::Stranded => "stranded",
         }
+    }
+
+    /// Whether another reason makes it another fault. Otherwise, only the words of an error vary.
+    pub fn depends_on_reason(self) -> bool {
+        matches!(
+            self,
+            Self::Stale | Self::Port | Self::Avoiding | Self::Stranded
+        )
     }
 
     /// The value of [`tag::TROUBLE`].
@@ -63,12 +109,16 @@ impl Outcome {
             Self::Limit,
             Self::SecondCa,
             Self::Retired,
+            Self::Port,
+            Self::Avoiding,
+            Self::Stranded,
         ];
         Some((all.into_iter().find(|it| it.word() == word)?, reason))
     }
 
-    /// The finding on a node that reports it.
-    pub fn finding(self, node: &str, reason: &str) -> Finding {
+    /// The finding on a node that reports it. `None`: the leader compares such a report with what it
+    /// knows of the failover, so that one cause is one finding.
+    pub fn finding(self, node: &str, reason: &str) -> Option<Finding> {
         let agent = |severity, summary| Finding::new(Kind::Agent, severity, node, summary);
         let finding = match self {
             Self::Unsynced => agent(
@@ -138,10 +188,28 @@ impl Outcome {
                 "Find the program that looks up so many names. \"Limits\" in docs/sizing.md has \
                  the numbers",
             ),
+            Self::Port => taken_port(Severity::Warning, node, reason),
+            Self::Avoiding | Self::Stranded => return None,
         };
-        Finding {
+        Some(Finding {
             node: node.to_owned(),
             ..finding
-        }
+        })
+    }
+}
+
+/// The finding on a node that cannot listen on the port of a service in another datacenter.
+pub fn taken_port(severity: Severity, node: &str, port: &str) -> Finding {
+    let summary = format!("{node} cannot offer port {port} for a failover");
+    let finding = Finding::new(Kind::Failover, severity, node, summary)
+        .because("the port needs privileges, or belongs to a program on that machine")
+        .costs(
+            "Programs there get no address in a failover, and do not follow a drain",
+            "Run `causeway reach enable` as root there, and `systemctl enable causeway-reach` to \
+             keep it after a boot",
+        );
+    Finding {
+        node: node.to_owned(),
+        ..finding
     }
 }

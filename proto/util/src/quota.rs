@@ -70,6 +70,11 @@ impl<K: Eq + Hash + Clone> Quotas<K> {
         })
     }
 
+    /// Usage of each holder.
+    pub fn by_holder(&self) -> HashMap<K, usize> {
+        self.0.lock().by_holder.clone()
+    }
+
     /// Usage of all holders.
     pub fn total(&self) -> usize {
         self.0.lock().total

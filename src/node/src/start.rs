@@ -266,6 +266,7 @@ pub(super) async fn start(
         verdict::start(
             server.inspector(),
             &reloader,
+            crate::failovers::Failovers::new(&shared, &agent, gossip.members()),
             notice.clone(),
             metrics_read.clone(),
             are_metrics_pushed,

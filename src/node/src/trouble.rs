@@ -3,17 +3,21 @@
 //! A healthy agent sends nothing. Neither does any agent while no server is current, which the verdict knows anyway. In a
 //! large pool, agents wait for different times, and stay silent once enough others have reported the same.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_certs::succession;
+use causeway_config::options::table as t;
 use causeway_gossip::Gossip;
 use causeway_http::call::backend::Notice;
-use causeway_proto::findings::trouble::{MAX_REPORTERS, Outcome};
+use causeway_proto::findings::trouble::{Blocked, MAX_REPORTERS, Outcome};
 use causeway_proto::member::tag;
+use causeway_tunnel::Outlook;
 
 use crate::agent::Agent;
+use crate::gauges;
 use crate::notices::is_current_server;
 use crate::shared::Shared;
 
@@ -22,6 +26,8 @@ const REVIEW_INTERVAL: Duration = Duration::from_secs(3);
 const REVIEWS_BEFORE_REPORT: usize = 5;
 /// If all agents of a pool have the same trouble, about this many become due in each interval.
 const AGENTS_PER_REVIEW: usize = 64;
+/// The decisions of the resolver are looked at in one of this many reviews.
+const REVIEWS_PER_OUTLOOK: usize = 3;
 const MAX_VIEW_AGE: Duration = Duration::from_secs(10);
 /// A disk is nearly full if it has less than this, and less than a twentieth of its size.
 const MIN_FREE_BYTES: u64 = 1 << 30;
@@ -79,19 +85,30 @@ pub(super) fn start(shared: &Arc<Shared>, agent: Arc<Agent>, notice: Notice, gos
     };
     // The verdict asks servers about their secrets.
     let client = (!shared.plan.server).then(|| shared.clone());
+    let translates = shared.plan.settings.bool(&t::TRANSLATE_WAN_ADDRS);
     shared.spawn(async move {
+        let (mut outlook, mut moved) = (Outlook::default(), gauges::moved());
         let mut reported: Option<(Outcome, String)> = None;
         for review in 0_usize.. {
             tokio::time::sleep(REVIEW_INTERVAL).await;
             let expires = !is_asked && notice.load().is_some();
             let is_full = is_nearly_full(data_dir.clone()).await;
-            let mut found = troubles(&agent, &own, expires, is_full);
+            if review % REVIEWS_PER_OUTLOOK == 0 {
+                outlook = agent.tunnel.outlook(translates).await;
+                let names = outlook.moved.iter();
+                moved.set(names.map(|it| ["lookups", it.local, &it.datacenter, &it.service]));
+            }
+            let mut found = troubles(&agent, &outlook, &own, expires, is_full);
             found.extend(client.iter().flat_map(|shared| of_secrets(shared)));
+            // These two can last for months, and must not hide anything else.
+            let ports = outlook.taken_ports.iter();
+            found.extend(ports.map(|port| (Outcome::Port, port.to_string())));
+            found.sort_by_key(|(outcome, _)| *outcome == Outcome::Retired);
             // The words of an error vary, and each change would go to all members.
             let holds = |old: &(Outcome, String)| {
                 found
                     .iter()
-                    .any(|new| new == old || (new.0 == old.0 && new.0 != Outcome::Stale))
+                    .any(|new| new == old || (new.0 == old.0 && !new.0.depends_on_reason()))
             };
             if reported.take_if(|old| !holds(old)).is_some() {
                 gossip.remove_tag(tag::TROUBLE);
@@ -135,7 +152,13 @@ pub(super) fn start(shared: &Arc<Shared>, agent: Arc<Agent>, notice: Notice, gos
 }
 
 /// The wrong outcomes with their reasons, the most urgent first.
-fn troubles(agent: &Agent, own: &str, expires: bool, is_full: bool) -> Vec<(Outcome, String)> {
+fn troubles(
+    agent: &Agent,
+    outlook: &Outlook,
+    own: &str,
+    expires: bool,
+    is_full: bool,
+) -> Vec<(Outcome, String)> {
     let mut old = agent.views.ages();
     old.retain(|(_, age)| *age > MAX_VIEW_AGE);
     // A datacenter that was lost long ago must not hide anything else.
@@ -150,9 +173,20 @@ fn troubles(agent: &Agent, own: &str, expires: bool, is_full: bool) -> Vec<(Outc
             .map(|reason| (Outcome::Unsynced, reason)),
     );
     all.extend(local);
+    let reasons = |all: &BTreeSet<Blocked>| Vec::from_iter(all.iter().map(Blocked::to_reason));
+    all.extend(
+        reasons(&outlook.stranded)
+            .into_iter()
+            .map(|it| (Outcome::Stranded, it)),
+    );
     all.extend(expires.then(|| (Outcome::Certificate, String::new())));
     all.extend(is_full.then(|| (Outcome::Disk, String::new())));
     all.extend(causeway_agent::limits::recent().map(|limit| (Outcome::Limit, limit.to_owned())));
+    all.extend(
+        reasons(&outlook.avoided)
+            .into_iter()
+            .map(|it| (Outcome::Avoiding, it)),
+    );
     all.extend(remote);
     all
 }

@@ -1,7 +1,6 @@
 //! Connects the server's health verdict to this process: adds the findings on its configuration and
 //! its certificates, and keeps the metric `causeway_findings`.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +10,8 @@ use causeway_proto::verdict::{Finding, ReportRequest, Severity};
 use causeway_server::verdict::{Inspector, Process};
 use tokio::sync::Notify;
 
+use super::failovers::Failovers;
+use super::gauges::{self, Counts};
 use super::reload::Reloader;
 
 /// Shortest time between two updates of the metric.
@@ -18,13 +19,11 @@ const MIN_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval of updates if metrics are pushed, so that nobody asks for them.
 const PUSH_UPDATE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The most series of `causeway_finding`. Further subjects share one.
-const MAX_SUBJECTS: usize = 2048;
-
 /// `metrics_read` is notified when a client reads the metrics.
 pub(super) fn start(
     inspector: Arc<Inspector>,
     reloader: &Arc<Reloader>,
+    failovers: Arc<Failovers>,
     notice: Notice,
     metrics_read: Arc<Notify>,
     is_pushed: bool,
@@ -32,7 +31,18 @@ pub(super) fn start(
     // The reloader holds a channel to the server, which holds the inspector.
     let weak = Arc::downgrade(reloader);
     let gateway = reloader.shared.plan.gateway.as_ref();
+    // The same holds for its channel.
+    let weak_failovers = Arc::downgrade(&failovers);
     let process = Process {
+        failovers: Box::new(move |findings, request| {
+            let failovers = weak_failovers.upgrade();
+            Box::pin(async move {
+                match failovers {
+                    Some(failovers) => failovers.amend(findings, request).await,
+                    None => findings,
+                }
+            })
+        }),
         has_ca_key: gateway.is_some_and(|it| it.ca_key.is_some()),
         expected_servers: reloader.expected_servers.clone(),
         findings: Box::new(move || {
@@ -50,6 +60,7 @@ pub(super) fn start(
             Box::pin(inspector.run(process)),
             Box::pin(keep_metric(&inspector, &metrics_read, is_pushed))
         );
+        drop(failovers);
     });
 }
 
@@ -75,15 +86,15 @@ async fn of_process(reloader: &Reloader, notice: &Notice) -> Vec<Finding> {
     configuration
         .into_iter()
         .chain(certificate)
-        .chain(secrets.map(|(outcome, reason)| outcome.finding(node, &reason)))
+        .chain(secrets.filter_map(|(outcome, reason)| outcome.finding(node, &reason)))
         .collect()
 }
 
 /// Updates the metric after each read, so that no scrape waits for a server that is down.
 async fn keep_metric(inspector: &Inspector, metrics_read: &Notify, is_pushed: bool) {
-    // A gauge cannot be deleted, so one whose findings have ended is set to 0.
-    let mut counts: BTreeMap<(String, &'static str), u32> = BTreeMap::new();
-    let mut subjects: BTreeMap<(String, &'static str, String), u32> = BTreeMap::new();
+    let mut kinds = Counts::new("causeway_findings", ["name", "severity"]);
+    let mut subjects = Counts::new("causeway_finding", ["name", "severity", "subject"]);
+    let mut moved = gauges::moved();
     loop {
         tokio::select! {
             () = metrics_read.notified() => {}
@@ -93,31 +104,11 @@ async fn keep_metric(inspector: &Inspector, metrics_read: &Notify, is_pushed: bo
             Ok(report) => report.findings,
             Err(_) => vec![Finding::new(Kind::Release, Severity::Unknown, "", "")],
         };
-        counts
-            .values_mut()
-            .chain(subjects.values_mut())
-            .for_each(|count| *count = 0);
-        for finding in findings.iter().filter(|it| it.severity() != Severity::Pass) {
-            *counts
-                .entry((finding.name.clone(), finding.severity().word()))
-                .or_default() += 1;
-            let mut key = (
-                finding.name.clone(),
-                finding.severity().word(),
-                finding.subject.clone(),
-            );
-            if subjects.len() >= MAX_SUBJECTS && !subjects.contains_key(&key) {
-                "(others)".clone_into(&mut key.2);
-            }
-            *subjects.entry(key).or_default() += 1;
-        }
-        for ((name, severity, subject), count) in &subjects {
-            metrics::gauge!("causeway_finding", "name" => name.clone(), "severity" => *severity, "subject" => subject.clone()).set(*count);
-        }
-        for ((name, severity), count) in &counts {
-            metrics::gauge!("causeway_findings", "name" => name.clone(), "severity" => *severity)
-                .set(*count);
-        }
+        let all = || findings.iter().filter(|it| it.severity() != Severity::Pass);
+        subjects.set(all().map(|it| [&it.name, it.severity().word(), &it.subject]));
+        kinds.set(all().map(|it| [&it.name, it.severity().word()]));
+        let served = all().filter(|it| it.is(Kind::Service) && !it.served_by.is_empty());
+        moved.set(served.map(|it| ["verdict", "down", &it.served_by, &it.service]));
         tokio::time::sleep(MIN_UPDATE_INTERVAL).await;
     }
 }

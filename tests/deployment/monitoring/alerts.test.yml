@@ -58,3 +58,18 @@ tests:
       - expr: count by (job) (ALERTS{alertname="CausewayNoTargets", alertstate="firing"})
         eval_time: 20m
         exp_samples: [{ labels: '{job="causeway-dc2"}', value: 1 }]
+  - name: a failover and lasting refusals raise alerts, and a drain and a deploy do not
+    interval: 20s
+    input_series:
+      - { series: 'up{job="causeway-dc1", dc="dc1"}', values: 1x40 }
+      - { series: 'causeway_failover_moved{dc="dc1", source="verdict", local="down", datacenter="dc2", service="web"}', values: 1x40 }
+      - { series: 'causeway_failover_moved{dc="dc1", source="lookups", local="down", datacenter="dc2", service="web"}', values: 1x40 }
+      - { series: 'causeway_failover_moved{dc="dc1", source="lookups", local="healthy", datacenter="dc2", service="db"}', values: 1x40 }
+      - { series: 'causeway_flows_refused_total{dc="dc1", side="caller", datacenter="dc2", service="web", why="no-instance"}', values: 1+1x40 }
+      - { series: 'causeway_flows_refused_total{dc="dc1", side="caller", datacenter="dc2", service="db", why="no-instance"}', values: 1 2 3x38 }
+    promql_expr_test:
+      - expr: count by (alertname, service) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="CausewayFailedOver", service="web"}', value: 1 }
+          - { labels: '{alertname="CausewayConnectionsRefused", service="web"}', value: 1 }

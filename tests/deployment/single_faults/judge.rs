@@ -1,22 +1,24 @@
 //! The judge, which knows from the fault which targets can work, and never asks the product.
 //!
-//! It requires four things:
+//! It requires five things:
 //!
 //! 1. No request reaches a wrong server.
 //! 2. If a target can work, requests arrive again without an operator.
 //! 3. A fault that does not touch the path in use moves no traffic.
 //! 4. While requests keep failing, `causeway health` does not exit with 0.
+//! 5. Before an outage, `health` names a missing setting, and a rehearsal fails on a blocked path.
 
 use std::fmt;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
+use causeway_testkit::deployment::printed;
 use causeway_testkit::harness::poll_delay;
 
 use super::faults::{Fate, Fault, Peer, Row};
 use super::program::{Program, Request, STREAK};
 use super::topology::Datacenter::{Dc1, Dc2};
-use super::topology::{Datacenter, Host, Situation};
+use super::topology::{Datacenter, Host, Placement, Situation, Topology};
 
 /// The consequences of a row's faults.
 #[derive(Debug, PartialEq, Eq)]
@@ -100,6 +102,8 @@ pub(super) enum Violation {
         first: Request,
     },
     Green,
+    /// This command should have warned, and has printed this instead.
+    NoWarning(&'static str, String),
     /// The fault did not have the effect that the judge expects.
     UnexpectedArrival {
         latest: Request,
@@ -130,6 +134,7 @@ impl fmt::Display for Violation {
                 )
             }
             Self::Green => f.write_str("4. Requests keep failing, but `health` exits with 0"),
+            Self::NoWarning(command, text) => write!(f, "5. `{command}` does not warn:\n{text}"),
             Self::UnexpectedArrival { latest } => {
                 write!(f, "The fault should stop these requests, but {latest}")
             }
@@ -162,6 +167,48 @@ pub(super) fn check_moves(
         count: moved.len(),
         first: (*first).clone(),
     })
+}
+
+/// Checks the fifth requirement.
+pub(super) fn check_warnings(
+    row: &Row,
+    topology: &Topology,
+    patience: Duration,
+) -> Option<Violation> {
+    let ([fault], Situation::Local) = (&row.faults[..], row.situation) else {
+        return None;
+    };
+    let working = Expectation::of(row).working;
+    // The catalog shows every other broken path, so the failover would take the next target.
+    let is_unchecked = row.placement == Placement::External && !working.contains(&Host::External);
+    let (command, warning) = match fault {
+        Fault::Missing(there, _) => (
+            "health",
+            format!("web cannot fail over from dc1 to {there}"),
+        ),
+        _ if is_unchecked || working == [Host::CALLER] => (
+            "federation what-if -connect dc1",
+            "dc1 has failed".to_owned(),
+        ),
+        _ => return None,
+    };
+    let (deadline, args) = (
+        Instant::now() + patience,
+        Vec::from_iter(command.split(' ')),
+    );
+    loop {
+        let output = topology.caller().cli_as(&topology.token(), &args);
+        let text = printed(&output);
+        // An agent that reaches no server cannot even begin.
+        let is_cut_off = matches!(fault, Fault::Isolated(Host::CALLER, _));
+        if !output.status.success() && (is_cut_off || text.contains(&warning)) {
+            return None;
+        }
+        if Instant::now() > deadline {
+            return Some(Violation::NoWarning(command, text));
+        }
+        poll_delay();
+    }
 }
 
 /// Watches the program while a fault lasts.

@@ -2,6 +2,7 @@
 //! on it.
 
 pub(crate) mod collector;
+pub(crate) mod loss;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -50,6 +51,8 @@ pub struct LinkMetrics {
     pub rtt: Option<Duration>,
     /// Packet statistics; `None` over TCP.
     pub packets: Option<Packets>,
+    /// The recent loss of packets, once it is known.
+    pub loss_percent: Option<u32>,
     /// Address changes during the connection; `None` over TCP.
     pub migrations: Option<u64>,
     /// Bytes of calls, sent and received.
@@ -320,6 +323,7 @@ impl TransportHistory {
             rtt_us: metrics.rtt.map(us),
             sent_packets: packets.map(|p| p.sent),
             lost_packets: packets.map(|p| p.lost),
+            loss_percent: metrics.loss_percent,
             congestion_events: packets.map(|p| p.congestion_events),
             black_holes: packets.map(|p| p.black_holes),
             cwnd: packets.map(|p| p.cwnd),

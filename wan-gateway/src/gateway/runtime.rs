@@ -207,6 +207,7 @@ impl Gateway {
             public_addresses: Arc::clone(&self.public_addresses),
             renewal: self.renewal.clone(),
             stored_roster: self.stored_roster.clone(),
+            tunnel: tunnel.clone(),
             examiner: self.examiner(),
             examinations: Arc::new(Semaphore::new(MAX_EXAMINATIONS)),
         });

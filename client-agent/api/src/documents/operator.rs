@@ -282,6 +282,10 @@ pub struct Drain {
     pub keep_percent: u32,
     /// Milliseconds until the drain ends.
     pub remaining_ms: u64,
+    /// The connections that the gateways of the answering datacenter still carry into what is drained.
+    /// It is absent if one of them does not say.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub open_connections: Option<u64>,
 }
 
 /// The phase of a move from Consul.

@@ -60,3 +60,13 @@ pub struct ConsideredInstance {
     /// The reason why it is left out, or empty.
     pub left_out: String,
 }
+
+/// The response of `/v1/internal/connect`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Rehearsal {
+    /// The reason why the attempt proves less than it should, or empty.
+    pub doubt: String,
+    /// The reason why it has failed, or empty.
+    pub error: String,
+}

@@ -45,6 +45,12 @@ pub struct Finding {
     pub cause: Option<Cause>,
     /// Whether it reports the health checks of users' programs and machines, and not Causeway itself.
     pub application: bool,
+    /// The services that cannot fail over to the datacenter in `subject`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub services: Vec<String>,
+    /// The datacenter that can answer all the same.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub served_by: String,
 }
 
 /// Refers to the outage of a datacenter.

@@ -234,6 +234,7 @@ fn cached_service(
         views,
         context,
     };
+    client.asker().note(&selection);
     let selection = selection.for_known_caller(|to| client.cached_way(to, now))?;
     let id = &selection.target.id;
     let live = match in_memory(views.cached_service(&id.datacenter, &id.service))? {
@@ -312,6 +313,7 @@ async fn live_target(
         views,
         context,
     };
+    client.asker().note(&selection);
     let selection = selection
         .for_caller(|to| client.way(to, clock(), deadline))
         .await;

@@ -80,7 +80,7 @@ pub(super) fn remote_node<'a>(
 }
 
 impl<'a> Client<'a> {
-    fn asker(self) -> Asker<'a> {
+    pub(super) fn asker(self) -> Asker<'a> {
         asker(self.setup, self.context)
     }
 

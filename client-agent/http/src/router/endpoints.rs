@@ -11,7 +11,7 @@ use crate::message::methods::{
 use crate::message::params::Params;
 use crate::message::reply::Reply;
 use crate::message::{access, params};
-use crate::v1::internal::{link_status, reach, resolve, ui};
+use crate::v1::internal::{connect, link_status, reach, resolve, ui};
 use crate::v1::operator::{autopilot, drain, keyring, moving, rotate};
 use crate::v1::{
     acl, agent, catalog, changes, config, coordinate, event, federation, health, internal, kv,
@@ -396,9 +396,10 @@ pub(crate) const TABLE: &[Endpoint] = &[
     row("/v1/health/service/", GET, Right::Servers, later!(health::service), "Instances of a service with their checks. The service's `service-resolver` applies: its redirect, its default subset or the one in `subset`, and its failover. `subset=*` ignores that entry.").params(&["dc", "subset", "tag", "near", "node-meta", "passing", "filter"]).spaced().read(),
     row("/v1/health/services", GET, Right::Servers, later!(ui::services), "Services with their tags and nodes, and counts of instances, and of checks by status. `ModifyTime`: when the registration of an instance changed last. With `brief`, only the numbers of instances by health.").params(&["brief", "dc", "filter"]).spaced().read().large(),
     row("/v1/health/state/", GET, Right::Servers, later!(health::state), "Checks in a state; `any` for all.").params(&["dc", "near", "node-meta", "filter"]).spaced().read().large(),
-    row("/v1/health/verdict", GET, Right::Servers, later!(verdict::answer), "The state and the findings of every datacenter, or of `dc`. `checks` adds the checks that are not passing.").params(&["checks", "dc"]),
+    row("/v1/health/verdict", GET, Right::Servers, later!(verdict::answer), "The state and the findings of every datacenter, or of `dc`. `checks` adds the checks that are not passing. `failovers` adds notes on the obstacles to failovers that seem intended.").params(&["checks", "dc", "failovers"]),
     row("/v1/imported-services", GET, Right::Known, later!(mesh::nothing), "Service mesh: no imported services.").params(&["dc"]).reads(),
     row("/v1/internal/acl/authorize", POST, Right::Known, Handler::Now(acl::authorize), "Rights of the token: a list of `Resource`, `Access` and `Segment`, each answered with `Allow`.").codes(&[401]),
+    row("/v1/internal/connect/", POST, Right::Known, later!(connect::rehearse), "Opens and closes one connection from this machine to a service in `dc`, as `causeway federation what-if -connect` does. Needs `operator:read`, and the right to read the service and its nodes.").params(&["dc", "subset"]),
     row("/v1/internal/elsewhere", GET, Right::Known, later!(internal::elsewhere), "Services that another datacenter answers for now: those of config entries of kind `service-resolver`, and those that this agent was asked for lately. Of those that nobody asked for, 32 at most are looked for at other datacenters; the header `X-Causeway-Unasked` counts the others."),
     row("/v1/internal/exports", GET, Right::Operator, later!(internal::exports), "Rights of other datacenters in this one."),
     row("/v1/internal/federation", GET, Right::Operator, later!(link_status::federation), "Status of each link of the gateway, with the reason; of a gateway of `dc`, where that datacenter grants `status`. `changes` adds so many of the last changes of how other datacenters were reached, of a day at most.").params(&["changes", "dc"]).reads(),

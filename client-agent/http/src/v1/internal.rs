@@ -1,6 +1,7 @@
 //! `/v1/internal/*`: rights of other datacenters, replicated key prefixes, and services that are
 //! read across datacenters.
 
+pub(crate) mod connect;
 pub(crate) mod link_status;
 pub(crate) mod reach;
 pub(crate) mod resolve;

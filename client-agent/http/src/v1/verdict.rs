@@ -46,6 +46,7 @@ pub(super) struct Report {
 pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
     let request = ReportRequest {
         checks: call.params.flag("checks")?,
+        failovers: call.params.flag("failovers")?,
     };
     let answers = match call.params.get("dc").to_lowercase() {
         name if name.is_empty() => Box::pin(of_all(call, request)).await,
@@ -390,6 +391,8 @@ pub(super) fn finding(finding: Finding) -> document::Finding {
         advice: finding.advice,
         since: date(finding.since_ms),
         cause: None,
+        services: finding.services,
+        served_by: finding.served_by,
     }
 }
 

@@ -26,7 +26,7 @@ pub(super) struct Decision {
     pub(super) target: Arc<Target>,
     pub(super) is_fallback: bool,
     pub(super) split: Option<Arc<Split>>,
-    steering: Option<Arc<Steering>>,
+    pub(super) steering: Option<Arc<Steering>>,
     change_count: u64,
     /// `None`: nothing was decided under these rules yet.
     pub(super) inputs: Option<Inputs>,
@@ -61,6 +61,8 @@ pub(super) struct Choice {
     pub(super) control: Arc<ViewVersion>,
     /// The targets whose views are being opened, or were a moment ago.
     pub(super) opening: Mutex<Vec<TargetId>>,
+    /// Whether a program of this machine has made such a lookup.
+    pub(super) has_local_caller: Arc<AtomicBool>,
     is_retired: AtomicBool,
 }
 
@@ -91,6 +93,7 @@ impl Choice {
             moves: version(),
             control: version(),
             opening: Mutex::default(),
+            has_local_caller: Arc::default(),
             is_retired: AtomicBool::new(false),
         }
     }
@@ -120,7 +123,8 @@ impl Choice {
             return None;
         }
 
-        let next = Self::new(plan, self.shared.clone(), started);
+        let mut next = Self::new(plan, self.shared.clone(), started);
+        next.has_local_caller = self.has_local_caller.clone();
         *next.machine.lock() = machine.clone();
         next.decided.store(Arc::new(Decision {
             change_count: next.plan.first_turn(),
@@ -155,6 +159,7 @@ impl Inner {
             change_count: Some(decided.change_count),
             split: decided.split.clone(),
             steering: decided.steering.clone(),
+            has_local_caller: Some(choice.has_local_caller.clone()),
             inputs,
         }
     }

@@ -62,6 +62,15 @@ impl Resolver {
     }
 }
 
+impl Clients {
+    pub(super) fn resolvers(&self) -> Vec<Resolver> {
+        let all = self.0.lock();
+        all.values()
+            .map(|it| it.decisions.resolver.clone())
+            .collect()
+    }
+}
+
 impl Inner {
     fn start_client(&self, token: Option<String>) -> ClientResolver {
         let stop = self.stop.child_token();

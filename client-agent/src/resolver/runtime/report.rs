@@ -1,13 +1,18 @@
 //! Reports on decisions for operators.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use futures::future::join_all;
 
 use super::{FIRST_LOOKUP_TIMEOUT, Resolver, Selection};
-use crate::resolver::{Assessment, Request, RuleError, Target, Way};
+use crate::resolver::machine::Machine;
+use crate::resolver::{
+    self, Assessment, KnownDatacenter, Plan, Request, RuleError, Snapshot, Steering, Target,
+    TargetId, Way, trusted_age,
+};
 use crate::views::{LiveValue, ServiceView, ViewError};
 
 /// Maximum number of services with a rule of their own that are checked for a report of failovers.
@@ -36,13 +41,77 @@ pub struct Explanation {
     pub targets: Vec<(Arc<Target>, TargetView)>,
     /// The targets that the decision has considered.
     pub considered: Vec<Assessment>,
+    /// When the hysteresis or the probation of a target ends.
+    pub waits_until: BTreeMap<TargetId, Instant>,
     /// The reasons why further targets of the rule cannot be used.
     pub skipped: Vec<RuleError>,
     /// Whether the servers have sent the rules since the agent started.
     pub has_current_rules: bool,
 }
 
+/// The last decision for a lookup that can fail over.
+#[derive(Debug)]
+pub struct Followed<'a> {
+    /// The lookup with its rule.
+    pub plan: &'a Plan,
+    /// The target that answers.
+    pub target: &'a Arc<Target>,
+    /// Its alternatives.
+    pub steering: Option<&'a Steering>,
+    /// The targets that were considered, the first one first.
+    pub considered: &'a [Assessment],
+    /// Whether a program of this machine makes the lookup.
+    pub has_local_caller: bool,
+}
+
 impl Resolver {
+    /// Shows the decisions for all tokens. This neither decides anew, nor keeps a decision alive.
+    pub fn for_each_followed(&self, mut visit: impl FnMut(Followed<'_>)) {
+        for resolver in self.0.clients.resolvers().iter().chain([self]) {
+            let choices = Vec::from_iter(resolver.0.choices.read().iter().map(|it| it.1.clone()));
+            for choice in choices {
+                let decided = choice.decided.load();
+                visit(Followed {
+                    plan: &choice.plan,
+                    target: &decided.target,
+                    steering: decided.steering.as_deref(),
+                    considered: &decided.considered,
+                    has_local_caller: choice.has_local_caller.load(Ordering::Relaxed),
+                });
+            }
+        }
+    }
+
+    /// The other datacenters; `None`: no rule needs them, or no gateway has listed them yet.
+    pub fn known_datacenters(&self) -> Option<Vec<KnownDatacenter>> {
+        let datacenters = self.0.datacenters.load();
+        datacenters.known.then(|| datacenters.list.clone())
+    }
+
+    /// Assesses all targets of a plan with their real instances, but keeps no decision.
+    pub async fn assess(&self, plan: &Plan, deadline: Instant) -> Vec<Assessment> {
+        let (inner, datacenters) = (&*self.0, self.0.datacenters.load_full());
+        let is_cut_off = |target: &Target| {
+            let mut all = datacenters.list.iter();
+            all.any(|it| !it.linked && it.datacenter == target.id.datacenter)
+        };
+        let fallbacks = plan.fallbacks(&datacenters.list).0;
+        let targets = fallbacks.iter().map(|it| &it.target).chain([&plan.first]);
+        let reachable = targets.filter(|target| !is_cut_off(target));
+        join_all(reachable.map(|target| inner.live_view(target, deadline))).await;
+
+        let now = Instant::now();
+        let snapshot = |target: &Target| match inner.cached_view(target) {
+            Some(live) => {
+                let is_current = live.age(now).is_none_or(|age| age < trusted_age(false));
+                Some(Snapshot::of(live.value, is_current))
+            }
+            None => is_cut_off(target).then(|| Snapshot::of(Arc::default(), false)),
+        };
+        let machine = &mut Machine::default();
+        resolver::resolve(plan, &datacenters.list, machine, now, snapshot).considered
+    }
+
     /// Decides a request, and reads the views of all its targets.
     pub async fn explain(
         &self,
@@ -66,8 +135,17 @@ impl Resolver {
         // The views that were just opened may have changed the decision.
         let selection = self.select_known(request)?;
         let choice = inner.choices.read().get(request).cloned();
+        let machine = choice.as_ref().map(|it| it.machine.lock().clone());
+        let wait = |(target, _): &(Arc<Target>, _)| {
+            let is_first = target.id == plan.first.id;
+            let until = machine
+                .as_ref()?
+                .waits_until(&target.id, is_first, plan.hysteresis);
+            Some((target.id.clone(), until?))
+        };
         Ok(Explanation {
             selection,
+            waits_until: targets.iter().filter_map(wait).collect(),
             considered: choice.map_or_else(Vec::new, |it| it.decided.load().considered.clone()),
             targets,
             skipped,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use crate::resolver::{Plan, Request, RuleError, Rules, Split, Steering, Target, TargetId, Way};
@@ -51,6 +52,7 @@ pub struct Selection {
     pub split: Option<Arc<Split>>,
     /// Set if the target depends on the caller; see [`Selection::for_caller`].
     pub steering: Option<Arc<Steering>>,
+    pub(super) has_local_caller: Option<Arc<AtomicBool>>,
     /// What must change before another target can answer. While it is held, the choice is kept.
     pub(super) inputs: Inputs,
 }
@@ -66,6 +68,7 @@ impl Selection {
             guard,
             split: None,
             steering: None,
+            has_local_caller: None,
             inputs: Inputs::default(),
         }
     }
@@ -75,6 +78,14 @@ impl Selection {
         let plan = Arc::new(Rules::unknown(own)).plan(request)?;
         let guard = Guard::of(&Arc::new(ViewVersion::new(Instant::now())));
         Ok(Self::first(Arc::new(plan), Some(guard)))
+    }
+
+    /// Records that a program of this machine has made the lookup, which will therefore need a virtual
+    /// address in a failover.
+    pub fn note_local_caller(&self) {
+        if let Some(flag) = &self.has_local_caller {
+            flag.store(true, Ordering::Relaxed);
+        }
     }
 
     /// The same selection with this target. If that is another one, the answer is not cached.

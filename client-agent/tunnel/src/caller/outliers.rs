@@ -15,12 +15,12 @@ use std::time::Duration;
 
 use causeway_agent::resolver::runtime::Pool;
 use parking_lot::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::Inner;
 use super::dial::{first_answer, path_error};
 use super::selected::Planned;
+use super::{Inner, Tunnel};
 use crate::carrier::flow_task::OPEN_TIMEOUT;
 use crate::carrier::outcome::Outcome;
 use crate::carrier::stream::{StreamError, TunnelStream};
@@ -37,17 +37,26 @@ const FIRST_TRIAL_DELAY: Duration = Duration::from_millis(250);
 const MAX_TRIAL_DELAY: Duration = Duration::from_secs(16);
 
 /// The maximum number of connections in one trial, each to other instances.
-const MAX_TRIAL_CONNECTIONS: usize = 3;
+pub(super) const MAX_TRIAL_CONNECTIONS: usize = 3;
 
 /// Consecutive failures of connections to one pool.
 struct Streak {
     failures: u32,
     trials: CancellationToken,
+    next_trial: Instant,
 }
 
 /// The pools whose last connection has failed. Each has a task that makes trials, and that removes it.
 #[derive(Default)]
 pub(super) struct Outliers(Mutex<BTreeMap<Pool, Streak>>);
+
+impl Tunnel {
+    /// The time until the next trial of a pool whose connections fail. It is zero during a trial.
+    pub fn until_trial(&self, pool: &Pool) -> Option<Duration> {
+        let at = self.0.outliers.0.lock().get(pool)?.next_trial;
+        Some(at.saturating_duration_since(Instant::now()))
+    }
+}
 
 impl Inner {
     /// Records whether a program's connection to a port of a name was accepted.
@@ -88,6 +97,7 @@ impl Inner {
             Streak {
                 failures: 0,
                 trials,
+                next_trial: Instant::now(),
             }
         });
         streak.failures = streak.failures.saturating_add(weight);
@@ -100,16 +110,25 @@ impl Inner {
     async fn make_trials(self: Arc<Self>, pool: Pool, host: Host) {
         let mut delay = FIRST_TRIAL_DELAY;
         loop {
-            sleep(delay.mul_f64(0.75 + rand::random::<f64>() / 4.0)).await;
+            let at = Instant::now() + delay.mul_f64(0.75 + rand::random::<f64>() / 4.0);
+            if let Some(streak) = self.outliers.0.lock().get_mut(&pool) {
+                streak.next_trial = at;
+            }
+            sleep_until(at).await;
             delay = MAX_TRIAL_DELAY.min(2 * delay);
             let ports = self.trial_ports(&pool, &host);
             if ports.is_empty() {
                 return self.record(&pool, &host, None, 0);
             }
-            match self.make_trial(&host, ports).await {
+            let targets = ports
+                .into_iter()
+                .filter_map(|port| self.destination(&host, port, false)?.ok());
+            match self.make_trial(&host.datacenter, targets).await {
                 Some(Ok(())) => self.record(&pool, &host, None, 0),
-                Some(Err(error)) => self.record(&pool, &host, Some(&error), TRIAL_WEIGHT),
-                None => {}
+                Some(Err(ended)) if path_error(&ended).is_some() => {
+                    self.record(&pool, &host, path_error(&ended), TRIAL_WEIGHT);
+                }
+                _ => {}
             }
         }
     }
@@ -135,17 +154,17 @@ impl Inner {
             .collect()
     }
 
-    /// Tries a few instances, since one may be dead while its check still passes. `None`: the result
-    /// says nothing about the path.
-    async fn make_trial(&self, host: &Host, ports: Vec<u16>) -> Option<Result<(), String>> {
-        let mut targets = ports
-            .into_iter()
-            .filter_map(|port| self.destination(host, port, false)?.ok());
+    /// Tries a few instances, since one may be dead while its check still passes. `None`: there is none.
+    pub(super) async fn make_trial(
+        &self,
+        datacenter: &str,
+        mut targets: impl Iterator<Item = Target>,
+    ) -> Option<Result<(), Outcome>> {
         let (mut target, mut tries) = (targets.next()?, 0);
         loop {
             let mut holder = None;
             let Err(ended) = self
-                .try_connection(host, &target, |node| holder = Some(node))
+                .try_connection(datacenter, &target, |node| holder = Some(node))
                 .await
             else {
                 return Some(Ok(()));
@@ -157,7 +176,7 @@ impl Inner {
                 Some(node) if may_retry => target.avoided_nodes.push(node),
                 _ => match targets.next().filter(|_| may_retry) {
                     Some(next) => target = next,
-                    None => return path_error(&ended).map(|error| Err(error.to_owned())),
+                    None => return Some(Err(ended)),
                 },
             }
         }
@@ -166,15 +185,14 @@ impl Inner {
     /// Opens a flow and aborts it at once. `holder` gets the node that has refused it.
     async fn try_connection(
         &self,
-        host: &Host,
+        datacenter: &str,
         target: &Target,
         mut holder: impl FnMut(String),
     ) -> Result<(), Outcome> {
         let mut error = StreamError::NoGateway("none is a live member".to_owned());
         for gateway in (self.parts.gateways)() {
             let first = Frame::Open(FlowId(rand::random()), target.clone(), Flow::new(0).open());
-            let mut stream =
-                TunnelStream::open(&gateway, &host.datacenter, &target.service, &first);
+            let mut stream = TunnelStream::open(&gateway, datacenter, &target.service, &first);
             stream.send_now(&Frame::Reset);
             let answer = first_answer(&mut stream, &mut holder).await;
             let has_arrived = stream.incoming.is_answered();

@@ -61,6 +61,13 @@ impl<'a> Asker<'a> {
         })
     }
 
+    /// Records a lookup, so that the agent can warn if its failover would have no address here.
+    pub fn note(&self, selection: &Selection) {
+        if self.origin == Origin::ThisMachine {
+            selection.note_local_caller();
+        }
+    }
+
     /// The lookup's own conditions. The tunnel adds the agent's health rule itself, so that all
     /// machines have one address.
     fn named(&self, selection: &Selection) -> Selector {

@@ -164,7 +164,8 @@ impl Asker<'_> {
     }
 }
 
-fn address(instance: &ServiceHealth, translates: bool) -> &str {
+/// The address of an instance in an answer without the tunnel.
+pub(super) fn address(instance: &ServiceHealth, translates: bool) -> &str {
     let own = instance
         .service
         .as_ref()

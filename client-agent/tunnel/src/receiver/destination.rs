@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use causeway_proto::catalog::{Service, ServiceHealth};
 use causeway_proto::member::Member;
-use causeway_util::network::{Network, is_instance_service};
+use causeway_util::network::Network;
 
 use crate::address;
 use crate::instances::registered_ports;
@@ -81,7 +81,7 @@ impl Surroundings<'_> {
         is_local: bool,
     ) -> Result<Basis, DestinationError> {
         let ip = to.ip().to_canonical();
-        if is_reserved(ip) {
+        if address::is_reserved(ip) {
             return Err(DestinationError::Reserved);
         }
         if self.is_port_of_member(SocketAddr::new(ip, to.port()), is_local) {
@@ -161,16 +161,6 @@ pub(super) fn in_networks(networks: &[Network], ip: IpAddr) -> bool {
     networks.iter().any(|network| {
         network.contains(&ip) && (!ip.is_loopback() || network.network().is_loopback())
     })
-}
-
-/// Whether no service can have the address. Clouds give out credentials at link-local addresses,
-/// and a virtual address would lead on to a third datacenter.
-fn is_reserved(ip: IpAddr) -> bool {
-    let is_special = match ip {
-        IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast() || address::is_virtual(ip),
-        IpAddr::V6(ip) => ip.is_unicast_link_local() || is_instance_service(ip),
-    };
-    is_special || ip.is_unspecified() || ip.is_multicast()
 }
 
 /// Whether the catalog's entry has the name and the address of the registered service, and no other

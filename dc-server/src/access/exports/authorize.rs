@@ -147,6 +147,11 @@ fn rule(path: &str) -> Option<(Family, Rule)> {
         return Some((Family::Health, Rule::Verdict));
     }
 
+    if path == "/causeway.verdict.v1.Verdicts/Readiness" {
+        // The handler lists only what is exported to the caller.
+        return Some((Family::View, Rule::Open));
+    }
+
     let (service, name) = path.strip_prefix("/causeway.")?.split_once(".v1.")?;
     let family = Family::parse(service)?;
     let rule = match (family, name) {
@@ -752,9 +757,9 @@ pub fn filter_reply(
             let mut reply = ReportReply::decode(answer).map_err(unreadable)?;
             reply.restrict(
                 "a failing service or node is not exported",
-                |node, service| match service {
-                    "" => node.is_empty() || sees_node(state, rights, family, node),
-                    name => sees(name),
+                |node, service| {
+                    (node.is_empty() || sees_node(state, rights, family, node))
+                        && (service.is_empty() || sees(service))
                 },
             );
             if !all {

@@ -541,6 +541,11 @@ fn rows() -> Vec<(&'static str, bytes::Bytes, &'static str)> {
             "pdddddddd",
         ),
         (
+            "verdict.v1.Verdicts/Readiness",
+            body(&causeway_proto::verdict::ReadinessRequest::default()),
+            "ppppppppp",
+        ),
+        (
             "verdict.v1.Verdicts/Report",
             body(&causeway_proto::verdict::ReportRequest::default()),
             "pdddddddd",

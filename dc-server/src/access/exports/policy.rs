@@ -197,6 +197,11 @@ pub struct Connect {
 }
 
 impl Connect {
+    /// Whether it applies to this datacenter.
+    pub(crate) fn is_for(&self, datacenter: &str) -> bool {
+        is_for(&self.datacenter, datacenter)
+    }
+
     /// Read access to these services, without which the other datacenter's agents could not find
     /// them.
     fn visibility(&self) -> Rule {
@@ -271,7 +276,7 @@ impl Policy {
             rules.extend(
                 self.connect
                     .iter()
-                    .filter(|c| is_for(&c.datacenter, datacenter))
+                    .filter(|c| c.is_for(datacenter))
                     .map(Connect::visibility),
             );
             Some(rules)
@@ -328,7 +333,7 @@ impl Policy {
         let connect = self
             .connect
             .iter()
-            .filter(|c| caller.is_none_or(|caller| is_for(&c.datacenter, caller)));
+            .filter(|c| caller.is_none_or(|caller| c.is_for(caller)));
         ExportsReply {
             readers: Vec::new(),
             contested: Vec::new(),

@@ -1,5 +1,6 @@
 //! `federation drain`: tells every datacenter to avoid one of them for a while.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ pub static DRAIN: Command = Command {
     more: "Every service that can fail over is answered from elsewhere, if it has a healthy \
            instance there. Names that spell out the\ndatacenter, and open connections, stay. The \
            command writes to each datacenter, and needs operator:write there. Without\na \
-           datacenter it lists the drains. Exit code 2 if only some datacenters answered; repeat \
+           datacenter it lists the drains, and counts the connections that are still open through the gateways. Exit code 2 if\nonly some datacenters answered; repeat \
            the command for the others.",
     flags: &[
         flag(
@@ -195,6 +196,12 @@ fn warn_of_consequences(api: &Api, drained: &str, only: Option<&str>) {
             held.retain(|name, _| is_drained(name));
             unlisted.retain(is_drained);
             note_unlisted(drained, unlisted);
+            let faults = forecast.broken.values();
+            let faults =
+                faults.filter(|it| it.services.is_empty() || it.services.iter().any(is_drained));
+            for finding in faults.take(MAX_WARNINGS) {
+                eprintln!("Warning: {}", cell(&super::what_if::advised(finding)));
+            }
             for (name, reason) in held.iter().take(MAX_WARNINGS) {
                 eprintln!("Warning: {} stays in {drained}: {reason}", cell(name));
             }
@@ -210,10 +217,51 @@ fn warn_of_consequences(api: &Api, drained: &str, only: Option<&str>) {
     }
 }
 
+/// Says how many connections still lead into what is drained. `counts` has those of each datacenter
+/// that follows the drain, and `is_whole` is set if all datacenters do.
+fn describe_connections(
+    subject: &str,
+    counts: &BTreeMap<String, Option<u64>>,
+    is_whole: bool,
+) -> String {
+    let total: u64 = counts.values().flatten().sum();
+    let parts = counts.iter().filter_map(|(name, count)| match count {
+        Some(0) => None,
+        Some(count) => Some(format!("{count} from {name}")),
+        None => Some(format!("unknown from {name}")),
+    });
+    let mut parts = Vec::from_iter(parts);
+    parts
+        .extend((!is_whole).then(|| "unknown from the datacenters that are not listed".to_owned()));
+    let bound = if is_whole && counts.values().all(Option::is_some) {
+        ""
+    } else {
+        "at least "
+    };
+    let detail = if parts.is_empty() {
+        String::new()
+    } else {
+        format!(" ({})", parts.join(", "))
+    };
+    format!("Open connections through the gateways into {subject}: {bound}{total}{detail}")
+}
+
 fn list(api: &Api, datacenters: &[String]) -> ExitCode {
-    let mut rows = Vec::new();
+    let (mut rows, mut connections) = (Vec::new(), BTreeMap::<_, BTreeMap<_, _>>::new());
     let code = ask_all(api, datacenters, ("GET", "", ""), |datacenter, answer| {
         let row = |drain: Drain| {
+            let subject = match drain.service.as_str() {
+                "" => drain.datacenter.clone(),
+                service => format!("{service} in {}", drain.datacenter),
+            };
+            // No gateway carries the connections of the drained datacenter's own programs.
+            let count = drain
+                .open_connections
+                .or((drain.datacenter == datacenter).then_some(0));
+            connections
+                .entry(subject)
+                .or_default()
+                .insert(datacenter.to_owned(), count);
             vec![
                 drain.datacenter,
                 if drain.service.is_empty() {
@@ -243,6 +291,13 @@ fn list(api: &Api, datacenters: &[String]) -> ExitCode {
         ];
         rows.insert(0, head.map(str::to_owned).to_vec());
         print_out(&columns(&rows));
+        // Programs parse the table, so these lines are no part of it.
+        eprintln!();
+        for (subject, counts) in &connections {
+            let is_whole = counts.len() == datacenters.len();
+            eprintln!("{}", cell(&describe_connections(subject, counts, is_whole)));
+        }
+        eprintln!("Connections over a route, and those within a datacenter, are not counted.");
     } else if code == ExitCode::SUCCESS {
         print_out("No datacenter is drained\n");
     }

@@ -1,37 +1,31 @@
-//! `federation what-if`: collects the state of the federation, and prints what the loss of one
-//! datacenter would break.
+//! `federation what-if`: prints what the loss of one datacenter would break, or rehearses it.
 
 mod forecast;
+mod rehearsal;
 #[cfg(test)]
 mod simulation;
+mod state;
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
-use std::sync::Arc;
 
-use causeway_agent::views::ServiceView;
-use causeway_api::config_entry::config_entry;
 use causeway_api::documents::acl::PrimaryStatus;
-use causeway_api::documents::catalog::{ServiceHealth, ServiceTally};
-use causeway_api::documents::exports::Exports;
-use causeway_api::documents::federation::{DatacenterStatus, DoctorRow};
-use causeway_api::documents::operator;
-use causeway_proto::config::Drain;
-use causeway_proto::imports::matches_any;
-use causeway_proto::tunnel::CONNECT;
-use causeway_util::percent;
-use futures::StreamExt;
-use serde_json::Value;
+use causeway_api::documents::federation::DoctorRow;
+use causeway_api::documents::verdict::Finding;
 
-use self::forecast::{Federation, Forecast};
+use self::forecast::Forecast;
+use self::rehearsal::Results;
+use self::state::{Gaps, collect, members};
 use crate::args::printable::cell;
-use crate::args::{Command, Input, Rest, fail, flag, print_out};
-use crate::client::{self, Answer, Api, ApiError, Document};
+use crate::args::{Command, Input, Rest, fail, flag, is_terminal, print_out};
+use crate::client::{self, Api, ApiError};
 
-/// Maximum number of requests at the same time.
-const MAX_PARALLEL: usize = 16;
 /// Number of findings that fit on one screen.
 const MAX_LINES: usize = 24;
+/// The titles of the sections that a forecast and a rehearsal share.
+const UNKNOWN: &str = "Not known in full, so the following may be wrong";
+const BROKEN: &str = "Failovers that would not work";
+const DOUBTS: &str = "Obstacles that may be intended, or have no instance behind them";
 
 /// The command.
 pub static WHAT_IF: Command = Command {
@@ -40,160 +34,37 @@ pub static WHAT_IF: Command = Command {
     rest: Rest::Flags,
     about: "List what the loss or a drain of a datacenter would break, without changing anything",
     more: "It needs operator:read, and sees the services and nodes that the token may read. Exit \
-           code 2 if a name would have no\nanswer, if datacenters would lose their path or a \
-           quorum its majority, or if one of them is silent or partly hidden.",
-    flags: &[flag(
-        "all",
-        "",
-        "Print a long report in full on a terminal too.",
-    )],
+           code 2 if a name would have no\nanswer, if a failover would not work, if datacenters \
+           would lose their path or a quorum its majority, or if one of them is\nsilent or partly \
+           hidden. With -connect, names without an answer, paths and quorums do not count.",
+    flags: &[
+        flag("all", "", "Print a long report in full on a terminal too."),
+        flag(
+            "connect",
+            "",
+            "Open and close one connection from the agent's machine for each service that would \
+             move, 20 a second at most. Exit code 2 if one fails.",
+        ),
+    ],
     http: true,
     run,
 };
 
-/// Reads the path of each key. Errors and incomplete responses are added to `unknown`, by
-/// datacenter.
-fn read_all<K, T: Document>(
-    api: &Api,
-    requests: impl Iterator<Item = (K, String, String)>,
-    unknown: &mut BTreeMap<String, String>,
-) -> Vec<(K, T)> {
-    let read = |(key, datacenter, path): (K, String, String)| async move {
-        let path = format!("{path}&dc={}", percent::encode(&datacenter, false));
-        let answer = api.request_async("GET", &path, "").await;
-        let is_filtered = answer.as_ref().is_ok_and(|answer| answer.is_filtered);
-        (
-            key,
-            datacenter,
-            is_filtered,
-            answer.and_then(Answer::document::<T>),
-        )
-    };
-    let answers = futures::stream::iter(requests.map(read)).buffer_unordered(MAX_PARALLEL);
-
-    let mut found = Vec::new();
-    for (key, datacenter, is_filtered, answer) in api.block_on(answers.collect::<Vec<_>>()) {
-        if is_filtered {
-            let reason = "the token may not read all its services and nodes";
-            unknown.insert(datacenter.clone(), reason.to_owned());
-        }
-        match answer {
-            Ok(value) => found.push((key, value)),
-            Err(error) => drop(unknown.insert(datacenter, error.to_string())),
-        }
-    }
-    found
-}
-
-/// Whether a datacenter accepts connections, but none from `caller` to this service. `is_whole`:
-/// the rules are all that it has, and not only those for the datacenter that has asked.
-fn withholds(exports: &Exports, is_whole: bool, caller: &str, service: &str) -> bool {
-    let applies = |to: &str| to == "*" || to == caller;
-    let connecting = || {
-        exports
-            .rules
-            .iter()
-            .filter(|rule| rule.operations.iter().any(|name| name == CONNECT))
-    };
-    connecting().any(|rule| !is_whole || applies(&rule.to))
-        && !connecting().any(|rule| applies(&rule.to) && matches_any(&rule.services, service))
-}
-
-/// Returns the state, and the errors of the datacenters that did not answer.
-fn collect(
-    api: &Api,
-    datacenters: &[DatacenterStatus],
-    lost: &str,
-) -> Result<(Federation, BTreeMap<String, String>), ApiError> {
-    let mut unknown = BTreeMap::new();
-    let entries: Vec<Value> = api.read("/v1/config/service-resolver?stale")?;
-    let entries = entries
-        .iter()
-        .map(config_entry)
-        .collect::<Result<Vec<_>, _>>();
-    let entries = entries.map_err(|error| ApiError::Unreadable(error.to_string()))?;
-
-    let drains: Vec<operator::Drain> = api.read("/v1/operator/drain?stale")?;
-    let drains = drains
-        .into_iter()
-        .filter(|drain| drain.datacenter != lost)
-        .map(|drain| Drain {
-            datacenter: drain.datacenter,
-            service: drain.service,
-            keep_percent: drain.keep_percent,
-            ..Drain::default()
-        });
-    let mut federation = Federation {
-        links: datacenters
-            .iter()
-            .map(|one| (one.datacenter.clone(), one.neighbours.clone()))
-            .collect(),
-        entries,
-        drains: drains.collect(),
-        ..Federation::default()
-    };
-
-    let everywhere = |path: &'static str| {
-        datacenters
-            .iter()
-            .map(move |one| (one, one.datacenter.clone(), path.to_owned()))
-    };
-    // A silent datacenter is reported below, and one that refuses this carries no connections.
-    let exports: Vec<(_, Exports)> = read_all(
-        api,
-        everywhere("/v1/internal/exports?stale"),
-        &mut BTreeMap::new(),
-    );
-    let catalogs: Vec<(_, Vec<ServiceTally>)> = read_all(
-        api,
-        everywhere("/v1/health/services?brief&stale"),
-        &mut unknown,
-    );
-    for (at, tallies) in catalogs {
-        let exports = exports
-            .iter()
-            .find(|(other, _)| other.datacenter == at.datacenter);
-        for tally in tallies {
-            let place = (at.datacenter.clone(), tally.name.to_lowercase());
-            if exports.is_some_and(|(_, exports)| withholds(exports, at.local, lost, &place.1)) {
-                federation.unexported.insert(place.clone());
-            }
-            federation.add(place, &tally);
-        }
-    }
-
-    let requests = federation.with_subsets().into_iter().map(|place| {
-        let path = format!(
-            "/v1/health/service/{}?stale&subset=*",
-            percent::encode(&place.1, true)
-        );
-        (place.clone(), place.0, path)
-    });
-    for (place, list) in read_all::<_, Vec<ServiceHealth>>(api, requests, &mut unknown) {
-        let instances = list.into_iter().map(|one| Arc::new(one.into())).collect();
-        federation
-            .views
-            .insert(place, Arc::new(ServiceView { instances }));
-    }
-    Ok((federation, unknown))
-}
-
-fn members(api: &Api) -> Result<Vec<DatacenterStatus>, ApiError> {
-    let mut datacenters: Vec<DatacenterStatus> = api.read("/v1/federation/sites")?;
-    datacenters.retain(|one| one.state != "left");
-    Ok(datacenters)
-}
-
 /// The consequences of a drain.
 pub(super) fn of_drain(api: &Api, drained: &str) -> Result<Forecast, ApiError> {
-    let (federation, unknown) = collect(api, &members(api)?, drained)?;
-    if let Some(error) = unknown.get(drained) {
+    let (federation, gaps) = collect(api, &members(api)?, drained)?;
+    if let Some(error) = gaps.unknown.get(drained).or(gaps.unchecked.get(drained)) {
         eprintln!(
             "Warning: more services may stay in {drained}: {}",
             cell(error)
         );
     }
     Ok(federation.without(drained))
+}
+
+/// A finding with its remedy.
+pub(super) fn advised(finding: &Finding) -> String {
+    format!("{}. {}", finding.text(), finding.advice)
 }
 
 /// The duties that only this datacenter has.
@@ -254,6 +125,112 @@ fn report(sections: &[(&str, &Vec<String>)], is_whole: bool) -> String {
     text
 }
 
+fn lines(reasons: &BTreeMap<String, String>) -> Vec<String> {
+    Vec::from_iter(
+        reasons
+            .iter()
+            .map(|(name, reason)| format!("{name}: {reason}")),
+    )
+}
+
+/// Returns the text of a forecast, and whether nothing would be lost.
+fn describe(
+    api: &Api,
+    lost: &str,
+    forecast: Forecast,
+    gaps: &Gaps,
+    is_whole: bool,
+) -> (String, bool) {
+    let unknown = lines(&gaps.unknown);
+    let broken = Vec::from_iter(forecast.broken.values().map(|it| advised(it)));
+    let unmoved = [forecast.unmoved, lines(&forecast.held)].concat();
+    let losses = [
+        (UNKNOWN, &unknown),
+        ("Names that would have no answer", &forecast.unanswered),
+        (BROKEN, &broken),
+        ("Services that exist only there", &forecast.only_there),
+        ("Paths that would be lost", &forecast.separated),
+        ("Quorums that would have no majority", &forecast.quorums),
+    ];
+    let others = [
+        ("Roles that would be lost", &roles(api, lost)),
+        ("Services that a drain would not move", &unmoved),
+        (DOUBTS, &Vec::from_iter(forecast.doubts)),
+        ("Load that would move", &forecast.moved),
+        (
+            "Services without Listed, whose routes a clean stop would remove",
+            &forecast.unlisted,
+        ),
+        (
+            "Failovers whose exports and tokens were not checked",
+            &lines(&gaps.unchecked),
+        ),
+    ];
+    let is_safe = losses.iter().all(|(_, lines)| lines.is_empty());
+    let verdict = match is_safe {
+        true => "would keep all their names and paths",
+        false => "might lose names or paths",
+    };
+    let text = report(&[&losses[..], &others].concat(), is_whole);
+    (
+        format!("{text}Without {lost}, the other datacenters {verdict}.\n"),
+        is_safe,
+    )
+}
+
+/// Returns the text of a rehearsal by the callers in `own`, and whether all is well.
+fn describe_rehearsal(
+    (lost, own): (&str, &str),
+    forecast: &Forecast,
+    results: &Results,
+    gaps: &Gaps,
+    is_whole: bool,
+) -> (String, bool) {
+    let unknown = lines(&gaps.unknown);
+    let broken = Vec::from_iter(forecast.broken.values().map(|it| advised(it)));
+    let faults = [
+        (UNKNOWN, &unknown),
+        ("Connections that failed", &results.failed),
+        (BROKEN, &broken),
+        (
+            "Services whose other targets have no healthy instance, or are drained",
+            &forecast.without_standby,
+        ),
+    ];
+    let others = [
+        ("Connections that prove less", &results.doubtful),
+        (DOUBTS, &Vec::from_iter(forecast.doubts.iter().cloned())),
+        (
+            "Moves that only the callers' own datacenter can try",
+            &forecast.untried,
+        ),
+    ];
+
+    // Monitoring systems show only the first line.
+    let tried = forecast.trials.len();
+    let reasons = [
+        unknown.first().cloned(),
+        Some(results.failed.len())
+            .filter(|it| *it > 0)
+            .map(|failed| format!("{failed} of {tried} connections failed")),
+        forecast.broken.values().next().map(|it| it.summary.clone()),
+        forecast
+            .without_standby
+            .first()
+            .map(|name| format!("{name} has no healthy standby")),
+        (tried == 0 && !forecast.untried.is_empty())
+            .then(|| format!("no lookup of {own} would move, so run it in {lost}")),
+    ];
+    let reason = reasons.into_iter().flatten().next();
+    let summary = match &reason {
+        Some(reason) => format!("failed in {own}: {}", cell(reason)),
+        None => format!("passed in {own}: 0 of {tried} connections failed"),
+    };
+    let details = report(&[&faults[..], &others].concat(), is_whole);
+    let text = format!("The rehearsal of the loss of {lost} has {summary}.\n\n{details}");
+    (format!("{}\n", text.trim_end()), reason.is_none())
+}
+
 fn run(input: &Input) -> ExitCode {
     let [lost] = input.operands.as_slice() else {
         return fail("Name one datacenter");
@@ -270,55 +247,28 @@ fn run(input: &Input) -> ExitCode {
             )));
         }
 
-        let (federation, unknown) = collect(api, &datacenters, &lost)?;
-        let Forecast {
-            unanswered,
-            only_there,
-            mut unmoved,
-            held,
-            moved,
-            unlisted,
-            separated,
-            quorums,
-        } = federation.without(&lost);
-        unmoved.extend(
-            held.iter()
-                .map(|(name, reason)| format!("{name}: {reason}")),
-        );
-        let unknown: Vec<String> = unknown
-            .iter()
-            .map(|(name, error)| format!("{name}: {error}"))
-            .collect();
-        let roles = roles(api, &lost);
-        let sections = [
-            ("Not known in full, so the following may be wrong", &unknown),
-            ("Names that would have no answer", &unanswered),
-            ("Services that exist only there", &only_there),
-            ("Paths that would be lost", &separated),
-            ("Quorums that would have no majority", &quorums),
-            ("Roles that would be lost", &roles),
-            ("Services that a drain would not move", &unmoved),
-            ("Load that would move", &moved),
-            (
-                "Services without Listed, whose routes a clean stop would remove",
-                &unlisted,
-            ),
-        ];
+        let (federation, gaps) = collect(api, &datacenters, &lost)?;
+        let forecast = federation.without(&lost);
         // A program gets everything.
-        let is_for_program = !std::io::IsTerminal::is_terminal(&std::io::stdout());
-        let text = report(&sections, input.bool("all") || is_for_program);
-
-        let is_safe = [unknown, unanswered, only_there, separated, quorums]
-            .iter()
-            .all(Vec::is_empty);
-        let verdict = if is_safe {
-            "would keep all their names and paths"
-        } else {
-            "might lose names or paths"
+        let is_whole = input.bool("all") || !is_terminal();
+        let (text, is_safe) = match input.bool("connect") {
+            true => {
+                let Some(results) = rehearsal::run(api, &forecast.trials) else {
+                    return Ok(fail(
+                        "This agent cannot rehearse, because it runs release 0.6.0 or earlier. Upgrade it",
+                    ));
+                };
+                describe_rehearsal(
+                    (&lost, &federation.own),
+                    &forecast,
+                    &results,
+                    &gaps,
+                    is_whole,
+                )
+            }
+            false => describe(api, &lost, forecast, &gaps, is_whole),
         };
-        print_out(&format!(
-            "{text}Without {lost}, the other datacenters {verdict}.\n"
-        ));
+        print_out(&text);
         Ok(ExitCode::from(if is_safe { 0 } else { 2 }))
     })
 }

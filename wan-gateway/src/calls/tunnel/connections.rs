@@ -12,6 +12,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use causeway_certs::signed_statement::verify_gateway;
 use causeway_proto::channel::{Channel, Request, Response, TransportError};
+use causeway_proto::federation::{OpenFlows, open_flows};
 use causeway_proto::frame::{self, Item};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::{NO_PATH, Reason, limit_reached};
@@ -207,6 +208,8 @@ struct Inner {
     /// Pending dials requested by other datacenters.
     requested_dials: Arc<Quotas<String>>,
     connections_made: AtomicU64,
+    /// The flows of this datacenter's agents, by their datacenter and service.
+    open_flows: Arc<Quotas<(String, String)>>,
 }
 
 /// The gateway's part of the tunnel; cheap to clone.
@@ -312,6 +315,7 @@ impl Tunnel {
             peers: Mutex::default(),
             requested_dials: Arc::default(),
             connections_made: AtomicU64::new(0),
+            open_flows: Arc::default(),
         }))
     }
 
@@ -329,6 +333,19 @@ impl Tunnel {
             None => Ok(Reason::Refused
                 .status("this gateway does not accept flows")
                 .into_http()),
+        }
+    }
+
+    /// The flows that agents of this datacenter have open through this gateway.
+    pub(crate) fn open_flows(&self) -> OpenFlows {
+        let count = |((datacenter, service), open)| open_flows::Count {
+            datacenter,
+            service,
+            open: open as u64,
+        };
+        let all = self.0.open_flows.by_holder().into_iter();
+        OpenFlows {
+            counts: all.map(count).collect(),
         }
     }
 
@@ -464,6 +481,16 @@ impl Inner {
                 .await
                 .map_err(|error| no_path(&target, error.text))?,
         };
+        if !is_passed_on {
+            let service = parts
+                .headers
+                .get(tunnel::SERVICE)
+                .map(HeaderValue::as_bytes);
+            let service = String::from_utf8_lossy(service.unwrap_or_default()).to_lowercase();
+            let key = (target.clone(), service);
+            let counted = self.open_flows.try_reserve(key, 1, usize::MAX, usize::MAX);
+            response = response.map(|body| pass::holding(body, counted));
+        }
         let is_isolated = response.headers().contains_key(tunnel::ISOLATED);
         let mut peers = self.peers();
         if is_isolated || peers.contains_key(&target) {

@@ -41,6 +41,14 @@ pub(super) fn body<H: Future<Output = ()> + Send + 'static>(
     Body::new(StreamBody::new(stream))
 }
 
+/// Keeps a value for as long as a body exists.
+pub(super) fn holding(body: Body, value: impl Send + 'static) -> Body {
+    Body::new(body.map_frame(move |frame| {
+        let _held = &value;
+        frame
+    }))
+}
+
 /// Pieces that are forwarded as one. A single one is not copied.
 struct Batch {
     first: Bytes,

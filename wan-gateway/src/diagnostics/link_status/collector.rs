@@ -26,6 +26,7 @@ impl LinkMetrics {
                 cwnd: c.cwnd,
                 mtu: c.mtu,
             }),
+            loss_percent: None,
             migrations: counts.map(|c| c.proven_paths + address_changes),
             rpc: link.traffic.rpc.read(),
             gossip: link.traffic.gossip.read(),

@@ -850,7 +850,7 @@ impl ControlLoop {
                 &linked.collect(),
             );
         }
-        self.connections.sample();
+        self.connections.sample(now);
         for (_, datacenter, gateway) in &up {
             self.records.directory.linked(now, datacenter, gateway);
         }

@@ -24,11 +24,13 @@ use causeway_proto::verdict::{Finding, Severity};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tonic::{Request, Response, Status};
 
+use crate::calls::tunnel::connections::Tunnel;
 use crate::config::Config;
 use crate::diagnostics::doctor::probes::Doctor;
 use crate::diagnostics::doctor::scope::Omitted;
 use crate::diagnostics::doctor::{UnknownDatacenter, has_link};
 use crate::diagnostics::history::History;
+use crate::diagnostics::link_status::loss;
 use crate::diagnostics::public_address::PublicAddresses;
 use crate::directory::{self, Anomalies};
 use crate::federation::membership::persistence::RemovedDatacenters;
@@ -180,6 +182,7 @@ pub(super) struct DirectoryService {
     pub(super) public_addresses: Arc<PublicAddresses>,
     pub(super) renewal: Renewal,
     pub(super) stored_roster: super::roster::StoredRoster,
+    pub(super) tunnel: Tunnel,
     pub(super) examiner: Examiner,
     pub(super) examinations: Arc<Semaphore>,
 }
@@ -315,7 +318,9 @@ impl Directory for DirectoryService {
 
         let mut statuses = receiver.borrow().as_ref().clone();
         let index = directory::index(&statuses);
+        let mut findings = self.public_addresses.findings();
         for status in &mut statuses {
+            findings.extend(loss::finding(&self.examiner.config.datacenter, status));
             status.links.clear();
         }
         let removed = self.examiner.removals.removed().load_full();
@@ -326,7 +331,8 @@ impl Directory for DirectoryService {
             index,
             DirectoryReply {
                 lost_at_ms,
-                findings: self.public_addresses.findings(),
+                findings,
+                flows: request.get_ref().flows.then(|| self.tunnel.open_flows()),
                 certificate_notice: notice.unwrap_or_default(),
                 gateways: statuses,
                 gateway: self.gateway.clone(),

@@ -49,6 +49,7 @@ pub(super) async fn query(
     let (mut failovers, mut is_due, mut last_index) = (0, false, None);
     while failovers < MAX_FAILOVERS {
         let (decided, resolver) = reader.decide(request, now() + CHOICE_TIMEOUT).await?;
+        call.asker().note(&decided);
         let (selection, ways) = for_client(call, resolver, &decided, query.is_watch()).await;
         let asked = Asked {
             index: query.options.meta.min_index,

@@ -18,7 +18,7 @@ const OTHER_ADDRESS_DELAY: Duration = Duration::from_secs(2);
 
 /// The addressing of these instances of a target, once the agent listens for them. `None`: the
 /// tunnel has no part in it.
-pub(super) async fn addressing(
+pub(crate) async fn addressing(
     call: &Call<'_>,
     asker: Asker<'_>,
     to: &Selection,

@@ -158,6 +158,7 @@ pub(crate) async fn query_gateway(
             DirectoryClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
         let request = meta.request(DirectoryRequest {
             links: true,
+            flows: false,
             changes,
         });
         async move { client.sites(request).await }

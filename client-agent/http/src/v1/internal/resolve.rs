@@ -1,11 +1,11 @@
 //! `/v1/internal/resolve/SERVICE`: explains which instances stand behind a name, as this agent's
 //! DNS decides it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use causeway_agent::resolver::runtime::{Explanation, Resolver, Selection};
-use causeway_agent::resolver::{Availability, Place, Request, Target};
+use causeway_agent::resolver::runtime::{Explanation, Pool, Resolver, Selection};
+use causeway_agent::resolver::{Availability, Place, Request, Target, TargetId, Way};
 use causeway_agent::views::{LiveValue, ServiceView, ViewError};
 use causeway_api::documents::resolve::{ConsideredInstance, ConsideredTarget, Resolution};
 use causeway_api::wan_address::{node_address, service_address};
@@ -15,6 +15,8 @@ use causeway_proto::drain::STAY_LOCAL_KEY;
 use causeway_proto::selector::Selector;
 use causeway_tunnel::Remote;
 use causeway_tunnel::{Addressing, Demand};
+use futures::future::join_all;
+use parking_lot::Mutex;
 
 use crate::call::Call;
 use crate::message::failure::Failure;
@@ -23,6 +25,7 @@ use crate::v1::health;
 
 /// Timeout for the views and for the virtual address.
 const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(5);
+const NO_EXPORT: &str = "no export with \"connect\" admits this machine, and federation.routed_datacenters declares no route";
 
 pub(crate) async fn explain(call: &Call<'_>) -> Result<Reply, Failure> {
     let Some(resolver) = &call.ctx.resolver else {
@@ -61,13 +64,34 @@ pub(crate) async fn explain(call: &Call<'_>) -> Result<Reply, Failure> {
     }
 
     let decided = explanation.selection.target.id.clone();
-    let way = |to| health::steering::way(call, resolver, call.local_asker(), to);
+    let unusable = Mutex::new(BTreeMap::new());
+    let way = async |to: Selection| {
+        let way = health::steering::way(call, resolver, call.local_asker(), to.clone()).await;
+        if way != Way::Open {
+            let reason = why_unusable(call, resolver, &to).await;
+            unusable.lock().insert(to.target.id.clone(), reason);
+        }
+        way
+    };
     explanation.selection = explanation.selection.for_caller(way).await;
+    let mut unusable = unusable.into_inner();
+    // No lookup has needed the way to a standby yet, but an operator wants to know it.
+    let tunnel = call
+        .ctx
+        .tunnel
+        .as_ref()
+        .filter(|_| !call.ctx.translate_wan_addrs);
+    let unexported = explanation.targets.iter().map(|(target, view)| async move {
+        let tunnel = tunnel.filter(|_| view.as_ref().is_ok_and(|live| live.up))?;
+        let is_missing = tunnel.lacks_export(target).await;
+        is_missing.then(|| (target.id.clone(), NO_EXPORT.to_owned()))
+    });
+    unusable.extend(Box::pin(join_all(unexported)).await.into_iter().flatten());
 
     let now = resolver.deadline(Duration::ZERO);
     let mut resolution = Resolution {
         rules: describe_rules(&explanation, &request, resolver),
-        targets: describe_targets(call, resolver, &explanation, now),
+        targets: describe_targets(call, resolver, (&explanation, &unusable), now),
         skipped: explanation
             .skipped
             .iter()
@@ -78,8 +102,7 @@ pub(crate) async fn explain(call: &Call<'_>) -> Result<Reply, Failure> {
     let selection = &explanation.selection;
     if selection.target.id != decided {
         resolution.rules.push(format!(
-            "This machine has no known way to {decided}, so its lookups do not move there. Export \
-             the service with \"connect\", or set federation.routed_datacenters."
+            "This machine has no known way to {decided}, so its lookups do not move there."
         ));
     }
     if let Some((_, Ok(first))) = explanation.targets.first()
@@ -105,7 +128,22 @@ pub(crate) async fn explain(call: &Call<'_>) -> Result<Reply, Failure> {
     Ok(call.json(&resolution)?.filtered(is_filtered))
 }
 
-fn require_read(call: &Call<'_>, service: &str) -> Result<(), Failure> {
+/// The reason why a program of this machine cannot use a target.
+async fn why_unusable(call: &Call<'_>, resolver: &Resolver, to: &Selection) -> String {
+    let id = &to.target.id;
+    let view = resolver
+        .views()
+        .peek_service(&id.datacenter, &id.service)
+        .unwrap_or_default();
+    match health::steering::addressing(call, call.local_asker(), to, &view, true).await {
+        Some(Addressing::Unavailable(reason) | Addressing::Unknown(reason)) => {
+            format!("this machine has no address for them ({reason})")
+        }
+        _ => NO_EXPORT.to_owned(),
+    }
+}
+
+pub(super) fn require_read(call: &Call<'_>, service: &str) -> Result<(), Failure> {
     if call.may(|token| token.service(service, Access::Read)) {
         return Ok(());
     }
@@ -216,7 +254,7 @@ fn describe_rules(
 fn describe_targets(
     call: &Call<'_>,
     resolver: &Resolver,
-    explanation: &Explanation,
+    (explanation, unusable): (&Explanation, &BTreeMap<TargetId, String>),
     now: Instant,
 ) -> Vec<ConsideredTarget> {
     let chosen_id = &explanation.selection.target.id;
@@ -236,7 +274,13 @@ fn describe_targets(
             service: target.id.service.to_string(),
             subset: target.id.subset.to_string(),
             chosen,
-            reason: reason(resolver, explanation, target, view, is_after_chosen),
+            reason: reason(
+                resolver,
+                explanation,
+                (target, view),
+                unusable.get(&target.id),
+                is_after_chosen,
+            ) + &next_attempt(call, explanation, target, now).unwrap_or_default(),
             age_ms: age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
             instances: visible
                 .into_iter()
@@ -249,11 +293,38 @@ fn describe_targets(
     described
 }
 
+/// The clause that says when a target gets another chance.
+fn next_attempt(
+    call: &Call<'_>,
+    explanation: &Explanation,
+    target: &Target,
+    now: Instant,
+) -> Option<String> {
+    let seconds = |time: Duration| time.as_millis().div_ceil(1000);
+    let trial = call
+        .ctx
+        .tunnel
+        .as_ref()
+        .and_then(|it| it.until_trial(&Pool::of(target)));
+    match trial {
+        Some(Duration::ZERO) => Some("; the agent is trying it again".to_owned()),
+        Some(wait) => Some(format!("; the agent tries it again in {} s", seconds(wait))),
+        None => {
+            let left = explanation
+                .waits_until
+                .get(&target.id)?
+                .checked_duration_since(now)?;
+            Some(format!(", which ends in {} s", seconds(left)))
+        }
+    }
+}
+
+/// `unusable`: why this machine cannot use the target.
 fn reason(
     resolver: &Resolver,
     explanation: &Explanation,
-    target: &Target,
-    view: &Result<LiveValue<ServiceView>, ViewError>,
+    (target, view): (&Target, &Result<LiveValue<ServiceView>, ViewError>),
+    unusable: Option<&String>,
     is_after_chosen: bool,
 ) -> String {
     let live = match view {
@@ -279,7 +350,7 @@ fn reason(
         }
         _ => (!live.up).then(|| "its servers cannot be reached".to_owned()),
     };
-    let obstacle = obstacle.unwrap_or_default();
+    let obstacle = obstacle.or(unusable.cloned()).unwrap_or_default();
     let count = target.select(&live.value).count();
     let all = live.value.instances.len();
     let found = format!("{count} of {all} instances qualify");
@@ -302,7 +373,7 @@ fn reason(
     }
 }
 
-fn is_visible(call: &Call<'_>, instance: &ServiceHealth) -> bool {
+pub(super) fn is_visible(call: &Call<'_>, instance: &ServiceHealth) -> bool {
     let node = instance.node.as_ref().map_or("", |node| &node.name);
     call.may(|token| token.node(node, Access::Read))
 }

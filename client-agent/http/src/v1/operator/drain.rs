@@ -29,7 +29,7 @@ fn decode_body(body: &[u8]) -> Result<Drain, DecodeError> {
         reason: fields.text("Reason")?,
         keep_percent: u32::try_from(fields.unsigned("KeepPercent")?).unwrap_or(u32::MAX),
         remaining_ms,
-        until_ms: 0,
+        ..Drain::default()
     })
 }
 
@@ -67,6 +67,7 @@ async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
         reason: drain.reason,
         keep_percent: drain.keep_percent,
         remaining_ms: drain.remaining_ms,
+        open_connections: drain.open_flows,
     };
     call.json(&reply.drains.into_iter().map(document).collect::<Vec<_>>())
 }

@@ -126,6 +126,7 @@ fn few_methods_need_nothing() {
             "Status/Stats",
             "Verdicts/Hash",
             "Verdicts/Inspect",
+            "Verdicts/Readiness",
         ]
     );
 }

@@ -1,17 +1,17 @@
 //! Works out what the loss of one datacenter would change, with the agents' own resolver.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Instant;
 
 use causeway_agent::resolver::machine::{Availability, Machine};
 use causeway_agent::resolver::{
-    KnownDatacenter, Matcher, Request, Rules, Snapshot, Target, TargetId, Way, resolve,
+    KnownDatacenter, Matcher, Request, Rules, Snapshot, Target, TargetId, resolve,
 };
 use causeway_agent::views::ServiceView;
 use causeway_api::config_entry::routing::Routing;
 use causeway_api::documents::catalog::ServiceTally;
+use causeway_api::documents::verdict::Finding;
 use causeway_proto::catalog::{Check, Node, Service, ServiceHealth};
 use causeway_proto::config::{Drain, Entry};
 use causeway_proto::drain::STAY_LOCAL_KEY;
@@ -37,8 +37,15 @@ pub(super) struct Federation {
     pub(super) drains: Vec<Drain>,
     /// The instances of all services. Those from [`Federation::add`] have nothing but their health.
     pub(super) views: BTreeMap<Place, Arc<ServiceView>>,
-    /// The services to which the datacenter in question needs a known route, because it cannot connect.
-    pub(super) unexported: BTreeSet<Place>,
+    /// The datacenter of the agent that is asked, with its round-trip times to the others.
+    pub(super) own: String,
+    pub(super) rtts_us: BTreeMap<String, u64>,
+    /// The targets that a datacenter's callers cannot use, each with the finding that says why.
+    pub(super) obstacles: BTreeMap<String, BTreeMap<Place, Arc<Finding>>>,
+    /// The faults of a datacenter that concern only some callers or instances.
+    pub(super) reports: BTreeMap<String, Vec<Finding>>,
+    /// The services of which only one instance is meant to be healthy.
+    pub(super) roles: BTreeSet<String>,
     /// The datacenters of each cluster, by the service under which its members reach each other.
     pub(super) clusters: BTreeMap<String, Vec<String>>,
 }
@@ -54,8 +61,18 @@ pub(crate) struct Forecast {
     pub(super) unmoved: Vec<String>,
     /// Services that would stay although they have a healthy target elsewhere, with the reasons.
     pub(crate) held: BTreeMap<String, String>,
+    /// Services that would stay although their rule evidently counts on another target.
+    pub(super) without_standby: Vec<String>,
+    /// The faults that would keep lookups from going elsewhere, by their text.
+    pub(crate) broken: BTreeMap<String, Arc<Finding>>,
+    /// The obstacles that may be intended, and may have no instance behind them.
+    pub(super) doubts: BTreeSet<String>,
     /// Services whose lookups would go elsewhere.
     pub(super) moved: Vec<String>,
+    /// The targets of those moves that the agent's own datacenter can try.
+    pub(super) trials: BTreeSet<TargetId>,
+    /// The moves that only other datacenters can try.
+    pub(super) untried: Vec<String>,
     /// Those of them that would leave the datacenter's list of services when their instances stop.
     pub(crate) unlisted: Vec<String>,
     /// Datacenters that would lose their path.
@@ -70,16 +87,15 @@ struct Answer {
     serving: BTreeMap<TargetId, usize>,
     /// The targets that may get them instead, because the distances of other callers are not known.
     equals: BTreeMap<TargetId, usize>,
-    /// Why the lookups do not follow a drain to a healthy target.
-    hold: Option<String>,
+    /// Whether an instance keeps the lookups in its datacenter.
+    stays_local: bool,
     can_fail_over: bool,
+    /// Whether the name has a failover rule of its own, or instances in a further target.
+    expects_standby: bool,
 }
 
-fn place(target: &Target) -> Place {
-    (
-        target.id.datacenter.to_string(),
-        target.id.service.to_string(),
-    )
+fn place(id: &TargetId) -> Place {
+    (id.datacenter.to_string(), id.service.to_string())
 }
 
 fn joined<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
@@ -128,6 +144,26 @@ impl Federation {
             .insert(place, Arc::new(ServiceView { instances }));
     }
 
+    /// Adds one of a datacenter's findings on failovers.
+    pub(super) fn add_finding(&mut self, caller: &str, finding: Finding) {
+        if finding.services.is_empty() || !finding.served_by.is_empty() {
+            let reports = self.reports.entry(caller.to_owned()).or_default();
+            return reports.extend((finding.severity != "note").then_some(finding));
+        }
+        let (obstacles, finding) = (
+            self.obstacles.entry(caller.to_owned()).or_default(),
+            Arc::new(finding),
+        );
+        for service in &finding.services {
+            let place = (finding.subject.clone(), service.clone());
+            obstacles.entry(place).or_insert_with(|| finding.clone());
+        }
+    }
+
+    fn obstacle(&self, caller: &str, to: &TargetId) -> Option<&Arc<Finding>> {
+        self.obstacles.get(caller)?.get(&place(to))
+    }
+
     /// The services for which counts are not enough, because filters select their instances.
     pub(super) fn with_subsets(&self) -> Vec<Place> {
         let has_subsets =
@@ -169,22 +205,25 @@ impl Federation {
         }));
         let known = self.links.keys().map(|name| KnownDatacenter {
             datacenter: name.as_str().into(),
-            rtt_us: None,
+            rtt_us: self.rtts_us.get(name).copied().filter(|_| own == self.own),
             linked: group.is_none_or(|group| group.contains(name.as_str())),
         });
         (Arc::new(rules), known.collect())
     }
 
-    /// Asks the resolver; `None`: the name has no usable answer. `knows_ways`: whether the agent is
-    /// in the datacenter for which [`Federation::unexported`] holds.
+    /// Asks the resolver; `None`: the name has no usable answer. The obstacles of `caller` apply.
     fn ask(
         &self,
         (rules, known): &(Arc<Rules>, Vec<KnownDatacenter>),
         name: &str,
-        knows_ways: bool,
+        caller: Option<&str>,
     ) -> Option<Answer> {
         let plan = rules.plan(&Request::plain(name)).ok()?;
-        let snapshot = |target: &Target| Some(Snapshot::of(self.view(&place(target)), true));
+        let view = |target: &Target| match caller.and_then(|it| self.obstacle(it, &target.id)) {
+            Some(_) => Arc::default(),
+            None => self.view(&place(&target.id)),
+        };
+        let snapshot = |target: &Target| Some(Snapshot::of(view(target), true));
         let found = resolve(
             &plan,
             known,
@@ -202,39 +241,12 @@ impl Federation {
             chosen.push(&found.target);
         }
 
-        let way = |to: &Arc<Target>| {
-            let is_open = plan.is_own(&to.id.datacenter) || !self.unexported.contains(&place(to));
-            Ok::<_, Infallible>(if is_open { Way::Open } else { Way::Doubtful })
-        };
-        let is_kept = |to: &&Arc<Target>| {
-            found.steering.iter().any(|steering| {
-                steering
-                    .choose(to, way)
-                    .is_ok_and(|to| plan.is_own(&to.id.datacenter))
-            })
-        };
-        let hold = if plan.can_fail_over() && plan.stays_local(&self.view(&place(&plan.first))) {
-            Some(format!("it sets {STAY_LOCAL_KEY}"))
-        } else {
-            let reason =
-                "no export with \"connect\" was found, so only callers with a known route move";
-            chosen.iter().any(is_kept).then(|| reason.to_owned())
-        };
-
-        if let Some(steering) = found.steering.as_ref().filter(|_| knows_ways) {
-            for target in &mut chosen {
-                let Ok(usable) = steering.choose(target, way);
-                *target = usable;
-            }
-        }
-
         let (mut serving, mut equals) = (BTreeMap::new(), BTreeMap::new());
         for one in &found.considered {
-            let count = || one.target.select(&self.view(&place(&one.target))).count();
+            let count = || one.target.select(&view(&one.target)).count();
             if one.availability >= Some(Availability::Drained) && chosen.contains(&&one.target) {
                 serving.insert(one.target.id.clone(), count());
             } else if one.availability == Some(Availability::Yes)
-                && (!knows_ways || way(&one.target) == Ok(Way::Open))
                 && plan.is_by_distance()
                 && plan.shares().is_empty()
             {
@@ -244,9 +256,40 @@ impl Federation {
         (!serving.is_empty()).then(|| Answer {
             serving,
             equals,
-            hold,
+            stays_local: plan.can_fail_over() && plan.stays_local(&view(&plan.first)),
             can_fail_over: plan.can_fail_over(),
+            expects_standby: plan.can_fail_over()
+                && (!plan.is_for_all() || found.considered.iter().any(|it| it.is_down)),
         })
+    }
+
+    /// The obstacles before the targets that a caller would otherwise get.
+    fn in_the_way(
+        &self,
+        agent: &(Arc<Rules>, Vec<KnownDatacenter>),
+        name: &str,
+        caller: &str,
+    ) -> Vec<&Arc<Finding>> {
+        let ideal = self
+            .obstacles
+            .get(caller)
+            .and_then(|_| self.ask(agent, name, None));
+        let targets = ideal
+            .iter()
+            .flat_map(|it| it.serving.keys().chain(it.equals.keys()));
+        targets.filter_map(|id| self.obstacle(caller, id)).collect()
+    }
+
+    /// All of a caller's obstacles before a service of this name, whether or not its instances can be seen.
+    fn named_obstacles(
+        &self,
+        caller: &str,
+        name: &str,
+        datacenters: &BTreeSet<&String>,
+    ) -> Vec<&Arc<Finding>> {
+        let all = self.obstacles.get(caller);
+        let find = |there: &&String| all?.get(&((*there).clone(), name.to_owned()));
+        datacenters.iter().filter_map(find).collect()
     }
 
     /// The clusters of which no group would have a majority, with the numbers in words.
@@ -330,19 +373,55 @@ impl Federation {
             .collect();
         let is_there = |id: &TargetId| *id.datacenter == *lost;
 
+        let mut movers = BTreeSet::new();
+        let blocked = self.obstacles.values().flat_map(BTreeMap::keys);
+        let blocked = BTreeSet::from_iter(blocked.map(|(datacenter, _)| datacenter));
         for name in names {
             let mut unanswered = Vec::new();
             let (mut takers, mut gone) = (BTreeMap::new(), BTreeMap::new());
+            let mut moves = BTreeMap::<_, Vec<TargetId>>::new();
             for (caller, before, after) in &agents {
-                let Some(mut usual) = self.ask(before, &name, *caller == lost) else {
-                    continue;
-                };
-                let Some(then) = self.ask(after, &name, *caller == lost) else {
-                    unanswered.push(*caller);
+                let Some(mut usual) = self.ask(before, &name, Some(caller)) else {
                     continue;
                 };
                 usual.serving.retain(|id, _| is_there(id));
-                if let Some(reason) = then.hold.filter(|_| *caller == lost) {
+                let mut obstacles = Vec::new();
+                if !usual.serving.is_empty() {
+                    obstacles = self.in_the_way(after, &name, caller);
+                }
+                let then = self.ask(after, &name, Some(caller));
+                let stays = then
+                    .as_ref()
+                    .is_none_or(|it| !it.stays_local && it.serving.keys().any(is_there));
+                // A hidden or misspelt target has no instances that could have been chosen.
+                if stays && !usual.serving.is_empty() {
+                    for finding in self.named_obstacles(caller, &name, &blocked) {
+                        match finding.severity.as_str() {
+                            "warning" | "failure" => obstacles.push(finding),
+                            _ => drop(forecast.doubts.insert(finding.text())),
+                        }
+                    }
+                }
+                // The verdict cannot know whether a hidden service exists, but this token sees it.
+                let is_in_use = self
+                    .views
+                    .contains_key(&((*caller).to_owned(), name.clone()));
+                let faults = obstacles.iter().filter(|it| match it.severity.as_str() {
+                    "note" => is_in_use,
+                    severity => severity != "planned",
+                });
+                forecast
+                    .broken
+                    .extend(faults.map(|it| (it.text(), Arc::clone(it))));
+                let Some(then) = then else {
+                    unanswered.push(*caller);
+                    continue;
+                };
+                let hold = match then.stays_local {
+                    true => Some(format!("it sets {STAY_LOCAL_KEY}")),
+                    false => obstacles.first().map(|it| it.detail.clone()),
+                };
+                if let Some(reason) = hold.filter(|_| then.serving.keys().any(is_there)) {
                     forecast.held.insert(name.clone(), reason);
                 } else if then.serving.keys().any(is_there) {
                     let reason = if then.can_fail_over {
@@ -351,12 +430,16 @@ impl Federation {
                         "it has no failover rule"
                     };
                     forecast.unmoved.push(format!("{name}: {reason}"));
+                    if then.expects_standby && *caller == lost && !self.roles.contains(&name) {
+                        forecast.without_standby.push(name.clone());
+                    }
                 } else if !usual.serving.is_empty() && !broken.contains_key(name.as_str()) {
                     let is_registered = self.views.contains_key(&(lost.to_owned(), name.clone()));
                     if *caller == lost && is_registered && !after.0.is_listed(&name) {
                         forecast.unlisted.push(name.clone());
                     }
                     gone.extend(usual.serving);
+                    moves.insert(*caller, Vec::from_iter(then.serving.keys().cloned()));
                     takers.extend(then.serving.into_iter().chain(then.equals));
                 }
             }
@@ -367,6 +450,13 @@ impl Federation {
                     .push(format!("{name}, in {}", joined(unanswered)));
             }
             if !takers.is_empty() {
+                match moves.get(&*self.own) {
+                    Some(own) => forecast.trials.extend(own.iter().cloned()),
+                    None => forecast
+                        .untried
+                        .push(format!("{name}, in {}", joined(moves.keys().copied()))),
+                }
+                movers.extend(moves.into_keys());
                 let gone: usize = gone.values().sum();
                 let takers: Vec<String> = takers
                     .into_iter()
@@ -379,6 +469,16 @@ impl Federation {
             }
         }
         forecast
+            .doubts
+            .retain(|text| !forecast.broken.contains_key(text));
+        let reports = movers
+            .into_iter()
+            .filter_map(|it| self.reports.get(it))
+            .flatten();
+        forecast
+            .broken
+            .extend(reports.map(|it| (it.text(), Arc::new(it.clone()))));
+        forecast
     }
 }
 
@@ -390,7 +490,7 @@ mod tests {
     use super::*;
 
     /// dc2 and dc3 are linked to dc1 only. Each pair of `instances` has two healthy ones.
-    fn forecast(instances: &[(&str, &str)], lost: &str) -> Forecast {
+    fn federation(instances: &[(&str, &str)]) -> Federation {
         let entry = |name: &str, field: &str, value| {
             config_entry(&json!({"Kind": "service-resolver", "Name": name, field: value})).unwrap()
         };
@@ -426,7 +526,66 @@ mod tests {
             };
             federation.add((datacenter.into(), name.into()), &tally);
         }
-        federation.without(lost)
+        federation
+    }
+
+    fn forecast(instances: &[(&str, &str)], lost: &str) -> Forecast {
+        federation(instances).without(lost)
+    }
+
+    #[test]
+    fn a_target_that_callers_could_not_reach_takes_no_load_and_gets_no_trial() {
+        let mut federation = federation(&[("dc1", "web"), ("dc2", "web"), ("dc3", "web")]);
+        federation.own = "dc2".into();
+        federation.rtts_us = [("dc1".into(), 9_000), ("dc3".into(), 1_000)].into();
+        let trials = |it: &Forecast| Vec::from_iter(it.trials.iter().map(TargetId::to_string));
+        assert_eq!(trials(&federation.without("dc2")), ["web.service.dc3"]);
+        assert_eq!(federation.without("dc3").untried, ["web, in dc3"]);
+        assert_eq!(forecast(&[("dc2", "web")], "dc2").without_standby, ["web"]);
+
+        let finding = |datacenter: &str, severity: &str| Finding {
+            subject: datacenter.into(),
+            summary: format!("not to {datacenter}"),
+            detail: "no export".into(),
+            severity: severity.into(),
+            services: vec!["web".into()],
+            ..Finding::default()
+        };
+        federation.add_finding("dc2", finding("dc3", "warning"));
+        let found = federation.without("dc2");
+        assert_eq!(
+            found.moved,
+            ["web: from 2 healthy instances to 2 in web.service.dc1"]
+        );
+        assert_eq!(trials(&found), ["web.service.dc1"]);
+
+        federation.add_finding("dc2", finding("dc1", "planned"));
+        let found = federation.without("dc2");
+        assert_eq!((found.moved.len(), &*found.held["web"]), (0, "no export"));
+        assert_eq!(
+            Vec::from_iter(found.broken.keys()),
+            ["not to dc3: no export"]
+        );
+        assert_eq!(federation.without("dc3").broken.len(), 0);
+    }
+
+    #[test]
+    fn a_fault_counts_even_if_it_hides_the_instances_behind_it() {
+        for (severity, expected) in [("warning", [1, 1, 0]), ("note", [0, 0, 1])] {
+            let mut federation = federation(&[("dc1", "web")]);
+            let finding = Finding {
+                subject: "dc22".into(),
+                severity: severity.into(),
+                services: vec!["web".into()],
+                ..Finding::default()
+            };
+            federation.add_finding("dc1", finding);
+            let found = federation.without("dc1");
+            assert_eq!(
+                [found.broken.len(), found.held.len(), found.doubts.len()],
+                expected
+            );
+        }
     }
 
     #[test]

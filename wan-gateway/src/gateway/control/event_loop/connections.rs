@@ -17,6 +17,7 @@ use super::context::Context;
 use super::effect::Effect;
 use crate::calls::relay::selection::{Relays, cheaper};
 use crate::diagnostics::doctor;
+use crate::diagnostics::link_status::loss::RecentLoss;
 use crate::diagnostics::link_status::{LinkMetrics, TransportHistory};
 use crate::directory::Directory;
 use crate::federation::signed_record::{self, Fingerprint};
@@ -58,6 +59,7 @@ pub(super) struct ActiveLink {
     pub(super) opened_at: Instant,
     /// Updated once a second.
     pub(super) metrics: LinkMetrics,
+    loss: RecentLoss,
     pub(super) gossip: GossipState,
     pub(super) relay: RelayUsage,
     /// The peer's address at the last sample, and how often it has changed.
@@ -130,6 +132,7 @@ impl ActiveLink {
             origin,
             opened_at: now,
             metrics: LinkMetrics::read(&link, 0),
+            loss: RecentLoss::new(now),
             gossip: GossipState::default(),
             relay: RelayUsage {
                 calls: 0,
@@ -648,7 +651,7 @@ impl Connections {
 
     /// Reads the address and the metrics of each connection, and widens the windows that are still
     /// narrow.
-    pub(super) fn sample(&mut self) {
+    pub(super) fn sample(&mut self, now: Instant) {
         for (id, active) in &mut self.active {
             // A replacement had to wait until the old link released its permit.
             if self.links.state(*id) == State::Up
@@ -663,6 +666,8 @@ impl Connections {
                 active.address_changes += 1;
             }
             active.metrics = LinkMetrics::read(&active.link, active.address_changes);
+            let packets = active.metrics.packets;
+            active.metrics.loss_percent = packets.and_then(|it| active.loss.percent(now, it));
         }
 
         let links = self.active.values().map(|active| &active.link);

@@ -1,0 +1,183 @@
+//! Reviews the agent's decisions for operators: which names have moved, and which targets the programs
+//! of this machine do not reach or could not reach. It opens no view and no connection.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use causeway_agent::resolver::runtime::Followed;
+use causeway_agent::resolver::{Assessment, Availability, Place, Target, Way};
+use causeway_proto::findings::trouble::Blocked;
+
+use super::{Inner, Tunnel, sockets};
+use crate::address::PROBE_ADDRESS;
+use crate::exports::Exports;
+
+/// The number of ports that a review tries, besides those of local services. It takes the lowest,
+/// since a scheduler draws high ones that no other program wants.
+const MAX_TRIED_PORTS: usize = 256;
+
+/// A name that another datacenter answers for.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Moved {
+    /// The service that is looked up.
+    pub service: Arc<str>,
+    /// The datacenter that answers.
+    pub datacenter: Arc<str>,
+    /// The state of the local instances: `down`, `absent`, or `healthy` as in a drain.
+    pub local: &'static str,
+}
+
+/// The result of a review.
+#[derive(Debug, Default)]
+pub struct Outlook {
+    /// The names that have moved.
+    pub moved: BTreeSet<Moved>,
+    /// The ports of targets that this machine cannot listen on.
+    pub taken_ports: BTreeSet<u16>,
+    /// The targets that lookups avoid, because connections to them fail.
+    pub avoided: BTreeSet<Blocked>,
+    /// The targets that lookups lead to, although programs do not reach them.
+    pub stranded: BTreeSet<Blocked>,
+}
+
+impl Inner {
+    /// Those of the ports at which the agent could not offer a virtual address.
+    pub(super) async fn taken_ports(self: &Arc<Self>, ports: BTreeSet<u16>) -> BTreeSet<u16> {
+        let local = (self.parts.local_ports)();
+        let mut shared = self.state.lock().shared_ports.clone();
+        let tried = ports.into_iter().enumerate();
+        let tried = tried.filter(|(at, port)| *at < MAX_TRIED_PORTS || local.contains_key(port));
+        let taken = BTreeSet::from_iter(tried.map(|(_, port)| port).filter(|port| {
+            shared.is_reserved(&local, *port) || sockets::open(PROBE_ADDRESS, *port).is_err()
+        }));
+        if !taken.is_empty() {
+            self.detect_redirect_rule().await;
+        }
+        match *self.redirected.borrow() {
+            true => BTreeSet::new(),
+            false => taken,
+        }
+    }
+}
+
+/// The facts of one review.
+struct Review {
+    /// The exports of the datacenters to which this machine has no known route.
+    exports: BTreeMap<String, Arc<Exports>>,
+    translates: bool,
+    outlook: Outlook,
+}
+
+impl Review {
+    /// Whether a target is exported; `None`: connections to it take a route.
+    fn is_exported(&self, target: &Target) -> Option<bool> {
+        let exports = self.exports.get(&*target.id.datacenter)?;
+        Some(exports.allow(&target.id.service))
+    }
+
+    /// The port on which the agent listens when a target answers.
+    fn port(&self, one: &Assessment) -> Option<u16> {
+        one.port
+            .filter(|_| self.is_exported(&one.target) == Some(true))
+    }
+
+    fn taken_port(&self, followed: &Followed<'_>, target: &Target) -> Option<u16> {
+        let one = followed
+            .considered
+            .iter()
+            .find(|it| it.target.id == target.id)?;
+        self.port(one)
+            .filter(|port| self.outlook.taken_ports.contains(port))
+    }
+
+    fn way(&self, followed: &Followed<'_>, target: &Target) -> Way {
+        match self.is_exported(target) {
+            Some(false) if !self.translates => Way::Doubtful,
+            _ if self.taken_port(followed, target).is_some() => Way::Closed,
+            _ => Way::Open,
+        }
+    }
+
+    fn add(&mut self, followed: &Followed<'_>) {
+        let way = |to: &Arc<Target>| Ok::<_, Infallible>(self.way(followed, to));
+        let Ok(target) = match followed.steering.filter(|_| followed.has_local_caller) {
+            Some(steering) => steering.choose(followed.target, way),
+            None => Ok(followed.target),
+        };
+        let blocked = |target: &Target, port| Blocked {
+            datacenter: target.id.datacenter.to_string(),
+            service: target.id.service.to_string(),
+            port,
+        };
+        let failing = followed.considered.iter();
+        for one in failing.filter(|it| it.availability == Some(Availability::Failing)) {
+            let set = match one.target.id == target.id {
+                true => &mut self.outlook.stranded,
+                false => &mut self.outlook.avoided,
+            };
+            set.insert(blocked(&one.target, None));
+        }
+
+        let plan = followed.plan;
+        let Some(first) = followed.considered.first() else {
+            return;
+        };
+        if plan.is_own(&target.id.datacenter) || plan.request.place != Place::Default {
+            return;
+        }
+        // The entry for all services also leads to those that were never meant for this datacenter.
+        // A redirect is in use all the time, so it evidently has a route.
+        let is_stranded = match self.way(followed, target) {
+            Way::Doubtful => !plan.is_for_all() && target.id != first.target.id,
+            way => way == Way::Closed,
+        };
+        if is_stranded && followed.has_local_caller {
+            let port = self.taken_port(followed, target);
+            self.outlook.stranded.insert(blocked(target, port));
+        }
+        if target.id != first.target.id {
+            self.outlook.moved.insert(Moved {
+                service: plan.request.service.clone(),
+                datacenter: target.id.datacenter.clone(),
+                local: match first.availability {
+                    _ if first.is_down => "down",
+                    Some(Availability::Drained | Availability::Yes) => "healthy",
+                    _ => "absent",
+                },
+            });
+        }
+    }
+}
+
+impl Tunnel {
+    /// Reviews all decisions. `translates`: whether `translate_wan_addrs` is set.
+    pub async fn outlook(&self, translates: bool) -> Outlook {
+        let mut review = Review {
+            exports: BTreeMap::new(),
+            translates,
+            outlook: Outlook::default(),
+        };
+        for (name, known) in &self.0.state.lock().datacenters {
+            let exports = known
+                .exports
+                .clone()
+                .filter(|it| !it.is_empty() && !self.has_route(name));
+            review
+                .exports
+                .extend(exports.map(|it| (name.clone(), it.of_node(Some(&self.0.parts.node)))));
+        }
+
+        let (resolver, mut ports) = (&self.0.parts.resolver, BTreeSet::new());
+        resolver.for_each_followed(|followed| {
+            let considered = followed
+                .considered
+                .iter()
+                .filter(|_| followed.has_local_caller);
+            ports.extend(considered.filter_map(|one| review.port(one)));
+        });
+        review.outlook.taken_ports = self.0.taken_ports(ports).await;
+        resolver.for_each_followed(|followed| review.add(&followed));
+        review.outlook
+    }
+}

@@ -1,0 +1,210 @@
+//! Opens and closes one connection to a target, as a program of this machine would after a failover.
+//! Only an operator asks for that. It leaves no listener behind, and does not move any lookup.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "connects, and draws random numbers"
+)]
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use causeway_agent::resolver::{Target, order_by_weight};
+use causeway_agent::views::ServiceView;
+use causeway_api::wan_address::service_address;
+use causeway_proto::catalog::ServiceHealth;
+use causeway_proto::selector::Selector;
+use tokio::net::{TcpStream, lookup_host};
+use tokio::time::{timeout, timeout_at};
+
+use super::Tunnel;
+use super::outliers::MAX_TRIAL_CONNECTIONS;
+use super::ways::address;
+use crate::carrier::outcome::Outcome;
+use crate::exports::Exports;
+use crate::{frame, instances};
+
+/// Timeout for the exports of a datacenter.
+const EXPORTS_WAIT: Duration = Duration::from_secs(3);
+/// Timeout of a connection over a route.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The reason why an attempt that has not failed proves less than it should.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Doubt {
+    /// Nothing was tried.
+    #[error("it has no port to connect to")]
+    NoPort,
+    /// Its machine has answered, but a datagram would prove nothing.
+    #[error("its machine refuses TCP, and the port is exported for UDP")]
+    Udp,
+    /// The networks of two datacenters may overlap.
+    #[error(
+        "neither an export nor federation.routed_datacenters leads there, so another machine may have answered"
+    )]
+    AssumedRoute,
+}
+
+/// The reason why a program would not reach a target.
+#[derive(Debug, thiserror::Error)]
+pub enum RehearsalError {
+    /// There is nothing to connect to.
+    #[error("no healthy instance is known to the agent's DNS token")]
+    NoInstance,
+    /// The datacenter is silent.
+    #[error("its datacenter does not report its exports")]
+    ExportsUnknown,
+    /// The datacenter accepts connections only to other services.
+    #[error(
+        "no export lets this machine connect, and federation.routed_datacenters declares no route"
+    )]
+    NotExported,
+    /// No program would get an address.
+    #[error(
+        "this machine cannot offer port {0}, which needs privileges or belongs to a local service, \
+         even a stopped one; run `causeway reach enable` as root"
+    )]
+    Port(u16),
+    /// The gateways, or the node beside the instance, gave this reason.
+    #[error("{0}")]
+    Tunnel(String),
+    /// A connection to this address has failed.
+    #[error("{0}, which needs a route: {1}")]
+    Route(String, io::Error),
+}
+
+async fn connect_directly(host: &str, port: u16) -> io::Result<()> {
+    let mut addresses = Vec::from_iter(lookup_host((host, port)).await?);
+    addresses.retain(|at| !crate::address::is_reserved(at.ip().to_canonical()));
+    if addresses.is_empty() {
+        return Err(io::Error::other("no service can have such an address"));
+    }
+    TcpStream::connect(&*addresses).await.map(drop)
+}
+
+impl Tunnel {
+    /// The exports of a target's datacenter. An operator may just have added it, so they are read again if
+    /// they lack it.
+    async fn exports_for(&self, target: &Target) -> Option<Arc<Exports>> {
+        let (datacenter, deadline) = (&target.id.datacenter, Instant::now() + EXPORTS_WAIT);
+        let known = self.0.await_exports(datacenter, deadline, true).await?;
+        if known.allow(&target.id.service) {
+            return Some(known);
+        }
+        let _ = timeout_at(deadline.into(), self.0.read_exports(datacenter, true)).await;
+        self.0.await_exports(datacenter, deadline, false).await
+    }
+
+    /// Whether a target's datacenter admits other connections, but none from this machine to that target.
+    pub async fn lacks_export(&self, target: &Target) -> bool {
+        let (id, parts) = (&target.id, &self.0.parts);
+        *id.datacenter != *parts.views.datacenter()
+            && !self.has_route(&id.datacenter)
+            && self.exports_for(target).await.is_some_and(|exports| {
+                !exports.is_empty() && !exports.of_node(Some(&parts.node)).allow(&id.service)
+            })
+    }
+
+    /// Connects to one of a target's healthy instances. `translates`: whether `translate_wan_addrs` is set.
+    pub async fn rehearse(
+        &self,
+        target: &Target,
+        view: &ServiceView,
+        translates: bool,
+    ) -> Result<Option<Doubt>, RehearsalError> {
+        let (datacenter, service) = (&*target.id.datacenter, &*target.id.service);
+        let is_remote = datacenter != self.0.parts.views.datacenter();
+        let with_port = target.select(view).filter_map(|one| {
+            let port = instances::endpoint(one.instance)?.port;
+            Some(((&**one.instance, port), one.weight))
+        });
+        let drawn: Vec<(&ServiceHealth, u16)> = order_by_weight(with_port, &mut rand::rng());
+        if drawn.is_empty() {
+            let healthy = target.select(view).next();
+            return healthy
+                .map(|_| Some(Doubt::NoPort))
+                .ok_or(RehearsalError::NoInstance);
+        }
+
+        let mut exports = Arc::<Exports>::default();
+        let needs_gateways = is_remote && !self.has_route(datacenter);
+        if needs_gateways {
+            let known = self.exports_for(target).await;
+            exports = known.ok_or(RehearsalError::ExportsUnknown)?;
+        }
+        if exports.allow(service) {
+            let ports = BTreeSet::from_iter(drawn.iter().map(|(_, port)| *port));
+            if let Some(port) = self.0.taken_ports(ports).await.pop_first() {
+                return Err(RehearsalError::Port(port));
+            }
+            let is_udp = drawn
+                .iter()
+                .all(|(_, port)| exports.udp_ports(service).contains(port));
+            return match self.rehearse_flow(target, &drawn).await {
+                Err(RehearsalError::Tunnel(text))
+                    if is_udp && text.contains("Connection refused") =>
+                {
+                    Ok(Some(Doubt::Udp))
+                }
+                result => result,
+            };
+        }
+
+        let translates = translates && is_remote;
+        let has_route = |(one, _): &&(&ServiceHealth, u16)| {
+            exports.is_empty() || address(one, translates) != address(one, false)
+        };
+        let mut error = RehearsalError::NotExported;
+        for (one, port) in drawn.iter().filter(has_route).take(MAX_TRIAL_CONNECTIONS) {
+            let wan = one
+                .service
+                .as_ref()
+                .map(|it| service_address(it, translates).1);
+            let port = wan.and_then(|it| u16::try_from(it).ok()).unwrap_or(*port);
+            let host = address(one, translates);
+            let connected = timeout(CONNECT_TIMEOUT, connect_directly(host, port)).await;
+            match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+                Ok(()) => {
+                    let is_assumed = needs_gateways && host == address(one, false);
+                    return Ok(is_assumed.then_some(Doubt::AssumedRoute));
+                }
+                Err(cause) => error = RehearsalError::Route(format!("{host}:{port}"), cause),
+            }
+        }
+        Err(error)
+    }
+
+    async fn rehearse_flow(
+        &self,
+        target: &Target,
+        drawn: &[(&ServiceHealth, u16)],
+    ) -> Result<Option<Doubt>, RehearsalError> {
+        let selector = Some(target.matcher.selector()).filter(|it| **it != Selector::default());
+        let mut seen = BTreeSet::new();
+        let mut flows = Vec::new();
+        for (_, port) in drawn.iter().filter(|(_, port)| seen.insert(*port)) {
+            flows.push(frame::Target {
+                service: target.id.service.to_string(),
+                port: (*port).into(),
+                from_node: self.0.parts.node.clone(),
+                selector: selector.cloned().map(Box::new),
+                ..frame::Target::default()
+            });
+        }
+        match self
+            .0
+            .make_trial(&target.id.datacenter, flows.into_iter())
+            .await
+        {
+            Some(Ok(())) => Ok(None),
+            Some(Err(
+                Outcome::Refused(_, text) | Outcome::NoGateway(text) | Outcome::Lost(text),
+            )) => Err(RehearsalError::Tunnel(text)),
+            Some(Err(_)) => Err(RehearsalError::Tunnel(
+                "the connection ended early".to_owned(),
+            )),
+            None => Err(RehearsalError::NoInstance),
+        }
+    }
+}

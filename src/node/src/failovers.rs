@@ -1,0 +1,395 @@
+//! Collects what the leader needs for its findings on failovers: the rules and views of its own agent,
+//! the catalogs of the datacenters that the rules lead to, and the reports of the other agents.
+//!
+//! Nothing is asked until somebody wants the verdict. A datacenter whose registrations, exports and
+//! tokens have not changed then answers with a few bytes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use causeway_agent::resolver::Request;
+use causeway_agent::resolver::readiness::{Catalog, Survey, Witnesses, destinations};
+use causeway_agent::resolver::runtime::Resolver;
+use causeway_config::options::table as t;
+use causeway_proto::access::Tokens;
+use causeway_proto::channel::{Channel, MAX_MESSAGE_BYTES};
+use causeway_proto::findings::Kind;
+use causeway_proto::findings::trouble::{Blocked, Outcome};
+use causeway_proto::member::{Member, Members};
+use causeway_proto::meta::{Consistency, Meta};
+use causeway_proto::rejection::Reason;
+use causeway_proto::verdict::verdicts_client::VerdictsClient;
+use causeway_proto::verdict::{Finding, ReadinessReply, ReadinessRequest, ReportRequest, Severity};
+use causeway_rpc::transfer::Transfer;
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::timeout_at;
+use tonic::{Code, Status};
+
+use crate::agent::Agent;
+use crate::shared::Shared;
+
+/// The time for which a report waits for catalogs and views. They may arrive for a later one.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for an answer to begin.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause after an answer, for each service in it. It limits the work of the other datacenter, and
+/// the traffic to about 4 kB/s.
+const PAUSE_PER_SERVICE: Duration = Duration::from_millis(4);
+/// The further pause for a datacenter without a finding, in a federation that closes idle links.
+const IDLE_PAUSE: Duration = Duration::from_secs(600);
+const MAX_DATACENTERS_WITH_OPEN_LINKS: usize = 20;
+/// The time for which the last answer counts while further requests fail.
+const MAX_FAILING_TIME: Duration = Duration::from_secs(120);
+
+/// The last answer of one datacenter.
+#[derive(Default)]
+struct Source {
+    /// Held during a request.
+    turn: Arc<tokio::sync::Mutex<()>>,
+    last: Mutex<Option<Answer>>,
+    has_finding: AtomicBool,
+}
+
+#[derive(Clone)]
+struct Answer {
+    catalog: Result<Arc<Catalog>, Status>,
+    /// The earliest time for the next request.
+    paused_until: Instant,
+    /// Since when later requests have failed.
+    failing_since: Option<Instant>,
+}
+
+/// The leader's knowledge of other datacenters.
+pub(super) struct Failovers {
+    shared: Arc<Shared>,
+    resolver: Resolver,
+    /// It adds the DNS token.
+    channel: Channel,
+    members: watch::Receiver<Members>,
+    sources: Mutex<BTreeMap<Arc<str>, Arc<Source>>>,
+}
+
+fn reports(members: &[Member]) -> BTreeMap<Blocked, Witnesses> {
+    let mut all = BTreeMap::<_, Witnesses>::new();
+    for member in members {
+        if let Some((outcome @ (Outcome::Avoiding | Outcome::Stranded), reason)) =
+            Outcome::of(member)
+            && let Some(blocked) = Blocked::parse(reason)
+        {
+            let witnesses = all.entry(blocked).or_default();
+            witnesses.nodes.push(member.name.clone());
+            witnesses.is_stranded |= outcome == Outcome::Stranded;
+        }
+    }
+    all
+}
+
+fn is_down(finding: &Finding) -> bool {
+    finding.is(Kind::Service)
+        && finding.severity() == Severity::Failure
+        && !finding.service.is_empty()
+}
+
+/// Says in the finding on a service that is down which datacenter serves it.
+fn add_substitute(finding: &mut Finding, survey: &Survey) {
+    let name = finding.service.to_lowercase();
+    let plan = survey.rules.plan(&Request::plain(&name));
+    let targets = survey.substitutes(&name);
+    let text = match targets.as_deref() {
+        _ if plan.is_ok_and(|it| !it.can_fail_over() && !it.is_routed) => {
+            "it has no failover rule".to_owned()
+        }
+        None => "it is not known whether another datacenter serves it".to_owned(),
+        Some([]) => "no other datacenter can serve it".to_owned(),
+        Some([best, ..]) if *best.id.service != *name => {
+            format!("another service in {} serves it", best.id.datacenter)
+        }
+        Some([best, ..]) if best.id.datacenter == survey.own => return,
+        Some([best, others @ ..]) => {
+            let there = &best.id.datacenter;
+            finding.served_by = there.to_string();
+            match others.iter().find(|it| !survey.is_reported(it)) {
+                _ if !survey.is_reported(best) => format!("{there} serves it"),
+                Some(next) => format!(
+                    "{} serves it where connections to {there} fail",
+                    next.id.datacenter
+                ),
+                None => format!("only {there} could serve it, but connections to it fail"),
+            }
+        }
+    };
+    finding.detail = match finding.detail.as_str() {
+        "" => text,
+        evidence => format!("{evidence}, and {text}"),
+    };
+}
+
+/// The note on a linked datacenter that has not listed its services.
+fn unchecked(own: &str, name: &str, error: Option<&Status>) -> Option<Finding> {
+    let reason = match error {
+        None => "it has not answered yet",
+        Some(status) if status.code() == Code::Unimplemented => "it runs release 0.6.0 or earlier",
+        // It runs Consul, which another note says.
+        Some(status) if Reason::from_status(status) == Reason::Refused => return None,
+        Some(status) => status.message(),
+    };
+    let summary = format!("the failovers from {own} to {name} are not checked");
+    Some(
+        Finding::new(Kind::Failover, Severity::Note, name, summary)
+            .because(reason)
+            .costs(
+                "A missing export or permission goes unnoticed",
+                format!("Try them with `causeway federation what-if -connect {own}`"),
+            ),
+    )
+}
+
+impl Failovers {
+    pub(super) fn new(
+        shared: &Arc<Shared>,
+        agent: &Agent,
+        members: watch::Receiver<Members>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            shared: shared.clone(),
+            resolver: agent.resolver.clone(),
+            channel: shared.acl.with_token(agent.channel.clone(), Tokens::dns),
+            members,
+            sources: Mutex::default(),
+        })
+    }
+
+    /// Adds the findings on failovers to the leader's others.
+    pub(super) async fn amend(
+        self: Arc<Self>,
+        mut findings: Vec<Finding>,
+        request: ReportRequest,
+    ) -> Vec<Finding> {
+        let deadline = Instant::now() + REPORT_TIMEOUT;
+        let mut survey = Survey {
+            own: self.resolver.datacenter().into(),
+            rules: self.resolver.rules(),
+            datacenters: Vec::new(),
+            catalogs: BTreeMap::new(),
+            down: BTreeMap::new(),
+            reports: reports(&self.members.borrow().clone()),
+        };
+        if self.resolver.awaits_rules() {
+            return findings;
+        }
+        let mut notes = Vec::new();
+        if survey.rules.may_lead_elsewhere() {
+            // Without this list, the gateways have a finding of their own.
+            let Some(known) = self.resolver.known_datacenters() else {
+                return findings;
+            };
+            survey.datacenters = known;
+            notes = Box::pin(self.fill(&mut survey, &findings, request, deadline)).await;
+        }
+        // A forecast must tell this silence from that of an earlier release.
+        notes.extend(request.failovers.then(|| {
+            let summary = format!("the failovers of {} are known", survey.own);
+            Finding::new(Kind::Failover, Severity::Note, &survey.own, summary)
+        }));
+        for finding in findings.iter_mut().filter(|it| is_down(it)) {
+            add_substitute(finding, &survey);
+        }
+        let found = survey.findings(request.failovers);
+        for (name, source) in &*self.sources.lock() {
+            let is_fault = |it: &Finding| {
+                it.subject == **name && it.severity().rank() <= Severity::Warning.rank()
+            };
+            source
+                .has_finding
+                .store(found.iter().any(is_fault), Ordering::Relaxed);
+        }
+        findings.extend(found.into_iter().chain(notes));
+        findings
+    }
+
+    /// Adds the catalogs, and the targets of the services that are down. Returns notes on what is missing.
+    async fn fill(
+        self: &Arc<Self>,
+        survey: &mut Survey,
+        findings: &[Finding],
+        request: ReportRequest,
+        deadline: Instant,
+    ) -> Vec<Finding> {
+        let own = &survey.own.clone();
+        let wanted = destinations(&survey.rules, &survey.datacenters);
+        self.sources
+            .lock()
+            .retain(|name, _| name == own || wanted.contains_key(name));
+        let here = match self
+            .catalog(own, BTreeSet::new, Some(Duration::ZERO), deadline)
+            .await
+        {
+            Some(Ok(catalog)) => catalog,
+            other => {
+                return Vec::from_iter(unchecked(
+                    own,
+                    "other datacenters",
+                    other.and_then(Result::err).as_ref(),
+                ));
+            }
+        };
+
+        let is_idle =
+            survey.datacenters.len() >= MAX_DATACENTERS_WITH_OPEN_LINKS && !request.failovers;
+        let ask = async |(name, mut services): (Arc<str>, BTreeSet<String>)| {
+            let services = || {
+                services.extend(here.published().cloned());
+                services
+            };
+            let is_linked = survey
+                .datacenters
+                .iter()
+                .any(|it| it.datacenter == name && it.linked);
+            let pause = is_linked.then_some(if is_idle { IDLE_PAUSE } else { Duration::ZERO });
+            (
+                self.catalog(&name, services, pause, deadline).await,
+                name,
+                is_linked,
+            )
+        };
+        let published = BTreeSet::from_iter(here.published());
+        let assess = async |name: String| {
+            let plan = survey.rules.plan(&Request::plain(&name)).ok()?;
+            Some((name, self.resolver.assess(&plan, deadline).await))
+        };
+        let down = findings
+            .iter()
+            .filter(|it| is_down(it))
+            .map(|it| it.service.to_lowercase());
+        let down = Vec::from_iter(down.filter(|name| published.contains(name)));
+        let (answers, down) = tokio::join!(
+            join_all(wanted.into_iter().map(ask)),
+            join_all(down.into_iter().map(assess))
+        );
+
+        survey.down = down.into_iter().flatten().collect();
+        survey.catalogs.insert(own.clone(), here);
+        let mut notes = Vec::new();
+        for (answer, name, is_linked) in answers {
+            match answer {
+                Some(Ok(catalog)) => drop(survey.catalogs.insert(name, catalog)),
+                other if is_linked => {
+                    notes.extend(unchecked(own, &name, other.and_then(Result::err).as_ref()))
+                }
+                _ => {}
+            }
+        }
+        if notes.is_empty() && survey.catalogs.values().all(|it| it.shows_nothing()) {
+            let blind = Status::permission_denied("the DNS token of the leader reads no instance");
+            notes.extend(unchecked(own, "other datacenters", Some(&blind)));
+        }
+        notes
+    }
+
+    /// The catalog of a datacenter, which is as new as the deadline and the pauses allow. `idle_pause`
+    /// applies to one without a finding, and `None` prevents a request.
+    async fn catalog(
+        self: &Arc<Self>,
+        datacenter: &Arc<str>,
+        wanted: impl FnOnce() -> BTreeSet<String>,
+        idle_pause: Option<Duration>,
+        deadline: Instant,
+    ) -> Option<Result<Arc<Catalog>, Status>> {
+        let source = self
+            .sources
+            .lock()
+            .entry(datacenter.clone())
+            .or_default()
+            .clone();
+        let is_due = |idle_pause| {
+            let is_idle = !source.has_finding.load(Ordering::Relaxed);
+            let pause = if is_idle { idle_pause } else { Duration::ZERO };
+            let last = source.last.lock();
+            last.as_ref()
+                .is_none_or(|it| Instant::now() >= it.paused_until + pause)
+        };
+        if idle_pause.is_some_and(is_due) {
+            if let Ok(turn) = source.turn.clone().try_lock_owned() {
+                let (this, datacenter, source) = (self.clone(), datacenter.clone(), source.clone());
+                let wanted = wanted();
+                self.shared.spawn(async move {
+                    Box::pin(this.refresh(&datacenter, &wanted, &source)).await;
+                    drop(turn);
+                });
+            }
+            let _ = timeout_at(deadline.into(), source.turn.lock()).await;
+        }
+        source.last.lock().as_ref().map(|last| last.catalog.clone())
+    }
+
+    async fn refresh(&self, datacenter: &str, wanted: &BTreeSet<String>, source: &Source) {
+        let last = source.last.lock().clone();
+        let known = last.as_ref().and_then(|it| it.catalog.clone().ok());
+        let fetch = async {
+            let mut catalog = known.clone().unwrap_or_default();
+            let reply = self.ask(datacenter, catalog.version, Vec::new()).await?;
+            if reply.version != catalog.version {
+                catalog = Arc::new(reply.into());
+            }
+            let doubtful = catalog.doubtful(wanted);
+            if !doubtful.is_empty() {
+                let reply = self
+                    .ask(datacenter, catalog.version, doubtful.clone())
+                    .await?;
+                Arc::make_mut(&mut catalog).clarify(wanted, doubtful, reply);
+            }
+            Ok(catalog)
+        };
+        let (fetched, now) = (fetch.await, Instant::now());
+        let failing_since = fetched
+            .is_err()
+            .then(|| last.and_then(|it| it.failing_since).unwrap_or(now));
+        let known =
+            known.filter(|_| failing_since.is_some_and(|since| now < since + MAX_FAILING_TIME));
+        let catalog = fetched.or_else(|status: Status| known.ok_or(status));
+        let size = catalog.as_ref().map_or(0, |it| it.size());
+        *source.last.lock() = Some(Answer {
+            catalog,
+            paused_until: now + PAUSE_PER_SERVICE.mul_f64(size as f64),
+            failing_since,
+        });
+    }
+
+    async fn ask(
+        &self,
+        datacenter: &str,
+        known: u64,
+        unlisted: Vec<String>,
+    ) -> Result<ReadinessReply, Status> {
+        let settings = &self.shared.plan.settings;
+        let routed = settings.list(&t::FEDERATION_ROUTED);
+        let request = ReadinessRequest {
+            known,
+            unlisted,
+            has_route: routed
+                .iter()
+                .any(|name| name.eq_ignore_ascii_case(datacenter)),
+            uses_wan_addresses: settings.bool(&t::TRANSLATE_WAN_ADDRS),
+        };
+        let meta = Meta {
+            datacenter: Some(datacenter.to_owned()),
+            consistency: Consistency::Stale,
+            is_background: true,
+            ..Meta::default()
+        };
+        let transfer = Transfer::default();
+        let mut client = VerdictsClient::new(transfer.watch(self.channel.clone()))
+            .max_decoding_message_size(MAX_MESSAGE_BYTES);
+        match transfer
+            .timeout(ANSWER_TIMEOUT, client.readiness(meta.request(request)))
+            .await
+        {
+            Ok(reply) => reply.map(tonic::Response::into_inner),
+            Err(_) => Err(Reason::Deadline.status("it does not answer")),
+        }
+    }
+}
