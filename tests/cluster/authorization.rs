@@ -400,8 +400,9 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
             let keyring = path.starts_with("/v1/operator/keyring")
                 && answer.text().contains("keyring denied");
             let absent = answer.code == 404 || is_of_nobody(&path, &answer);
-            // Neither of them writes.
+            // None of these writes.
             let own = path == "/v1/internal/acl/authorize"
+                || path.starts_with("/v1/internal/connect/")
                 || path.starts_with("/v1/acl/templated-policy/preview/");
             if !(denied || keyring || absent || own) {
                 wrong.push(format!(
