@@ -132,6 +132,12 @@ impl Company {
                 "limits.json",
                 &json!({"limits": {"http_max_conns_per_client": 0}}),
             );
+            // The catalog's instances have no agents.
+            if machine.is_server() {
+                machine.edit_config("exports.json", |config| {
+                    config["exports"]["networks"] = json!(["192.0.2.0/24", "198.18.0.0/24"]);
+                });
+            }
             prepare(machine);
         };
         let options = Options {
