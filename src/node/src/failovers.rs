@@ -365,15 +365,12 @@ impl Failovers {
         known: u64,
         unlisted: Vec<String>,
     ) -> Result<ReadinessReply, Status> {
-        let settings = &self.shared.plan.settings;
-        let routed = settings.list(&t::FEDERATION_ROUTED);
+        let (plan, members) = (&self.shared.plan, self.members.borrow().clone());
         let request = ReadinessRequest {
             known,
             unlisted,
-            has_route: routed
-                .iter()
-                .any(|name| name.eq_ignore_ascii_case(datacenter)),
-            uses_wan_addresses: settings.bool(&t::TRANSLATE_WAN_ADDRS),
+            has_route: crate::routes::is_routed(plan, &members, datacenter),
+            uses_wan_addresses: plan.settings.bool(&t::TRANSLATE_WAN_ADDRS),
         };
         let meta = Meta {
             datacenter: Some(datacenter.to_owned()),

@@ -47,6 +47,7 @@ mod reload;
 mod remote_exec;
 mod renewal;
 mod rotation;
+mod routes;
 mod secret_files;
 mod server;
 mod shared;

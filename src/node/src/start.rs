@@ -130,6 +130,7 @@ pub(super) async fn start(
             .insert(tag::UNCHECKED.to_owned(), "1".to_owned());
     }
     let (gossip, events) = gossip::start(&shared, gossip_config, to_server).await?;
+    crate::routes::announce(plan, &gossip);
     if let Some(server) = &server {
         crate::notices::of_server(&shared, server, gossip.clone());
     }

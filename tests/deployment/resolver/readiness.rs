@@ -132,6 +132,20 @@ fn a_forgotten_export_is_one_finding_with_its_remedy(stage: &Stage) {
     });
     server.run(&["reload"]);
     stage.await_findings(&json!([["warning", "dc2", ["api", "web"]]]));
+    // Only the agent declares the route, as 0.6.0 allowed.
+    for (routed, expected) in [
+        (json!(["dc2"]), json!([])),
+        (json!([]), json!([["warning", "dc2", ["api", "web"]]])),
+    ] {
+        let caller = stage.caller();
+        caller.write_config(
+            "routes.json",
+            &json!({"federation": {"routed_datacenters": routed}}),
+        );
+        caller.kill();
+        caller.start();
+        stage.await_findings(&expected);
+    }
     stage.await_finding("failover", "warning");
     let cause = "api, web cannot fail over from dc1 to dc2: no export of dc2 lets dc1 connect";
     stage.expect(

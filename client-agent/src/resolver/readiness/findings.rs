@@ -58,7 +58,7 @@ pub(super) fn of_cause(own: &str, flaws: &[&Flaw<'_>]) -> Option<Finding> {
     };
     let or_route = format!(
         ". If {own} has a route to {there}, set `federation {{ routed_datacenters = [{there:?}] }}` \
-         on its servers and agents instead"
+         on its agents instead"
     );
     let grant = |rule: &str, whose: &str| {
         format!(
