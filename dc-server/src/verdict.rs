@@ -244,6 +244,9 @@ impl Inspector {
         );
         let members = parts.gateways.members.borrow().clone();
         let troubles = Box::pin(members::troubles(parts, &members, &datacenters, &links)).await;
+        let lock_outs =
+            crate::access::machines::revocation::unfinished(&parts.store.state(), &members);
+        report.findings.extend(lock_outs);
         report.datacenters = datacenters;
         report.standby = self.primary.standby().unwrap_or_default();
         report.is_standby = report.standby == parts.datacenter;

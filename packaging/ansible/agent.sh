@@ -10,6 +10,7 @@
 #                wanted/    The files that the inventory asks for.
 #                previous/  The files that they have replaced, until the agent is known to work.
 #                pending    This file exists while the agent needs a restart.
+#                exported   The archive of another server in base64, until a new server has installed it.
 #   SERVERS    On a server, the number of servers that the inventory has in its datacenter.
 #   TIMEOUT    On a server, the number of seconds to wait for a healthy datacenter.
 set -euo pipefail
@@ -129,6 +130,25 @@ stays_healthy() {
   done
 }
 
+# Succeeds if this server's datacenter has a way to each of these.
+reaches() {
+  (($# > 0)) || return 0
+  ask federation list || return 1
+  for datacenter; do grep -Eiq "^$datacenter +linked" <<<"$answer" || return 1; done
+}
+
+# Succeeds if the client $1 stays a working member for $2 seconds. After a restart, its last state lingers.
+stays_member() {
+  local end=$((SECONDS + $2))
+  while true; do
+    ask catalog nodes && grep -q "^$1 " <<<"$answer" || return 1
+    ask members -detailed -status alive && answer=$(grep "^$1 " <<<"$answer") || return 1
+    [[ $answer != *trouble=unsynced* ]] || return 1
+    ((SECONDS < end)) || return 0
+    sleep 1
+  done
+}
+
 join() {
   local output
   output=$(causeway federation join -out "$DIRECTORY" -join-token-file "$DIRECTORY/join-token") || return
@@ -140,6 +160,24 @@ join() {
 }
 
 case $1 in
+  describe-server)
+    if [[ ! -e $DIRECTORY/server.json ]]; then
+      echo "Server: empty"
+    elif is_running && is_healthy_voter; then
+      echo "Server: healthy"
+    else
+      echo "Server: installed"
+    fi
+    ;;
+
+  install-exported)
+    unpack() { base64 -d "$STATE/exported" | tar -x -C "$DIRECTORY" "$@" && chown -R causeway: "$DIRECTORY"; }
+    # The other server's own settings stay there. The last file marks this server as installed.
+    unpack --exclude settings.json --exclude server.json
+    unpack server.json
+    rm "$STATE/exported"
+    ;;
+
   check)
     # Without the files of a join, correct settings can be refused. Such a machine is checked before its first start.
     if is_running || [[ -e $DIRECTORY/server.json || -e $DIRECTORY/agent.json ]]; then validate; fi
@@ -195,6 +233,25 @@ case $1 in
   await-datacenter)
     within "$TIMEOUT" stays_healthy 2 ||
       fail "$answer" "This server was restarted, but its datacenter still does not have $SERVERS healthy voters."
+    ;;
+
+  await-server)
+    within "$TIMEOUT" is_healthy_voter ||
+      fail "$answer" "This server runs, but is no healthy voter. Its log says why." \
+        "If it has the secrets of another time or federation, and the other servers are healthy, reset it:" \
+        "stop it, delete $DIRECTORY and its data directory, and run the playbook again."
+    within "$TIMEOUT" reaches "${@:2}" ||
+      fail "$answer" "This server does not reach all of ${*:2}. Run causeway federation doctor there." \
+        "If all servers of a datacenter were rebuilt after a rotation, restore their configuration from a backup."
+    ;;
+
+  await-tokens)
+    within "$TIMEOUT" ask federation token list || fail "$answer" "This server cannot create a join token."
+    ;;
+
+  await-client)
+    within "$TIMEOUT" stays_member "$2" "$3" ||
+      fail "$answer" "$2 runs, but is no live member of its datacenter. Run causeway health on that machine."
     ;;
 
   restart-client)

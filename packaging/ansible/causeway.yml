@@ -6,18 +6,47 @@
   run_once: true
   any_errors_fatal: true
   tasks:
-    - name: Make a private place for them
-      delegate_to: localhost
-      become: false
-      ansible.builtin.file: { path: "{{ causeway_generated }}", state: directory, mode: "0700" }
+    - name: Find the servers that are installed, even outside --limit
+      delegate_to: "{{ item }}"
+      become: true
+      ansible.builtin.script: { cmd: agent.sh describe-server, executable: /bin/bash }
+      environment: { DIRECTORY: "/etc/causeway/{{ hostvars[item].causeway_datacenter }}" }
+      loop: "{{ groups.causeway_servers }}"
+      register: survey
+      ignore_unreachable: true
+      check_mode: false
+      changed_when: false
 
-    - name: Create the federation, once
-      delegate_to: localhost
-      become: false
-      ansible.builtin.command:
-        cmd: causeway federation create {{ causeway_create }}
-        chdir: "{{ causeway_generated }}"
-        creates: "{{ causeway_generated }}/{{ causeway_datacenter }}/server.json"
+    - name: Note them, with the healthy ones first
+      vars:
+        answers: "{{ survey.results | rejectattr('unreachable', 'defined') | list }}"
+      ansible.builtin.set_fact:
+        unreachable_servers: "{{ survey.results | selectattr('unreachable', 'defined') | map(attribute='item') | list }}"
+        installed_servers: >-
+          {{ (answers | selectattr('stdout', 'search', 'Server: healthy') | list
+              + answers | selectattr('stdout', 'search', 'Server: installed') | list) | map(attribute='item') | list }}
+
+    - name: Create the federation, unless it exists
+      when: installed_servers | length == 0 and (causeway_generated ~ '/' ~ causeway_datacenter ~ '/server.json') is not file
+      block:
+        - name: Make sure that no server has one
+          ansible.builtin.assert:
+            that: unreachable_servers | length == 0
+            fail_msg: >-
+              No federation was created, because {{ unreachable_servers | join(', ') }} cannot be reached, and may belong to one.
+            quiet: true
+
+        - name: Make a private place for the directories
+          delegate_to: localhost
+          become: false
+          ansible.builtin.file: { path: "{{ causeway_generated }}", state: directory, mode: "0700" }
+
+        - name: Create them
+          delegate_to: localhost
+          become: false
+          ansible.builtin.command:
+            cmd: causeway federation create {{ causeway_create }}
+            chdir: "{{ causeway_generated }}"
 
 - name: Prepare the servers, and start those that are stopped
   hosts: causeway_servers
@@ -26,34 +55,74 @@
   any_errors_fatal: true
   vars:
     source: "{{ causeway_generated }}/{{ causeway_datacenter }}"
+    has_source: "{{ (source ~ '/server.json') is file }}"
     directory: /etc/causeway/{{ causeway_datacenter }}
+    peers: >-
+      {{ installed_servers | map('extract', hostvars) | selectattr('causeway_datacenter', 'eq', causeway_datacenter)
+         | map(attribute='inventory_hostname') | list }}
   environment: &server_environment
     DIRECTORY: /etc/causeway/{{ causeway_datacenter }}
     STATE: /var/lib/causeway-playbook
     SERVERS: "{{ groups.causeway_servers | map('extract', hostvars, 'causeway_datacenter') | select('eq', causeway_datacenter) | list | length }}"
     TIMEOUT: "{{ causeway_health_timeout | default(120) }}"
   tasks:
+    - name: Make sure that the datacenter's files exist
+      ansible.builtin.assert:
+        that: has_source | bool or peers | length > 0
+        fail_msg: >-
+          Neither a reachable server of {{ causeway_datacenter }} nor {{ source }} has that datacenter's files. Restore its configuration from a
+          backup, on one server or there. For a new datacenter, follow "Add a datacenter" in docs/deploying.md on one of its servers.
+        quiet: true
+
     - name: Make the configuration directory
       ansible.builtin.file: { path: "{{ directory }}", state: directory, owner: causeway, group: causeway, mode: "0750" }
-
-    # A server would ignore retired secrets, but other programs read these files too.
-    - name: Copy the generated files that are missing
-      ansible.builtin.copy: { src: "{{ source }}/", dest: "{{ directory }}/", force: false, owner: causeway, group: causeway, mode: "0600" }
-      diff: false
 
     - &make_state
       name: Make a place for files that are not yet in effect
       ansible.builtin.file: { path: /var/lib/causeway-playbook/wanted, state: directory, mode: "0700" }
 
-    - name: Write your own settings
+    # The generated files may be from before a rotation.
+    - name: Give a new server the current files of another one
+      when: not ansible_check_mode and peers | length > 0 and inventory_hostname not in peers
+      block:
+        - name: Export them
+          delegate_to: "{{ peers | first }}"
+          ansible.builtin.shell: { cmd: "set -o pipefail; causeway export-config {{ directory | quote }} - | base64", executable: /bin/bash }
+          register: exported
+          changed_when: false
+          failed_when: false
+          no_log: true
+
+        - name: Show why they were not exported
+          when: exported.rc != 0
+          ansible.builtin.fail: { msg: "{{ peers | first }}: {{ exported.stderr }}" }
+
+        - name: Store them
+          ansible.builtin.copy: { content: "{{ exported.stdout }}", dest: /var/lib/causeway-playbook/exported, mode: "0600" }
+          no_log: true
+
+        - name: Install them
+          ansible.builtin.script: { cmd: agent.sh install-exported, executable: /bin/bash }
+
+    # A server would ignore retired secrets, but other programs read these files too.
+    - name: Copy the generated files that are missing
+      when: has_source | bool
+      ansible.builtin.copy: { src: "{{ source }}/", dest: "{{ directory }}/", force: false, owner: causeway, group: causeway, mode: "0600" }
+      diff: false
+
+    - name: Write the exports and your own settings
       ansible.builtin.copy:
-        content: "{{ causeway_settings | default({}) | to_nice_json }}"
+        content: "{{ causeway_settings | default({}) | combine({'exports': causeway_exports} if causeway_exports is defined else {}) | to_nice_json }}"
         dest: /var/lib/causeway-playbook/wanted/settings.json
         owner: causeway
         mode: "0600"
 
     - name: Copy the unit
-      ansible.builtin.copy: { src: "{{ source }}/causeway.service", dest: /var/lib/causeway-playbook/wanted/, mode: "0644" }
+      ansible.builtin.copy:
+        src: "{{ source if has_source | bool else directory }}/causeway.service"
+        remote_src: "{{ not has_source | bool }}"
+        dest: /var/lib/causeway-playbook/wanted/
+        mode: "0644"
 
     - name: Check the settings
       ansible.builtin.script: { cmd: agent.sh check, executable: /bin/bash }
@@ -67,6 +136,21 @@
 
     - name: Start the server at boot
       ansible.builtin.systemd_service: { name: causeway, enabled: true }
+
+    - &firewall_rule
+      name: Add or remove the firewall rule for connections to other datacenters
+      when: causeway_reach is defined
+      ansible.builtin.systemd_service:
+        name: causeway-reach
+        enabled: "{{ causeway_reach | bool }}"
+        state: "{{ 'started' if causeway_reach | bool else 'stopped' }}"
+
+    - name: Schedule or end the backups
+      when: causeway_backups is defined
+      ansible.builtin.systemd_service:
+        name: causeway-backup@{{ causeway_datacenter }}.timer
+        enabled: "{{ causeway_backups | bool }}"
+        state: "{{ 'started' if causeway_backups | bool else 'stopped' }}"
 
 # The next play waits for these servers, so they come first. With `serial: 1`, a failure ends the whole run.
 - name: Restart the changed servers that are not healthy voters
@@ -92,7 +176,7 @@
       ansible.builtin.script: { cmd: agent.sh restart-server, executable: /bin/bash }
       <<: *step
 
-- name: Confirm the repairs
+- name: Confirm that the servers work
   hosts: causeway_servers
   gather_facts: false
   become: true
@@ -104,6 +188,12 @@
       ansible.builtin.script: { cmd: agent.sh await-datacenter, executable: /bin/bash }
       changed_when: false
 
+    - name: Wait until the server is a healthy voter, and reaches the other datacenters of this run
+      vars:
+        others: "{{ ansible_play_hosts_all | map('extract', hostvars, 'causeway_datacenter') | unique | reject('eq', causeway_datacenter) }}"
+      ansible.builtin.script: { cmd: "agent.sh await-server {{ others | map('quote') | join(' ') }}", executable: /bin/bash }
+      changed_when: false
+
 - name: Run the clients
   hosts: causeway_clients
   gather_facts: false
@@ -111,9 +201,13 @@
   serial: "{{ causeway_client_batch | default('10%') }}"
   any_errors_fatal: true
   vars:
-    server: >-
-      {{ groups.causeway_servers | map('extract', hostvars) | selectattr('causeway_datacenter', 'eq', causeway_datacenter)
-         | map(attribute='inventory_hostname') | first }}
+    node: "{{ causeway_node | default(inventory_hostname | lower | replace('.', '-')) }}"
+    servers: "{{ groups.causeway_servers | map('extract', hostvars) | selectattr('causeway_datacenter', 'eq', causeway_datacenter) | list }}"
+    # A server that this run has confirmed comes first.
+    server: "{{ (servers | selectattr('installed_servers', 'defined') | list + servers) | map(attribute='inventory_hostname') | first }}"
+    on_server:
+      DIRECTORY: /etc/causeway/{{ causeway_datacenter }}
+      TIMEOUT: "{{ causeway_health_timeout | default(120) }}"
   environment:
     DIRECTORY: /etc/causeway
     STATE: /var/lib/causeway-playbook
@@ -144,20 +238,28 @@
         names: "{{ causeway_services | default([]) | map(attribute='name') | list }}"
         missing: "{{ names | difference(repeated.stdout | regex_findall('may register (.*?)[.]') | join(', ') | split(', ')) }}"
       block:
+        # A new datacenter needs a leader, and the tokens of the primary.
+        - name: Wait until the datacenter can create a token
+          delegate_to: "{{ server }}"
+          ansible.builtin.script: { cmd: agent.sh await-tokens, executable: /bin/bash }
+          environment: "{{ on_server }}"
+          changed_when: false
+
         - name: Create a token for this machine
           delegate_to: "{{ server }}"
           ansible.builtin.shell:
             cmd: >-
               . /etc/causeway/{{ causeway_datacenter }}/env &&
-              causeway federation token create -node {{ causeway_node | default(inventory_hostname | lower | replace('.', '-')) | quote }}
+              causeway federation token create -node {{ node | quote }}
               {% for name in names %} -service {{ name | quote }}{% endfor %}
             executable: /bin/bash
           register: token
-          # A new datacenter needs a leader, and the tokens of the primary.
-          until: token is succeeded
-          retries: 60
-          delay: 2
+          failed_when: false
           no_log: true
+
+        - name: Show why there is no token
+          when: token.rc != 0
+          ansible.builtin.fail: { msg: "{{ token.stderr }}" }
 
         - name: Store the token
           ansible.builtin.copy: { content: "{{ token.stdout }}", dest: /etc/causeway/join-token, mode: "0600" }
@@ -170,7 +272,7 @@
           failed_when: joined.rc != 0 and 'a live node' not in joined.stdout + joined.stderr
           until: joined is succeeded
 
-        # The name of a running agent is taken, even if a restore has removed its ACL token.
+        # The name of a running agent is taken if its machine has lost its key, or runs release 0.6.0.
         - name: Join while the agent is stopped
           when: joined.rc != 0
           ansible.builtin.script: { cmd: agent.sh join-while-stopped, executable: /bin/bash }
@@ -181,3 +283,11 @@
 
     - name: Start the client at boot
       ansible.builtin.systemd_service: { name: causeway, enabled: true }
+
+    - *firewall_rule
+
+    - name: Wait until the client is a member
+      delegate_to: "{{ server }}"
+      ansible.builtin.script: { cmd: "agent.sh await-client {{ node | quote }} {{ 10 if step is changed else 0 }}", executable: /bin/bash }
+      environment: "{{ on_server }}"
+      changed_when: false

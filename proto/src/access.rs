@@ -39,6 +39,8 @@ pub const DISABLED: &str = "ACL support disabled";
 pub const ANONYMOUS: &str = "00000000-0000-0000-0000-000000000002";
 /// Secret ID of the anonymous token. Not a secret: callers that send it are anonymous.
 pub const ANONYMOUS_SECRET: &str = "anonymous";
+/// `federation rotate tokens` adds this and the successor's accessor ID to the description of an old token.
+pub const REPLACED_BY: &str = ", replaced by ";
 /// Rules of the policy `DATACENTER-replication` that `federation create` and `join` make. Servers
 /// recognise the policy by this text, and apply it only to the calls of replication.
 pub const REPLICATION_RULES: &str = r#"acl = "read" operator = "read" service_prefix "" { policy = "read" } query_prefix "" { policy = "read" }"#;

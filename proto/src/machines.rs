@@ -22,6 +22,11 @@ fn hash(purpose: &str, input: &[u8]) -> [u8; 32] {
     digest.as_ref().try_into().unwrap_or_default()
 }
 
+fn hex(bytes: &[u8], count: usize) -> String {
+    let first = bytes.iter().take(count);
+    first.map(|byte| format!("{byte:02x}")).collect()
+}
+
 fn uuid_of(purpose: &str, input: &[u8]) -> String {
     let bits = hash(purpose, input)
         .first_chunk()
@@ -37,11 +42,7 @@ pub fn token_hash(secret: &[u8]) -> [u8; 32] {
 
 /// The public ID of a join token.
 pub fn token_id(secret: &[u8]) -> String {
-    let id = hash("join token ID", secret);
-    id.iter()
-        .take(8)
-        .map(|byte| format!("{byte:02x}"))
-        .collect()
+    hex(&hash("join token ID", secret), 8)
 }
 
 /// The secret of a machine's ACL token.
@@ -52,6 +53,12 @@ pub fn acl_secret(machine_key: &[u8]) -> String {
 /// The accessor ID of a machine's ACL token. It depends on the name alone, so that each name has one token.
 pub fn acl_accessor(datacenter: &str, node: &str) -> String {
     uuid_of("machine", format!("{datacenter}\0{node}").as_bytes())
+}
+
+/// The value of a running agent's gossip tag `machine`. With the key behind it, a machine whose ACL token
+/// is gone shows that the live node of its name is itself.
+pub fn mark(machine_key: &[u8]) -> String {
+    hex(&hash("machine mark", machine_key), 12)
 }
 
 /// Whether a join token is for many machines.

@@ -83,6 +83,8 @@ pub mod tag {
     pub const UNCHECKED: &str = "unchecked";
     /// Set by an agent that knows an [outcome](crate::findings::trouble::Outcome) to be wrong.
     pub const TROUBLE: &str = "trouble";
+    /// The [mark](crate::machines::mark) of a joined machine, whose agent catches up with rotations by itself.
+    pub const MACHINE: &str = "machine";
 }
 
 /// One member.
@@ -124,11 +126,15 @@ impl Member {
         self.status == MemberStatus::Alive
     }
 
-    /// Whether it is neither a server nor a gateway, and has said that it goes.
-    pub fn is_client_that_left(&self) -> bool {
-        matches!(self.status, MemberStatus::Leaving | MemberStatus::Left)
-            && !self.is_server()
-            && self.gateway_addr().is_none()
+    /// Whether it is a client that is away, and that no rotation waits for. It has either said that it goes,
+    /// or it will catch up by itself.
+    pub fn may_miss_rotation(&self) -> bool {
+        let is_excused = match self.status {
+            MemberStatus::Alive => false,
+            MemberStatus::Leaving | MemberStatus::Left => true,
+            MemberStatus::Failed => self.tags.contains_key(tag::MACHINE),
+        };
+        is_excused && !self.is_server() && self.gateway_addr().is_none()
     }
 
     /// Whether it runs release 0.1.0, which does not support key rotation.
@@ -136,11 +142,11 @@ impl Member {
         self.tag(tag::BUILD).ends_with(":causeway-0.1.0")
     }
 
-    /// Whether it runs a release before 0.6.0, which trusts only one CA of agents at a time.
-    pub fn is_before_0_6(&self) -> bool {
+    /// Whether it runs a release before 0.`wanted`.0.
+    pub fn is_before(&self, wanted: u32) -> bool {
         let release = self.tag(tag::BUILD).split_once(":causeway-0.");
         let minor = release.and_then(|(_, rest)| rest.split('.').next()?.parse::<u32>().ok());
-        minor.is_some_and(|minor| minor < 6)
+        minor.is_some_and(|minor| minor < wanted)
     }
 
     /// RPC address of a server.

@@ -1,6 +1,7 @@
 //! Machines join with one command, return after rotations, and go.
 
 mod ansible;
+mod healing;
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -376,14 +377,11 @@ fn fifty_machines_come_and_go_with_one_token() {
             .replace("servers.dc1.example.com", &addresses.join(" -address ")),
     );
     let user_data = code_block("cloud-init");
-    let before_start = user_data
-        .split_once("ExecStartPre=+/bin/sh -c '")
-        .unwrap()
-        .1
-        .split('\'')
-        .next()
-        .unwrap()
-        .replace("/etc/causeway", "dc1");
+    let first_boot = user_data
+        .lines()
+        .find(|line| line.contains("federation join"));
+    let first_boot = first_boot.unwrap().split('\'').nth(1).unwrap();
+    let first_boot = first_boot.replace("/etc/causeway", "dc1");
     let machines = Vec::from_iter(
         deployment
             .machines
@@ -406,7 +404,7 @@ fn fifty_machines_come_and_go_with_one_token() {
             // The machines of a test share their host name.
             machine.write_config("name.json", &json!({"node_name": machine.name}));
             fs::write(machine.config_dir.join("join-token"), &token).unwrap();
-            machine.shell(&before_start).unwrap();
+            machine.shell(&first_boot).unwrap();
             boot(&deployment, machine);
         });
         all_at_once(running, &Machine::terminate);

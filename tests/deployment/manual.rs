@@ -199,6 +199,7 @@ fn created(situation: &str, datacenters: &[(Vec<Ipv4Addr>, Uplink)]) -> Deployme
     for (number, (servers, uplink)) in (1..).zip(datacenters) {
         deployment.add_datacenter(&format!("dc{number}"), servers, uplink);
     }
+    deployment.add_public_networks();
     deployment.create(&command(situation), &Options::default());
     deployment
 }
@@ -324,6 +325,7 @@ fn before_a_join() -> Deployment {
         ],
     );
     deployment.add_datacenter("dc3", &private(2, 1), &Uplink::DialsOut);
+    deployment.add_public_networks();
     deployment
 }
 
@@ -376,6 +378,7 @@ fn keys_that_are_made_by_hand() {
     let mut deployment = Deployment::empty("by-hand");
     deployment.add_datacenter("dc1", &private(1, 3), &Uplink::Routed);
     deployment.add_datacenter("dc2", &private(2, 3), &Uplink::Routed);
+    deployment.add_public_networks();
     let [keys, server, gateway] =
         ["by-hand-keys", "by-hand-server", "by-hand-gateway"].map(code_block);
     let safe = deployment.server("dc1");

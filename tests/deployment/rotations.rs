@@ -63,7 +63,14 @@ fn rotations_hold_with_read_only_files_and_with_old_ones_copied_back() {
     let (hub, client) = (deployment.server("dc1"), deployment.agent("dc2"));
     hub.shell("touch dc1/file").unwrap_err();
     for what in ["gossip", "tokens", "authority"].repeat(2) {
-        rotate(hub, what);
+        let done = rotate(hub, what);
+        if let Some((_, files)) = done.split_once("The new CA is in ") {
+            let named = files.split(' ').next().unwrap();
+            assert!(
+                named.ends_with("data/current-config/consul-agent-ca.pem"),
+                "{done}"
+            );
+        }
         deployment.server("dc2").run_playbook();
         client.run_playbook();
     }
@@ -269,6 +276,18 @@ fn a_rotation_finishes_after_another_machine_has_begun_a_later_one() {
     standby.run(&["reload"]);
     let done = rotate(hub, "authority");
     assert!(!done.contains("kept their private keys"), "{done}");
+
+    // A rotation of tokens stops half way too.
+    standby.kill();
+    hub.shell("causeway federation rotate tokens -timeout 1s")
+        .unwrap_err();
+    standby.start();
+    await_words(
+        hub,
+        "causeway health",
+        "a rotation of tokens has not finished",
+    );
+    rotate(hub, "tokens");
     restart(&deployment);
 }
 

@@ -66,6 +66,13 @@ fn machines_without_a_default_route_whose_addresses_change() {
 
 #[test]
 #[ignore = "needs root"]
+fn machines_with_two_networks_advertise_that_of_their_datacenter() {
+    lab::require();
+    roaming::run_with_two_networks();
+}
+
+#[test]
+#[ignore = "needs root"]
 fn datacenters_behind_two_nats_each() {
     lab::require();
     disturbance::repeat(|_| double_nat::run());

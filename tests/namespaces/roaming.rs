@@ -1,8 +1,9 @@
 //! Address changes in a closed network: machines with one address each, no default route and no
 //! `advertise_addr`. An address is replaced while the agent runs, a machine is rebuilt with another
-//! address under the same name, and one has only IPv6.
+//! address under the same name, and one has only IPv6. Other machines also have a network that
+//! leads nowhere, with the default route.
 
-use causeway_testkit::harness::{Dir, Node, NodeKind, TEST_TIMEOUT, wait};
+use causeway_testkit::harness::{Dir, Node, NodeKind, TEST_TIMEOUT, wait, wait_for_log};
 use causeway_testkit::lab::{Space, cable};
 use hickory_proto::rr::{RData, RecordType};
 use serde_json::{Value, json};
@@ -149,4 +150,75 @@ pub(crate) fn run() {
         &json!({"server": true, "bootstrap_expect": 1}),
     );
     alone.finds("six", "fd00:9::2");
+}
+
+/// Adds the same private address and default route that each virtual machine has behind its own NAT.
+fn with_nat(space: Space) -> Space {
+    space.ip("link add nat type veth peer name nowhere");
+    space.ip("addr add 10.0.2.15/24 dev nat");
+    space.ip("link set nat up");
+    space.ip("link set nowhere up");
+    space.ip("route add default via 10.0.2.2");
+    space
+}
+
+pub(crate) fn run_with_two_networks() {
+    let dir = Dir::new("two-networks");
+    let router = Space::router("switch");
+    let server = json!({"server": true, "bootstrap_expect": 1});
+    let server = Machine::start("server", &dir, with_nat(machine(1, &router)), &server);
+    wait_for_log("to choose, set advertise_addr", || server.node.log());
+
+    // The first member shows the server which network is meant.
+    let join = json!({"retry_join": [format!("{SERVER}:8301")], "retry_interval": "1s"});
+    let mut agent = Machine::start("box", &dir, with_nat(machine(2, &router)), &join);
+    agent.finds("server", SERVER);
+    agent.register("web");
+    server.resolves("web", &["10.9.2.2"]);
+
+    // This machine's network comes up after its agent.
+    let late = Machine::start("late", &dir, with_nat(Space::new("late")), &join);
+    cable(
+        &late.space,
+        "lan",
+        "10.9.3.2/24",
+        &router,
+        "to3",
+        "10.9.3.1/24",
+    );
+    late.space.ip("route add 10.9.0.0/16 via 10.9.3.1");
+    server.finds("late", "10.9.3.2");
+
+    // The address that release 0.6.0 has recorded stays, also in later starts.
+    agent.node.kill();
+    agent.space.ip("addr add 10.9.2.3/24 dev lan");
+    std::fs::write(agent.node.dir.join("data/machine"), "id 10.9.2.3\n").unwrap();
+    for _ in 0..2 {
+        agent.space.within(|| agent.node.start());
+        let own = agent.get("/v1/agent/self").unwrap();
+        assert_eq!(own["Member"]["Addr"], "10.9.2.3");
+        agent.node.kill();
+    }
+    assert!(agent.node.log().contains("that an earlier release chose"));
+
+    // 0.0.0.0 includes IPv6 if the node advertises such an address.
+    let six = Space::new("six");
+    six.within(|| std::fs::write("/proc/sys/net/ipv6/conf/all/disable_ipv6", "0"))
+        .unwrap();
+    cable(
+        &six,
+        "lan",
+        "fd00:9::2/64 nodad",
+        &router,
+        "six",
+        "10.9.6.1/24",
+    );
+    let settings = json!({"server": true, "bootstrap_expect": 1, "bind_addr": "0.0.0.0", "advertise_addr": "fd00:9::2"});
+    let six = Machine::start("six", &dir, six, &settings);
+    for port in [8300, 8301] {
+        wait("a listener", TEST_TIMEOUT, || {
+            let connect = || std::net::TcpStream::connect(("fd00:9::2", port));
+            six.space.within(connect).map_err(|error| error.to_string())
+        });
+    }
 }

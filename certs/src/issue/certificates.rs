@@ -47,7 +47,7 @@ pub struct Subject {
     pub datacenter: String,
     /// The federation's domain.
     pub domain: String,
-    /// Servers only: also `<node>.server.<datacenter>.<domain>`.
+    /// A server also gets the name `<node>.server.<datacenter>.<domain>`, and a client the [`node_mark`].
     pub node: Option<String>,
     /// DNS names in addition to those of the kind.
     pub additional_dns: Vec<String>,
@@ -87,6 +87,13 @@ impl Subject {
         ips.retain(|ip| seen.insert(*ip));
         ips
     }
+}
+
+/// Stands for a node in its certificates. Unlike the name, it always fits the 64 characters of a field.
+pub fn node_mark(node: &str) -> String {
+    let digest = ring::digest::digest(&ring::digest::SHA256, node.to_lowercase().as_bytes());
+    let first = digest.as_ref().iter().take(16);
+    first.map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// A certificate and its key.
@@ -245,6 +252,10 @@ pub(crate) fn params(
         subject.domain
     );
     params.distinguished_name.push(DnType::CommonName, common);
+    if let (Kind::Client, Some(node)) = (subject.kind, &subject.node) {
+        let name = &mut params.distinguished_name;
+        name.push(DnType::OrganizationalUnitName, node_mark(node));
+    }
 
     for name in subject.dns_names() {
         let unfit = || IssueError(format!("{name:?} is not a DNS name"));

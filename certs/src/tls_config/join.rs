@@ -100,8 +100,9 @@ impl ResolvesServerCert for JoinCertificateResolver {
 /// The gateway's certificate is of another authority than the token names.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the gateway's certificate is issued by {issuer:?}, not by the CA that the token names: a \
-     firewall or proxy inspects TLS; ask its administrators to exempt this address"
+    "the gateway's certificate is issued by {issuer:?}, not by the CA that the token names. If \
+     the CA was rotated since the token was created, create another token. Otherwise a firewall \
+     or proxy inspects TLS; ask its administrators to exempt this address"
 )]
 pub struct UnexpectedIssuer {
     /// Issuer named in the certificate.

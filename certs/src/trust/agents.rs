@@ -18,7 +18,7 @@ use rustls_pki_types::{CertificateDer, UnixTime};
 
 use crate::error::LoadError;
 use crate::issue::authority::{BACKDATE_DURATION, IssueError};
-use crate::issue::certificates::{Kind, Subject};
+use crate::issue::certificates::{Kind, Subject, node_mark};
 use crate::verify::{self, NameMismatch};
 
 /// ALPN protocol of an agent that requests its certificate without having one.
@@ -29,6 +29,52 @@ pub const MAX_NAMES: usize = 32;
 /// Begins the line of a former authority. Its end in Unix seconds and its certificate follow. Readers of PEM
 /// skip such a line, so earlier releases store it and pass it on.
 const RETIRED: &str = "retired ";
+
+/// Begins the line of a machine that is locked out. Its end, the time of the lock-out and the node's mark follow.
+const LOCKED_OUT: &str = "locked-out ";
+
+/// Refuses the certificates that a node has got so far. Times are Unix seconds.
+struct LockOut {
+    /// By this time, those certificates have expired.
+    end: u64,
+    time: u64,
+    mark: String,
+}
+
+impl LockOut {
+    fn parse(line: &str) -> Option<Self> {
+        let mut words = line.strip_prefix(LOCKED_OUT)?.split(' ');
+        Some(Self {
+            end: words.next()?.parse().ok()?,
+            time: words.next()?.parse().ok()?,
+            mark: words.next()?.to_owned(),
+        })
+    }
+
+    fn covers(&self, leaf: &CertificateDer<'_>) -> bool {
+        x509_parser::parse_x509_certificate(leaf).is_ok_and(|(_, certificate)| {
+            let start = u64::try_from(certificate.validity().not_before.timestamp()).unwrap_or(0);
+            let mut units = certificate.subject().iter_organizational_unit();
+            start + BACKDATE_DURATION.as_secs() <= self.time
+                && units.any(|unit| unit.as_slice() == self.mark.as_bytes())
+        })
+    }
+}
+
+/// The text of an authority, with a line that refuses the certificates which a node has got until `now`.
+pub fn lock_out(text: &str, node: &str, now: u64, end: u64) -> String {
+    let mark = node_mark(node);
+    let stays = |line: &&str| LockOut::parse(line).is_none_or(|it| now < it.end && it.mark != mark);
+    let lines = text.lines().filter(stays).flat_map(|line| [line, "\n"]);
+    String::from_iter(lines) + &format!("{LOCKED_OUT}{end} {now} {mark}\n")
+}
+
+/// Whether the text of an authority has such a line.
+pub fn is_locked_out(text: &str, node: &str) -> bool {
+    let mark = node_mark(node);
+    let mut all = text.lines().filter_map(LockOut::parse);
+    all.any(|it| it.mark == mark)
+}
 
 /// The former authorities in the text of one, each with its end and its certificate in base64.
 fn retired(text: &str) -> impl Iterator<Item = (u64, &str)> {
@@ -50,7 +96,11 @@ pub fn retire(old: &str, now: u64, end: u64) -> String {
     let all = retired(old)
         .filter(|(end, _)| now < *end)
         .chain([(end, &*body)]);
+    let lock_outs = old
+        .lines()
+        .filter(|line| LockOut::parse(line).is_some_and(|it| now < it.end));
     all.map(|(end, certificate)| format!("{RETIRED}{end} {certificate}\n"))
+        .chain(lock_outs.map(|line| format!("{line}\n")))
         .collect()
 }
 
@@ -70,6 +120,7 @@ pub struct AgentRoots {
     verifier: Arc<dyn ClientCertVerifier>,
     /// Those of former authorities, each with its end.
     retired: Vec<(u64, Arc<dyn ClientCertVerifier>)>,
+    lock_outs: Vec<LockOut>,
     refused: AtomicBool,
 }
 
@@ -84,7 +135,7 @@ impl std::fmt::Debug for AgentRoots {
 pub type Agents = Arc<dyn Fn() -> Option<Arc<AgentRoots>> + Send + Sync>;
 
 impl AgentRoots {
-    /// Loads the authority's certificate in PEM, and the lines of [`retire`].
+    /// Loads the authority's certificate in PEM, and the lines of [`retire`] and [`lock_out`].
     pub fn from_pem(pem: &str) -> Result<Self, LoadError> {
         let former = |(end, body)| {
             let pem = format!("-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n");
@@ -93,6 +144,7 @@ impl AgentRoots {
         Ok(Self {
             verifier: verifier(pem)?,
             retired: retired(pem).map(former).collect::<Result<_, LoadError>>()?,
+            lock_outs: pem.lines().filter_map(LockOut::parse).collect(),
             refused: AtomicBool::new(false),
         })
     }
@@ -125,6 +177,9 @@ impl AgentRoots {
                     .ok_or(error)
             })
             .inspect_err(|_| self.refused.store(true, Ordering::Relaxed))?;
+        if self.lock_outs.iter().any(|it| it.covers(leaf)) {
+            return Err(CertificateError::Revoked.into());
+        }
         let names = verify::identities_of(leaf, domain);
         if !names.is_empty() && names.iter().all(|name| name.role == Role::Agent) {
             return Ok(());
@@ -265,6 +320,36 @@ mod tests {
             assert_eq!(accepted, expected, "after {after} s");
         }
         assert_eq!(retire(&third, NOW + 15, NOW + 25).lines().count(), 1);
+    }
+
+    #[test]
+    fn a_lock_out_refuses_the_earlier_certificates_of_one_node_also_under_the_next_authority() {
+        const NOW: u64 = 1_800_000_000;
+        let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        let [first, next] =
+            [(); 2].map(|()| crate::authority::Authority::create(10, &[], at(NOW)).unwrap());
+        let locked = lock_out(first.cert_pem(), "web-1", NOW + 5, NOW + 100);
+        let replaced = next.cert_pem().to_owned() + &retire(&locked, NOW + 6, NOW + 100);
+        let csr = crate::requests::KeyRequest::new(None).unwrap().csr;
+        for text in [&locked, &replaced] {
+            let roots = AgentRoots::from_pem(text).unwrap();
+            let is_accepted = |(node, issued): (&str, u64)| {
+                let subject = Subject {
+                    node: Some(node.to_owned()),
+                    ..subject("dc1", "consul", &[], &[]).unwrap()
+                };
+                let pem = first.sign_for(&csr, &subject, Duration::from_secs(90), at(NOW + issued));
+                let leaf = CertificateDer::from_pem_slice(pem.unwrap().as_bytes()).unwrap();
+                let then = UnixTime::since_unix_epoch(Duration::from_secs(NOW + 10));
+                roots.verify(&leaf, &[], then, "consul").is_ok()
+            };
+            assert_eq!(
+                [("Web-1", 0), ("web-1", 5), ("web-1", 6), ("web-2", 0)].map(is_accepted),
+                [false, false, true, true]
+            );
+        }
+        let later = lock_out(&locked, "web-2", NOW + 100, NOW + 200);
+        assert!(is_locked_out(&later, "web-2") && !is_locked_out(&later, "web-1"));
     }
 
     #[test]

@@ -937,6 +937,7 @@ pub(crate) fn context(servers: &Servers) -> (Context, Arc<FakeRegistry>) {
         any_character: false,
         response_headers: Vec::new(),
         notice: Arc::default(),
+        own_finding: Arc::default(),
         access: Access::default(),
         monitor: None,
         response_cache: ResponseCache::default(),

@@ -5,7 +5,9 @@
 //! token has an expiry exactly while the machine is missing from the catalog.
 
 pub(crate) mod entrance;
+pub(crate) mod revocation;
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -16,7 +18,7 @@ use causeway_proto::acl::{
 use causeway_proto::command::command::Command;
 use causeway_proto::kv::{ApplyRequest, Verb};
 use causeway_proto::machines::{self as proofs, SECRET_BYTES};
-use causeway_proto::member::Member;
+use causeway_proto::member::{Member, tag};
 use causeway_proto::rejection::Reason;
 use prost::Message;
 use tonic::Status;
@@ -27,9 +29,18 @@ use crate::store::{NodeRow, State};
 
 /// The keys of the records begin with this. Not even a gateway may use them as keys.
 pub(crate) const PREFIX: &str = "causeway/federation/machines/";
+/// The ID of a record that is no join token begins with this. It has the name of a machine that was locked
+/// out as its only service, and the hashes of the ACL tokens that ended with it. A restore may bring those back.
+const LOCK_OUT: &str = "lock-out-";
 const DAY_MS: u64 = 86_400_000;
 /// How long the ACL token of a machine that is gone stays valid.
 const GRACE_MS: u64 = 7 * DAY_MS;
+/// How long a machine that has joined with a pattern keeps its name, although its agent has not started.
+const RESERVATION_MS: u64 = 10 * 60_000;
+/// The description of a machine's ACL token has the first words until the machine has written its files.
+const JOINING: &str = "which is joining with";
+const JOINED: &str = "which joined with";
+const LIVE_NODE: &str = "a live node";
 const MAX_LIFETIME_MS: u64 = 366 * DAY_MS;
 const MAX_JOIN_TOKENS: usize = 10_000;
 /// The number of local ACL tokens from which no further machine joins.
@@ -56,10 +67,35 @@ pub type ReadSecrets = Box<dyn Fn() -> Option<AgentSecrets> + Send + Sync>;
 /// It is set if the server issues certificates to agents.
 pub(crate) type SecretsSource = Arc<OnceLock<ReadSecrets>>;
 
+fn stored(state: &State, id_prefix: &str) -> impl Iterator<Item = MachineToken> + use<> {
+    let entries = state.federation_list(&format!("{PREFIX}{id_prefix}")).0;
+    let entries = entries.into_iter();
+    entries.filter_map(|entry| MachineToken::decode(entry.value.as_slice()).ok())
+}
+
 /// The stored join tokens, with those that have expired.
 pub(crate) fn records(state: &State) -> impl Iterator<Item = MachineToken> + use<> {
-    let entries = state.federation_list(PREFIX).0.into_iter();
-    entries.filter_map(|entry| MachineToken::decode(entry.value.as_slice()).ok())
+    stored(state, "").filter(|record| !record.id.starts_with(LOCK_OUT))
+}
+
+/// Tells whether a lock-out has ended an ACL token.
+fn ended(state: &State) -> impl Fn(&Token) -> bool + use<> {
+    let mut hashes = BTreeSet::new();
+    for record in stored(state, LOCK_OUT) {
+        hashes.extend(record.hash.as_chunks::<32>().0.iter().copied());
+    }
+    move |token| {
+        !hashes.is_empty() && hashes.contains(&proofs::token_hash(token.secret_id.as_bytes()))
+    }
+}
+
+fn store(record: &MachineToken) -> Command {
+    Command::Kv(ApplyRequest {
+        verb: Verb::Cas.into(),
+        key: format!("{PREFIX}{}", record.id),
+        value: record.encode_to_vec(),
+        ..ApplyRequest::default()
+    })
 }
 
 /// The join token with this ID, unless it has expired.
@@ -67,7 +103,7 @@ pub(crate) fn record(state: &State, id: &str, now_ms: u64) -> Option<MachineToke
     let entry = state.federation_get(&format!("{PREFIX}{id}")).0?;
     MachineToken::decode(entry.value.as_slice())
         .ok()
-        .filter(|record| now_ms < record.expires_ms)
+        .filter(|record| now_ms < record.expires_ms && !id.starts_with(LOCK_OUT))
 }
 
 /// Checks a new join token, and returns the command that stores it.
@@ -103,12 +139,7 @@ pub(crate) fn create(state: &State, record: &MachineToken) -> Result<Command, St
              pattern"
         )));
     }
-    Ok(Command::Kv(ApplyRequest {
-        verb: Verb::Cas.into(),
-        key: format!("{PREFIX}{}", record.id),
-        value: record.encode_to_vec(),
-        ..ApplyRequest::default()
-    }))
+    Ok(store(record))
 }
 
 /// The command that deletes a join token; `None`: there is none with this ID.
@@ -148,7 +179,7 @@ pub(crate) fn joined(state: &State) -> impl Iterator<Item = (&str, &Arc<Token>)>
         })
 }
 
-pub(crate) fn deletion(token: &Token) -> Ref {
+fn deletion(token: &Token) -> Ref {
     Ref {
         kind: Kind::Token.into(),
         id: token.accessor_id.clone(),
@@ -181,7 +212,30 @@ fn obstacle(state: &State, members: &[Member], node: &str) -> Option<&'static st
     }
     // An external node has no such check, and counts as live.
     let is_live = row.is_some_and(|row| !has_failed(row));
-    (is_live || named().any(Member::is_alive)).then_some("a live node")
+    (is_live || named().any(Member::is_alive)).then_some(LIVE_NODE)
+}
+
+/// The ID of the join token with which a machine has joined.
+fn origin(token: &Token) -> &str {
+    token.description.rsplit(' ').next().unwrap_or_default()
+}
+
+/// The description of a token whose machine is known to have its key.
+fn confirmed(token: &Token) -> String {
+    token.description.replacen(JOINING, JOINED, 1)
+}
+
+/// Whether a machine has just written the files for this token, and its agent is still to start.
+fn is_reserved(state: &State, node: &str, token: &Token, now_ms: u64) -> bool {
+    let created_ms = token.create_time_ns / 1_000_000;
+    let has_run = match state.node(node) {
+        // An older failure is that of a machine which had the name before.
+        Some(row) => row
+            .checks()
+            .any(|check| check.id == SERF_CHECK && check.status_time_ms > created_ms),
+        None => token.expiration_time_ms != created_ms + GRACE_MS,
+    };
+    !has_run && now_ms < created_ms + RESERVATION_MS && !token.description.contains(JOINING)
 }
 
 /// The outcome of a join.
@@ -196,8 +250,9 @@ pub(crate) struct Admission {
 
 /// Admits a machine by its own key, or else by a join token.
 ///
-/// A join token for one name is used up only when the machine returns with its key, which it does once
-/// its files are written. Until then, each attempt replaces the ACL token of the one before.
+/// The machine returns with its key once its files are written. Only that uses up a token for one name, or
+/// reserves the name against others of a pattern. Until then, each attempt replaces the ACL token of the
+/// one before.
 pub(crate) fn join(
     state: &State,
     members: &[Member],
@@ -221,11 +276,15 @@ pub(crate) fn join(
     let earlier = token_of(state, node);
     let holder = state.acl_by_secret(&proofs::acl_secret(&request.machine_key));
     let own = earlier
-        .filter(|token| holder.is_some_and(|holder| holder.accessor_id == token.accessor_id));
+        .filter(|token| holder.is_some_and(|holder| holder.accessor_id == token.accessor_id))
+        .filter(|token| !ended(state)(token));
 
     let mut change = Change::default();
     let mut token = match (own, &record) {
-        (Some(own), _) => Token::clone(own),
+        (Some(own), _) => Token {
+            description: confirmed(own),
+            ..Token::clone(own)
+        },
         (None, None) => {
             return deny(
                 "the join token was used or revoked, or has expired: create another one".to_owned(),
@@ -244,10 +303,27 @@ pub(crate) fn join(
             ));
         }
         (None, Some(record)) => {
-            if let Some(holder) = obstacle(state, members, node) {
+            let mark = proofs::mark(&request.machine_key);
+            let is_itself = members.iter().any(|member| {
+                member.name == *node && member.is_alive() && member.tag(tag::MACHINE) == mark
+            });
+            if let Some(holder) =
+                obstacle(state, members, node).filter(|it| !is_itself || *it != LIVE_NODE)
+            {
                 return deny(format!(
                     "{node:?} is the name of {holder}: pass another one with -node, or stop that \
                      node's agent first, also if it runs on this machine"
+                ));
+            }
+            if !is_itself
+                && proofs::is_pattern(&record.node)
+                && earlier.is_some_and(|token| is_reserved(state, node, token, now_ms))
+            {
+                return deny(format!(
+                    "another machine has just joined as {node:?}: give each machine a name of its \
+                     own. If that one is gone, use a join token for this name alone, or wait up \
+                     to {} minutes",
+                    RESERVATION_MS / 60_000
                 ));
             }
             if earlier.is_none()
@@ -262,7 +338,7 @@ pub(crate) fn join(
             Token {
                 accessor_id: proofs::acl_accessor(state.datacenter(), node),
                 secret_id: proofs::acl_secret(&request.new_machine_key),
-                description: format!("Machine {node}, which joined with the token {}", record.id),
+                description: format!("Machine {node}, {JOINING} the token {}", record.id),
                 node_identities: vec![NodeIdentity {
                     node_name: node.clone(),
                     datacenter: state.datacenter().to_owned(),
@@ -290,7 +366,7 @@ pub(crate) fn join(
     }
     let added_services = own.is_some() && token.service_identities.len() > before;
     let mut commands = Vec::new();
-    if own.is_none() || added_services {
+    if own.is_none_or(|own| **own != token) {
         change.set.push(item(token.clone()));
         commands.push(Command::Acl(change));
     }
@@ -303,25 +379,38 @@ pub(crate) fn join(
     })
 }
 
-/// The commands that start and stop the expiry of machines' ACL tokens, and delete spent join tokens.
+/// The commands that start and stop the expiry of machines' ACL tokens, delete those that a restore has
+/// brought back after a lock-out, and delete spent join tokens.
 pub(crate) fn upkeep(state: &State, now_ms: u64) -> Vec<Command> {
     const MAX_TOKENS_PER_CHANGE: usize = 256;
 
-    let expiries = joined(state).filter_map(|(node, token)| {
-        let expiration_time_ms = match (state.node(node), token.expiration_time_ms) {
+    let is_ended = ended(state);
+    let (revived, others): (Vec<_>, Vec<_>) = joined(state).partition(|(_, token)| is_ended(token));
+    let expiries = others.into_iter().filter_map(|(node, token)| {
+        let row = state.node(node);
+        let expiration_time_ms = match (row, token.expiration_time_ms) {
             (None, 0) => now_ms + GRACE_MS,
             (Some(_), end) if end > now_ms => 0,
-            _ => return None,
+            (_, end) => end,
         };
-        Some(item(Token {
-            expiration_time_ms,
-            ..Token::clone(token)
-        }))
+        // The command of release 0.6.0 does not return with the key after a join with a pattern.
+        let confirms = token.description.contains(JOINING) && row.is_some_and(|it| !has_failed(it));
+        (confirms || expiration_time_ms != token.expiration_time_ms).then(|| {
+            let mut token = Token::clone(token);
+            token.expiration_time_ms = expiration_time_ms;
+            if confirms {
+                token.description = confirmed(&token);
+            }
+            item(token)
+        })
     });
     let set = Vec::from_iter(expiries.take(MAX_TOKENS_PER_CHANGE));
-    let change = (!set.is_empty()).then(|| {
+    let revived = revived.iter().take(MAX_TOKENS_PER_CHANGE);
+    let delete = Vec::from_iter(revived.map(|(_, token)| deletion(token)));
+    let change = (!set.is_empty() || !delete.is_empty()).then(|| {
         Command::Acl(Change {
             set,
+            delete,
             ..Change::default()
         })
     });
@@ -329,10 +418,10 @@ pub(crate) fn upkeep(state: &State, now_ms: u64) -> Vec<Command> {
     // A machine that has started has used its token, even if it never said so.
     let has_started = |record: &MachineToken| {
         state.node(&record.node).is_some_and(|row| !has_failed(row))
-            && token_of(state, &record.node)
-                .is_some_and(|token| token.description.ends_with(&record.id))
+            && token_of(state, &record.node).is_some_and(|token| origin(token) == record.id)
     };
-    let spent = records(state).filter(|record| record.expires_ms <= now_ms || has_started(record));
+    let spent =
+        stored(state, "").filter(|record| record.expires_ms <= now_ms || has_started(record));
     change
         .into_iter()
         .chain(spent.filter_map(|record| revoke(state, &record.id)))

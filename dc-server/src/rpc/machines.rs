@@ -3,7 +3,6 @@
 //! A call may need several commands, so none is written with the call's idempotency key. A repeated
 //! call does no harm: at worst it leaves a join token whose secret nobody has.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +11,7 @@ use causeway_certs::agents;
 use causeway_proto::access::DefaultPolicy;
 use causeway_proto::acl::machines_server::Machines;
 use causeway_proto::acl::{
-    Change, CreateTokenReply, CreateTokenRequest, GreetReply, GreetRequest, JoinReply, JoinRequest,
+    CreateTokenReply, CreateTokenRequest, GreetReply, GreetRequest, JoinReply, JoinRequest,
     ListTokensReply, ListTokensRequest, MachineToken, RevokeTokensReply, RevokeTokensRequest,
 };
 use causeway_proto::command::{self, command::Command};
@@ -21,12 +20,13 @@ use causeway_proto::machines as proofs;
 use causeway_proto::member::{Member, MemberStatus, Members};
 use causeway_proto::name::is_dns;
 use causeway_proto::rejection::{Reason, acl_disabled};
+use causeway_proto::signing::{Authority, SetAuthority};
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 
 use super::{Handlers, Log, Service};
 use crate::access::acl::resolver::now_ms;
-use crate::access::machines::{self, AgentSecrets};
+use crate::access::machines::{self, AgentSecrets, revocation};
 use crate::access::signing::signer;
 use crate::store::State;
 
@@ -129,10 +129,11 @@ impl<L: Log> Handlers<L> {
         let (Some(old), Some(read)) = (state.authority(), self.agent_secrets.get()) else {
             return Ok(None);
         };
+        // Earlier releases trust only one CA of agents at a time.
         let is_outdated = |member: &&Member| {
             (member.is_server() || member.gateway_addr().is_some())
                 && member.status != MemberStatus::Left
-                && member.is_before_0_6()
+                && member.is_before(6)
         };
         reply.outdated = self
             .members()
@@ -150,6 +151,23 @@ impl<L: Log> Handlers<L> {
         let set = signer::successor(Some(old), &retired)
             .map_err(|error| Reason::Internal.status(error.to_string()))?;
         Ok(Some(Command::Authority(set)))
+    }
+
+    /// Ends the certificates that the servers have issued to a node so far.
+    fn end_certificates(&self, state: &State, node: &str) -> Result<Option<Command>, Status> {
+        let (Some(old), Some(read)) = (state.authority(), self.agent_secrets.get()) else {
+            return Ok(None);
+        };
+        let now = now_ms() / 1000;
+        let end = now + read().ok_or_else(still_starting)?.certificate_ttl.as_secs();
+        Ok(Some(Command::Authority(SetAuthority {
+            authority: Some(Authority {
+                certificate: agents::lock_out(&old.certificate, node, now, end),
+                key: old.key.clone(),
+                index: 0,
+            }),
+            replaces: old.index,
+        })))
     }
 
     /// Runs [`machines::upkeep`] while this server leads.
@@ -257,37 +275,15 @@ impl<L: Log> Machines for Service<L> {
         &self,
         request: Request<RevokeTokensRequest>,
     ) -> Result<Response<RevokeTokensReply>, Status> {
-        let RevokeTokensRequest { id, all } = request.into_inner();
+        let request = request.into_inner();
         let decide = |state: &State| {
-            let members = self.members();
-            let forgotten = state.forgotten(&members);
-            if let Some(check) = forgotten.iter().find(|it| all && it.status == "passing") {
-                let node = &check.node;
-                return Err(Reason::Unreachable.status(format!(
-                    "nothing was revoked, because it is not known yet whether {node} is running: try \
-                     again or, if it is gone for good, run `causeway force-leave -prune {node}`"
-                )));
-            }
-            let alive = members.iter().filter(|member| member.is_alive());
-            let alive = BTreeSet::from_iter(alive.map(|member| &*member.name));
-            let chosen = machines::records(state).filter(|record| all || record.id == id);
-            let mut commands =
-                Vec::from_iter(chosen.filter_map(|record| machines::revoke(state, &record.id)));
-            let mut reply = RevokeTokensReply {
-                revoked: commands.len() as u32,
-                ..RevokeTokensReply::default()
-            };
-            // A thief may have joined without starting an agent, and could fetch each new gossip key.
-            let mut change = Change::default();
-            for (node, token) in
-                machines::joined(state).filter(|(node, _)| all && !alive.contains(node))
-            {
-                reply.machines.push(node.to_owned());
-                change.delete.push(machines::deletion(token));
-            }
-            commands.extend((!change.delete.is_empty()).then_some(Command::Acl(change)));
-            if all {
+            let (mut commands, mut reply) =
+                revocation::decide(state, &self.members(), &request, now_ms())?;
+            if request.all {
                 commands.extend(self.retire_agents_ca(state, &mut reply)?);
+            } else if !request.lock_out.is_empty() {
+                // This comes first, because it makes the name known to a repeated call.
+                commands.splice(0..0, self.end_certificates(state, &request.lock_out)?);
             }
             Ok((commands, reply))
         };

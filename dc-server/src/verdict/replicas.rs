@@ -2,13 +2,14 @@
 
 use std::time::Instant;
 
-use causeway_proto::access::ANONYMOUS;
+use causeway_proto::access::{ANONYMOUS, REPLACED_BY};
 use causeway_proto::acl::ReplicationReply;
 use causeway_proto::config::Source;
 use causeway_proto::findings::Kind;
 use causeway_proto::jobs;
 use causeway_proto::status::Replication;
 use causeway_proto::verdict::{Finding, Severity};
+use causeway_util::uuid;
 
 use super::now_ms;
 use crate::primary::Primary;
@@ -87,6 +88,7 @@ pub(super) fn findings(primary: &Primary, prefixes: &ReplicatedPrefixes) -> Vec<
         );
     }
 
+    findings.extend(unfinished_rotation(primary));
     let acls = parts.acls.as_ref().map(|acls| acls.replication());
     findings.extend(acls.filter(|it| it.enabled).map(|it| tokens(own, &it)));
     if let Some(source) = primary.config_source() {
@@ -118,6 +120,27 @@ pub(super) fn findings(primary: &Primary, prefixes: &ReplicatedPrefixes) -> Vec<
             .map(|prefix| keys(own, prefix)),
     );
     findings
+}
+
+/// Finds tokens to which `federation rotate tokens` has given a successor, and which it has not deleted.
+fn unfinished_rotation(primary: &Primary) -> Option<Finding> {
+    if primary.source().is_some() {
+        return None;
+    }
+    let state = primary.parts.store.state();
+    let successors = state
+        .acl_tokens()
+        .filter_map(|token| Some(token.description.rsplit_once(REPLACED_BY)?.1));
+    let count = successors.filter(|id| uuid::is_valid(id)).count();
+    (count > 0).then(|| {
+        let (own, summary) = (&primary.parts.datacenter, "a rotation of tokens has not finished");
+        Finding::new(Kind::Rotation, Severity::Warning, own, summary)
+            .because(format!("replaced tokens that are still valid: {count}"))
+            .costs(
+                "Whoever has one of the old tokens keeps its permissions",
+                format!("Unless it is still running, repeat `causeway federation rotate tokens` in {own}"),
+            )
+    })
 }
 
 /// Finds a standby that a promotion would leave without the secrets of the tokens.

@@ -59,6 +59,7 @@ kinds! {
     Restore = "restore",
     Retired = "retired",
     Role = "role",
+    Rotation = "rotation",
     Server = "server",
     Servers = "servers",
     Service = "service",

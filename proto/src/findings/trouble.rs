@@ -129,7 +129,8 @@ impl Outcome {
             .costs(
                 "Lookups may return its dead instances, and miss its new ones",
                 "Its log names the registration or the server that fails. Correct the token, the \
-                 certificate or the firewall, and run `systemctl reload causeway` there",
+                 certificate or the firewall, and run `systemctl reload causeway` there. If it \
+                 has lost the token of its join, `causeway health` there says how it joins again",
             ),
             Self::Stale => agent(
                 Severity::Failure,
@@ -175,8 +176,8 @@ impl Outcome {
             .because(reason)
             .costs(
                 "With these files and an empty data directory, it may not be accepted",
-                "Copy current-config from its data directory over these files, in backups and for \
-                 new machines too",
+                "Take the files for backups and new machines from `causeway export-config`, and \
+                 put them in the place of these",
             ),
             Self::Limit => agent(
                 Severity::Warning,

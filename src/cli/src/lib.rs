@@ -17,6 +17,7 @@ mod debug;
 mod dev;
 mod event;
 mod exec;
+mod export_config;
 mod federation;
 mod health;
 mod import;
@@ -104,6 +105,7 @@ pub static COMMANDS: &[&Command] = &[
     &dev::COMMAND,
     &event::COMMAND,
     &exec::COMMAND,
+    &export_config::COMMAND,
     &primary::ACCEPT,
     &create::CREATE,
     &federation::DOCTOR,
@@ -112,6 +114,7 @@ pub static COMMANDS: &[&Command] = &[
     &federation::GATEWAY,
     &join::JOIN,
     &federation::LIST,
+    &rotate::lock_out::LOCK_OUT,
     &primary::PRIMARY,
     &primary::PROMOTE,
     &federation::quorum::QUORUM,

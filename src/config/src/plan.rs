@@ -30,7 +30,6 @@ use causeway_proto::config::{Entry, Imports};
 
 use self::address::Checker;
 pub use self::address::{expand, host_name};
-pub use self::advertise::changed_address;
 pub use self::agents::CertificateRequest;
 use self::definitions::Definitions;
 pub use self::dns::EncryptedDns;
@@ -38,6 +37,7 @@ use self::exports::{Policy, ReplicatedPrefix};
 pub use self::gateway::{GatewayPlan, GatewayProxy};
 use self::identity::Identity;
 pub use self::identity::own_directory;
+pub use self::network::Detection;
 use self::network::Network;
 use self::tokens::InitialToken;
 use self::watches::WatchPlans;
@@ -127,8 +127,8 @@ pub struct Plan {
     pub gossip_bind: SocketAddr,
     /// Address advertised to the datacenter.
     pub advertise: IpAddr,
-    /// Whether [`Plan::advertise`] was detected, and must follow changes of the host's address.
-    pub is_address_detected: bool,
+    /// Set if [`Plan::advertise`] was detected, and must follow changes of the host's addresses.
+    pub detection: Option<Detection>,
     /// Address advertised to other datacenters.
     pub advertise_wan: IpAddr,
     /// Additional tagged addresses, including configured ones such as `lan_ipv4`.
@@ -201,15 +201,25 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
     let (bootstrap, bootstrap_expect) = self::bootstrap(s, server)?;
     s.integer_in(&t::PERF_RAFT_MULTIPLIER, 1..=10)?;
 
+    let (join, not_joined) = gossip::join(s)?;
     let Network {
         bind,
         gossip_bind,
         advertise,
-        finds_address,
+        detection,
         advertise_wan,
         tagged_addresses,
         rpc_port,
-    } = network::network(&check)?;
+    } = network::network(&check, &join, data_dir.as_deref())?;
+    // Other datacenters need not be on the network that was found for this one.
+    let is_for_lan = detection
+        .as_ref()
+        .is_some_and(|it| it.choice.basis < advertise::Basis::Named);
+    let gateway_ip = (is_for_lan && advertise_wan == advertise)
+        .then(|| advertise::outward(&s.list(&t::GATEWAY_PEERS)))
+        .flatten()
+        .filter(|ip| ip.is_ipv4() || advertise.is_ipv6())
+        .unwrap_or(advertise_wan);
     let domain = self::domain(s, &t::DOMAIN)?.unwrap_or_else(|| "consul".to_owned());
 
     let mut warned = s.clone();
@@ -234,7 +244,6 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
     let (config_entries, mut warnings) = definitions::config_entries(s)?;
     warnings.extend(definitions.warnings.iter().cloned());
     let exports = exports::exports(s, &datacenter)?;
-    let (join, not_joined) = gossip::join(s)?;
     warnings.extend(
         not_joined
             .into_iter()
@@ -271,7 +280,7 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
         bind,
         gossip_bind,
         advertise,
-        is_address_detected: finds_address,
+        detection,
         advertise_wan,
         tagged_addresses,
         unix: unix(s)?,
@@ -288,7 +297,7 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
         authorities: encryption.authorities,
         verify_incoming_rpc: encryption.verify_incoming_rpc,
         verify_incoming_https: encryption.verify_incoming_https,
-        gateway: gateway::plan(s, advertise_wan, encryption.tls.as_ref())?,
+        gateway: gateway::plan(s, gateway_ip, encryption.tls.as_ref())?,
         tls: encryption.tls,
         leave_on_terminate: s.optional_bool(&t::LEAVE_ON_TERMINATE).unwrap_or(!server),
         leave_on_interrupt: !s

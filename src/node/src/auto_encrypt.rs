@@ -41,6 +41,8 @@ use super::shared::Shared;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which the certificate is tested.
 const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_secs(20);
+/// Interval at which a gateway looks for a new gossip key.
+const KEY_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay after the first failed attempt; it doubles with each further one.
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Maximum delay between attempts.
@@ -261,7 +263,8 @@ async fn sign(
 /// Lets agents with certificates of the servers connect to a gateway that runs no server. Only
 /// servers have the authority of these certificates, and send it with each. So the gateway requests
 /// one, which it does not use: when the first such agent connects, and after it rejected one. It
-/// repeats that at half of a certificate's lifetime, to learn in time that an authority ends.
+/// repeats that at half of a certificate's lifetime, to learn in time that an authority ends, and
+/// with each new gossip key, because a lock-out has ended certificates just before it changes that.
 pub(super) fn accept_agents(shared: &Shared, servers: &Servers, gossip: &Gossip) {
     let Some(material) = shared
         .materials
@@ -289,7 +292,13 @@ pub(super) fn accept_agents(shared: &Shared, servers: &Servers, gossip: &Gossip)
         let mut failures = 0_u32;
         let mut last_error = String::new();
         let mut refresh = None;
+        let mut key = gossip.primary_key();
         loop {
+            let rotation = async {
+                while gossip.primary_key() == key {
+                    tokio::time::sleep(KEY_POLL_INTERVAL).await;
+                }
+            };
             let refusal = async {
                 called.notified().await;
                 while roots.borrow().as_ref().is_some_and(|roots| !roots.has_refused()) {
@@ -298,8 +307,10 @@ pub(super) fn accept_agents(shared: &Shared, servers: &Servers, gossip: &Gossip)
             };
             tokio::select! {
                 () = refusal => {}
+                () = rotation, if refresh.is_some() => {}
                 () = sleep_by_wall(refresh.unwrap_or_default()), if refresh.is_some() => {}
             }
+            key = gossip.primary_key();
             refresh = refresh.and(Some(Duration::ZERO));
             match authority(&servers, &dialer, &gossip, &node).await {
                 Ok((new, lifetime)) => {

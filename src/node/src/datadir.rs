@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use causeway_config::options::table as t;
 use causeway_config::plan::Plan;
+use causeway_config::plan::advertise::{self, Basis, MACHINE_FILE};
 use causeway_util::{files, uuid};
 
 /// Reason why a data directory cannot be used. It is unchanged.
@@ -86,17 +87,14 @@ pub enum DataDirError {
     },
 }
 
-/// The file that tells a renamed machine from a copy of its disk. It has the address too, since
-/// clones often keep the machine's ID.
-const MACHINE: &str = "machine";
-
 /// A data directory that passed the checks, or none.
 pub struct DataDir {
     dir: Option<PathBuf>,
     /// The node's UUID.
     pub node_id: String,
     identity: String,
-    /// The content of [`MACHINE`] for this machine.
+    /// The content of [`MACHINE_FILE`], which tells a renamed machine from a copy of its disk. It has the
+    /// address too, since clones often keep the machine's ID.
     machine: String,
     /// The name that the node had before its host was renamed.
     former_name: Option<String>,
@@ -155,17 +153,23 @@ fn derive_node_id(host: &str) -> String {
     )
 }
 
+/// The content of [`MACHINE_FILE`] for this host.
+pub(crate) fn machine_record(address: std::net::IpAddr, basis: Option<Basis>) -> String {
+    advertise::record(
+        &derive_node_id(&host_id().unwrap_or_default()),
+        address,
+        basis,
+    )
+}
+
 /// Checks that the directory belongs to this node. Writes nothing.
 pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
     let identity = format!(
         "node_name {}\ndatacenter {}\n",
         plan.node_name, plan.datacenter
     );
-    let machine = format!(
-        "{} {}\n",
-        derive_node_id(&host_id().unwrap_or_default()),
-        plan.advertise
-    );
+    let basis = plan.detection.as_ref().map(|it| it.choice.basis);
+    let machine = machine_record(plan.advertise, basis);
     let mut former_name = None;
     let id_of_host = || {
         host_id()
@@ -219,9 +223,13 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
             });
         };
         let follows_host = !plan.server && plan.settings.optional_string(&t::NODE_NAME).is_none();
+        let is_this_machine = |text: String| {
+            let [before, now] = [&text, &machine].map(|it| it.split_whitespace().take(2));
+            before.eq(now)
+        };
         if !follows_host
             || has_dc != plan.datacenter
-            || read(&dir.join(MACHINE))?.as_ref() != Some(&machine)
+            || !read(&dir.join(MACHINE_FILE))?.is_some_and(is_this_machine)
         {
             return Err(DataDirError::Foreign {
                 path: dir.clone(),
@@ -321,6 +329,13 @@ impl DataDir {
         }
         self.lock = Some(lock);
 
+        // An identity without this file is taken for that of an old release, so it comes first.
+        let path = dir.join(MACHINE_FILE);
+        if fs::read_to_string(&path).ok().as_ref() != Some(&self.machine)
+            && let Err(error) = files::replace(&path, &self.machine, files::PUBLIC)
+        {
+            tracing::warn!(file = %path.display(), %error, "cannot record this machine; the agent would not start under another host name");
+        }
         for (name, text) in [
             ("node-id", format!("{}\n", self.node_id)),
             ("identity", self.identity.clone()),
@@ -337,12 +352,6 @@ impl DataDir {
                 former_name,
                 "the host was renamed, and so is this node; its token must permit the new name"
             );
-        }
-        let path = dir.join(MACHINE);
-        if fs::read_to_string(&path).ok().as_ref() != Some(&self.machine)
-            && let Err(error) = files::replace(&path, &self.machine, files::PUBLIC)
-        {
-            tracing::warn!(file = %path.display(), %error, "cannot record this machine; the agent would not start under another host name");
         }
 
         match &self.consul {

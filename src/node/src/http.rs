@@ -18,7 +18,7 @@ use causeway_gossip::Gossip;
 use causeway_http as api;
 use causeway_http::cache::ResponseCache;
 use causeway_http::call::backend::{
-    Action, BodyLimits, FederationBackend, FollowLog, LogLevel, Notice,
+    Action, BodyLimits, FederationBackend, FollowLog, LogLevel, Notice, OwnFinding,
 };
 use causeway_http::message::access::Access;
 use causeway_http::message::browser::{Browsers, names_of_agents};
@@ -138,6 +138,7 @@ pub(super) struct Parts {
     pub(super) leave: Action,
     /// Notice of expiring certificates.
     pub(super) notice: Notice,
+    pub(super) own_finding: OwnFinding,
     pub(super) large_reads: Handle,
 }
 
@@ -176,6 +177,7 @@ pub(super) async fn start(shared: &Shared, parts: Parts) -> Result<Api, StartErr
         any_character: plan.settings.bool(&t::DISABLE_HTTP_UNPRINTABLE),
         response_headers: response_headers(plan)?,
         notice: parts.notice,
+        own_finding: parts.own_finding,
         access: access(plan)?,
         monitor: Some(follow_log(parts.tap)),
         response_cache: ResponseCache::default(),

@@ -9,6 +9,7 @@
 //!   them, and `shared` holds what several of them need.
 //! * **Certificates and secrets.** `certificates` loads the files, `auto_encrypt` and `renewal`
 //!   keep them valid, `acl` holds the agent's tokens, and `rotation` replaces secrets and the CA.
+//!   [`machine`] lets a joined machine catch up with what it has missed.
 //! * **Operation.** [`log`], `telemetry`, `rate_limits`, `process_limits` and `systemd`.
 #![allow(
     clippy::disallowed_methods,
@@ -38,6 +39,7 @@ mod gauges;
 mod gossip;
 mod http;
 pub mod log;
+pub mod machine;
 mod node;
 mod notices;
 mod ports;
@@ -71,6 +73,7 @@ pub use self::check::{check, check_machine};
 use self::error::StartError;
 pub use self::gateway::{ExamineError, examine_peers};
 pub use self::node::END_WITH_STDIN;
+pub use self::secret_files::{files_with_secrets, name_elsewhere};
 
 /// Runs an agent until it is stopped.
 pub fn main(plan: Plan, sources: Sources) -> ExitCode {

@@ -216,9 +216,14 @@ impl SecretFiles {
         let inside = first.and_then(|directory| path.strip_prefix(absolute(directory)).ok());
         match inside.filter(|name| name.iter().count() <= 2 && !name.starts_with("..")) {
             Some(name) => name.to_owned(),
-            None => Path::new("other").join(path.to_string_lossy().replace('/', "_")),
+            None => name_elsewhere(&path),
         }
     }
+}
+
+/// The name under which a copy of the configuration has a file from another directory.
+pub fn name_elsewhere(path: &Path) -> PathBuf {
+    Path::new("other").join(path.to_string_lossy().replace('/', "_"))
 }
 
 fn write_copy(directory: &Path, current: &BTreeMap<PathBuf, Vec<u8>>) -> io::Result<()> {
@@ -255,7 +260,7 @@ fn entries(dir: &Path) -> (Vec<PathBuf>, Vec<PathBuf>) {
 
 /// Files that may hold secrets of this node: its configuration, files beside and one directory
 /// below it, and files that it names.
-fn files_with_secrets(sources: &Sources, plan: &Plan) -> BTreeSet<PathBuf> {
+pub fn files_with_secrets(sources: &Sources, plan: &Plan) -> BTreeSet<PathBuf> {
     let mut all = BTreeSet::new();
 
     for path in &sources.paths {

@@ -7,6 +7,7 @@ use causeway_config::options::table as t;
 use causeway_config::plan::Plan;
 use causeway_config::plan::sources::Sources;
 use causeway_config::version;
+use causeway_http::call::backend::OwnFinding;
 use causeway_proto::member::tag;
 use causeway_rpc::dial::Dialer;
 use causeway_server::feature;
@@ -29,8 +30,8 @@ use super::rotation::Rotation;
 use super::shared::Shared;
 use super::telemetry::sinks::Sinks;
 use super::{
-    address, agent, auto_encrypt, check, dns, gateway, gossip, http, ports, renewal, server,
-    systemd, telemetry, verdict, watches,
+    address, agent, auto_encrypt, check, dns, gateway, gossip, http, machine, ports, renewal,
+    server, systemd, telemetry, verdict, watches,
 };
 use crate::datadir;
 use crate::log::Level;
@@ -46,6 +47,7 @@ pub(super) async fn start(
     renewal::own_key::renew_untimely(&plan);
 
     // Checks without side effects.
+    let address_hints = address::settle(&mut plan).await;
     let valid_files = reload::files(&sources.paths);
     let mut warnings = check::without_zones(&plan)?;
     warnings.extend(certificates::disable_rpc_tls_if_https_only(&mut plan));
@@ -57,6 +59,9 @@ pub(super) async fn start(
     let sinks = Sinks::of(&plan.settings)?;
     let limit_settings = LimitSettings::of(&plan)?;
     let mut gossip_config = gossip::config(&plan, &data_dir.node_id)?;
+    let joined = machine::Joined::of(&plan, &sources);
+    gossip_config.rejoin_after_leave |=
+        joined.is_some() && !plan.settings.is_set(&t::REJOIN_AFTER_LEAVE);
     let (dns, broken_zones) = dns::resolved(&plan).await?;
     warnings.extend(broken_zones.iter().map(|error| {
         format!("{error}; the zone answers SERVFAIL until you correct its file and reload")
@@ -210,16 +215,15 @@ pub(super) async fn start(
     let certificate_notice = CertificateNotice::new(Arc::clone(&shared));
     let notice = Arc::clone(&certificate_notice.line);
     crate::trouble::start(&shared, agent.clone(), notice.clone(), gossip.clone());
-    if plan.is_address_detected {
-        let follow = address::follow(
+    if let Some(hints) = address_hints {
+        shared.spawn(address::follow(
             plan.clone(),
+            hints,
             shared.node_id.clone(),
             gossip.clone(),
             agent.sync.clone(),
             gateway.clone(),
-            stop.clone(),
-        );
-        shared.tasks.spawn(follow);
+        ));
     }
 
     let tap = level.tap();
@@ -254,6 +258,7 @@ pub(super) async fn start(
         meta: info.meta.clone(),
         key_recipients: info.key_recipients.clone(),
         expected_servers: Arc::new(shared.plan.bootstrap_expect.into()),
+        has_gateway_address: plan.settings.is_set(&t::GATEWAY_ADVERTISE).into(),
         watches: OnceLock::new(),
         turn: tokio::sync::Mutex::default(),
         valid_files: Some(valid_files).into(),
@@ -275,6 +280,7 @@ pub(super) async fn start(
     }
 
     let (ended, ends) = mpsc::channel(4);
+    let own_finding = OwnFinding::default();
     let parts = http::Parts {
         agent: agent.clone(),
         gossip: gossip.clone(),
@@ -287,6 +293,7 @@ pub(super) async fn start(
         reload: reload::action(reloader.clone()),
         leave: leave_action(ended, gossip.clone()),
         notice,
+        own_finding: own_finding.clone(),
         large_reads: large_reads.clone(),
     };
     let api = http::start(&shared, parts).await?;
@@ -300,6 +307,9 @@ pub(super) async fn start(
         gossip.members(),
         channel,
     )));
+    if let Some(joined) = joined {
+        shared.spawn(joined.keep(reloader.clone(), gossip.clone(), own_finding));
+    }
     // Whoever learns that the node is ready may signal it at once, which would end it by default.
     let signals = Signals::listen();
     if let Some(path) = plan.settings.optional_string(&t::PID_FILE) {

@@ -54,18 +54,6 @@ fn rotate_and_revert(deployment: &Deployment) -> String {
     for machine in &deployment.machines {
         machine.run_playbook();
     }
-    // Each node writes its current copy within seconds, in the order of the files' names.
-    for machine in &deployment.machines {
-        let last = if machine.is_server() {
-            "with-links"
-        } else {
-            "web"
-        };
-        must(
-            machine,
-            &format!("test -f dc?/data/current-config/{last}.json"),
-        );
-    }
     token
 }
 
@@ -76,22 +64,21 @@ fn must(machine: &Machine, script: &str) -> String {
 
 /// Copies a server's configuration as "Schedule backups" says, and returns the place.
 fn save_configuration(server: &Machine) -> PathBuf {
-    let name = &server.datacenter;
-    let script = format!(
-        "rm -rf saved; mkdir -p saved/files; tar c -C {name} --exclude=./data . | tar x -C saved/files
-        cp -r {name}/data/current-config saved"
-    );
-    server.shell(&script).unwrap();
-    server.home.join("saved")
+    follow("export-config", server);
+    server.home.join("dc1.tar")
 }
 
 /// Follows "Restore the configuration".
 fn restore_configuration(server: &Machine, saved: &Path) {
-    copy_directory(&saved.join("files"), &server.config_dir);
-    let (saved, name) = (saved.display(), &server.datacenter);
-    server
-        .shell(&format!("cp -r {saved}/current-config/. {name}"))
-        .unwrap();
+    fs::write(server.home.join("dc1.tar"), fs::read(saved).unwrap()).unwrap();
+    follow("restore-config", server);
+}
+
+/// Runs a block of the manual on a server's own directory, which has no other owner.
+fn follow(block: &str, server: &Machine) {
+    let steps = without_systemd(block, server).replace("/etc/causeway/dc1", &server.datacenter);
+    let steps = Vec::from_iter(steps.lines().filter(|line| !line.starts_with("chown")));
+    server.shell(&steps.join("\n")).unwrap();
 }
 
 /// Adds a machine to dc1 that has the configuration of a server, and does not start it.

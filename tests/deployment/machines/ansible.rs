@@ -57,6 +57,7 @@ impl Fleet {
         let mut deployment = Deployment::empty(name);
         deployment.add_datacenter("dc1", &private(1, 3), &Uplink::Routed);
         deployment.add_datacenter("dc2", &private(2, 1), &Uplink::Routed);
+        deployment.add_public_networks();
         let control = &deployment.dir.0;
         fs::create_dir(control.join("host_vars")).unwrap();
         for machine in &deployment.machines {
@@ -208,6 +209,62 @@ fn the_playbook_deploys_once_and_survives_rotations() {
     assert_eq!(fleet.play(&changed), 1);
     fleet.on(hub, &format!("causeway acl token read -id {accessor}"));
     fleet.await_service("shop");
+}
+
+#[test]
+#[ignore = "on request: .ci/nightly automation"]
+fn a_fresh_checkout_rebuilds_a_server_after_all_rotations() {
+    let fleet = Fleet::deploy("ansible-rebuilt");
+    let (hub, rebuilt) = ("dc1-server-1", "dc1-server-2");
+    let is_on = |unit: &str| fleet.those(&format!("ls /var/lib/{unit}.{{enabled,started}}"));
+    assert_eq!(is_on("causeway-backup@dc?.timer"), SERVERS);
+    assert_eq!(is_on("causeway-reach"), ["dc1-agent", "dc2-agent"]);
+    let exports = fleet.on(hub, "causeway federation exports");
+    assert!(exports.contains("connect"), "{exports}");
+
+    // The client is off, and so misses the rotations.
+    fleet.on(
+        "dc1-agent",
+        "kill -TERM $(cat /var/lib/pid); flock /var/lib/lock true",
+    );
+    fleet.on(
+        hub,
+        "for what in gossip tokens authority; do causeway federation rotate $what; done",
+    );
+    let erase = "systemctl stop causeway; rm -r /etc/causeway/dc? /var/lib/causeway/* /var/lib/causeway-playbook";
+    fleet.on(rebuilt, erase);
+    assert_eq!(fleet.play(&inventory()), 2);
+    fleet.await_service("web");
+
+    // The first files are of no use to a datacenter without any server.
+    fleet.on(
+        "dc2-server-1",
+        "causeway export-config /etc/causeway/dc2 /var/lib/backup.tar",
+    );
+    fleet.on("dc2-server-1", "cp -a /var/lib/causeway/dc2 /var/lib/data");
+    fleet.on("dc2-server-1", erase);
+    let output = fleet.fail(&inventory(), IMPATIENT);
+    assert!(output.contains("does not reach all of"));
+
+    let generated = fleet.deployment.dir.0.join("federation");
+    fs::remove_dir_all(&generated).unwrap();
+    fleet.on("dc2-server-1", erase);
+    assert!(
+        fleet
+            .fail(&inventory(), "")
+            .contains("Restore its configuration")
+    );
+    fleet.on(
+        "dc2-server-1",
+        "mkdir -p /etc/causeway/dc2; tar xf /var/lib/backup.tar -C /etc/causeway/dc2; mv /var/lib/data /var/lib/causeway/dc2",
+    );
+    fleet.on(rebuilt, erase);
+    assert_eq!(fleet.play(&inventory()), 2);
+    assert!(!generated.exists());
+    fleet.await_service("web");
+
+    let output = fleet.fail(&inventory().replace("name: web", "name: billing.api"), "");
+    assert!(output.contains("is no name for a service"));
 }
 
 #[test]

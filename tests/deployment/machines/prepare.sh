@@ -60,6 +60,19 @@ if [ "$1" = restart ] && [ -e interrupt ]; then
   kill -KILL $PPID
   exit 1
 fi
+# Any other unit is only a file for each of its states.
+if [[ ${2:-} == causeway-* ]]; then
+  case $1 in
+    show) echo LoadState=loaded; [ -e "$2.started" ] && echo ActiveState=active || echo ActiveState=inactive ;;
+    is-enabled) [ -e "$2.enabled" ] && echo enabled ;;
+    enable) touch "$2.enabled" ;;
+    disable) rm "$2.enabled" ;;
+    start) touch "$2.started" ;;
+    stop) rm "$2.started" ;;
+    *) echo "unknown: $*" >&2; exit 1 ;;
+  esac
+  exit
+fi
 case $1 in
   show) echo LoadState=loaded; is_active && echo ActiveState=active || echo ActiveState=inactive ;;
   is-active) is_active ;;

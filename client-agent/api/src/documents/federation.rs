@@ -145,6 +145,10 @@ pub struct Revocation {
     pub agents_ca_expires: u64,
     /// The servers and gateways whose release prevents that.
     pub outdated: Vec<String>,
+    /// The running machines that keep their ACL tokens, although a thief may have joined as them.
+    pub spared: Vec<String>,
+    /// Whether the machine that is locked out got its ACL token without a join token, and so keeps it.
+    pub never_joined: bool,
 }
 
 /// The response of `/v1/federation/remove` and `/v1/federation/readmit`.

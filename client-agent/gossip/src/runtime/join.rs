@@ -107,6 +107,40 @@ async fn resolve(addr: &str, default_port: u16) -> Result<Vec<SocketAddr>, Resol
     }
 }
 
+/// Whether this node has neither left nor lost its name. Otherwise it must not offer its state, since
+/// others would list it again.
+async fn takes_part(link: &Link) -> bool {
+    let (tx, rx) = oneshot::channel();
+    link.send(Command::Claim(tx)).await;
+    rx.await.is_ok()
+}
+
+/// The host in an address to join; `None`: it is a program or malformed.
+pub fn host_of(addr: &str) -> Option<String> {
+    Some(split(addr, 0).filter(|_| !addr.starts_with("exec="))?.0)
+}
+
+/// The IP addresses to which entries of `retry_join` lead now. It skips those that fail.
+pub async fn find(entries: &[String]) -> Vec<IpAddr> {
+    let (addrs, _) = discover::addresses(entries).await;
+    let found = futures::future::join_all(addrs.iter().map(|addr| resolve(addr, 0))).await;
+    let found = found.into_iter().flatten().flatten();
+    found.map(|addr| addr.ip()).collect()
+}
+
+impl Gossip {
+    /// Whether an older node has this one's name, so that this one has left gossip.
+    pub fn has_lost_its_name(&self) -> bool {
+        let conflicts = &self.link().counters.name_conflict;
+        conflicts.load(std::sync::atomic::Ordering::Relaxed) > 0
+    }
+
+    /// Whether this node has neither left nor lost its name to another one.
+    pub async fn takes_part(&self) -> bool {
+        takes_part(self.link()).await
+    }
+}
+
 /// Tries all addresses, and for a name all that it resolves to, until the deadline.
 pub(super) async fn join(link: &Link, addrs: &[String], deadline: Duration) -> JoinOutcome {
     let until = Instant::now() + deadline;
@@ -257,12 +291,17 @@ impl RetryJoin {
             self.tried.cancel();
             if joined.has_other_key && joined.others == 0 {
                 tracing::warn!(
-                    "the members have another gossip key. If this node's files are from before a rotation, \
-                     repeat `causeway federation join` and restart. If it did not join that way, copy the current ones from a server (current-config in its data directory, if that \
-                     exists), delete serf/local.keyring in this node's data directory, and restart"
+                    "the members have another gossip key, so this node's files may be from before a rotation. \
+                     A machine that joined with a join token catches up by itself. A new server needs a \
+                     fresh `causeway export-config` of a running one. On any other machine, follow \
+                     \"A client missed a rotation\" in docs/troubleshooting.md"
                 );
             }
-            let has_joined = joined.others > 0 || joined.failures.is_empty();
+            // This node may have found its datacenter in another way, or have been found.
+            let members = link.members.borrow().clone();
+            let alive = || members.iter().filter(|member| member.is_alive());
+            let is_member = alive().count() > 1 && alive().any(|member| member.is_server());
+            let has_joined = joined.others > 0 || joined.failures.is_empty() || is_member;
             let delay = joined.next_delay(&mut schedule, has_joined, link);
             let last = JoinError {
                 failures: joined.failures,
@@ -329,11 +368,7 @@ pub(super) async fn join_the_rest(
         (Vec::new(), MIN_DISCOVERY_PAUSE, tokio::time::Instant::now());
     loop {
         tokio::time::sleep(delay).await;
-        let (tx, rx) = oneshot::channel();
-        link.send(Command::Claim(tx)).await;
-        // Only a node that takes part in gossip replies. Others would list this one again if it
-        // offered its state after leaving.
-        if rx.await.is_err() {
+        if !takes_part(link).await {
             return;
         }
 

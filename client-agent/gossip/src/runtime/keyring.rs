@@ -302,6 +302,16 @@ impl Gossip {
     /// Executes an operation on this node and on every other live member. Members that do not
     /// answer are asked through up to `relays` others.
     pub async fn keyring(&self, operation: KeyringOperation, relays: u32) -> Report {
+        self.keyring_without(operation, relays, "").await
+    }
+
+    /// As [`Gossip::keyring`], but the member with this name is neither asked nor used as a relay.
+    pub(super) async fn keyring_without(
+        &self,
+        operation: KeyringOperation,
+        relays: u32,
+        without: &str,
+    ) -> Report {
         let link = self.link();
         let own = self.0.name.clone();
         let until = Instant::now() + TOTAL_TIMEOUT;
@@ -312,7 +322,9 @@ impl Gossip {
 
         replies.push((own.clone(), Ok(execute(link, &operation).await)));
         let members = link.members.borrow().clone();
-        let others = members.iter().filter(|m| m.name != own && m.is_alive());
+        let others = members
+            .iter()
+            .filter(|m| m.name != own && m.name != without && m.is_alive());
         let (earlier, others): (Vec<_>, Vec<_>) =
             others.partition(|m| m.is_first_release() && !operation.is_old());
         replies.extend(
@@ -369,7 +381,7 @@ impl Gossip {
                 .members
                 .borrow()
                 .iter()
-                .filter(|m| m.is_client_that_left())
+                .filter(|m| m.may_miss_rotation())
                 .map(|m| m.name.clone())
                 .collect(),
         }
@@ -501,14 +513,17 @@ impl Keyrings for Gossip {
         {
             return Ok(Response::new(self.reply(report.clone())));
         }
-        let report = timeout(TOTAL_TIMEOUT, self.rotate_keys(request.relay_factor))
-            .await
-            .unwrap_or_else(|_| {
-                Report::refused(
-                    self.alive(),
-                    "the time was over before all members had the new key only",
-                )
-            });
+        let report = timeout(
+            TOTAL_TIMEOUT,
+            self.rotate_keys(request.relay_factor, &request.without),
+        )
+        .await
+        .unwrap_or_else(|_| {
+            Report::refused(
+                self.alive(),
+                "the time was over before all members had the new key only",
+            )
+        });
         *last = call.map(|id| (id, report.clone()));
         Ok(Response::new(self.reply(report)))
     }

@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, reason = "draws random numbers")]
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use causeway_proto::access::Secret;
@@ -21,13 +22,14 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 
-use super::Gossip;
+use super::{Gossip, tcp};
 use crate::fingerprint::fingerprint;
 use crate::key::Key;
 use crate::keyring::{KeyringError, KeyringOperation, Report};
 use crate::settings::SettingsBackend;
 use crate::successor;
 use crate::successor::MAX_SECRETS;
+use crate::wire::Frame;
 
 /// Timeout for one node to replace secrets in its settings.
 const NODE_TIMEOUT: Duration = Duration::from_secs(7);
@@ -54,7 +56,8 @@ fn is_private_key(text: &str) -> bool {
 
 impl Gossip {
     /// Refuses a change while members are away, since they could not return after it. A client that has
-    /// left does not count, or no fleet whose machines come and go could ever rotate.
+    /// left does not count, or no fleet whose machines come and go could ever rotate. Neither does one
+    /// that catches up by itself.
     pub(super) fn check_all_alive(
         &self,
         concerned: impl Fn(&Member) -> bool,
@@ -75,7 +78,7 @@ impl Gossip {
         };
         let away: BTreeMap<_, _> = members
             .iter()
-            .filter(|m| !m.is_alive() && !m.is_client_that_left())
+            .filter(|m| !m.is_alive() && !m.may_miss_rotation())
             .map(|m| (m.name.clone(), reason(m)))
             .collect();
         if away.is_empty() {
@@ -96,11 +99,15 @@ impl Gossip {
 
     /// Creates a new key, switches all members to it, and removes the others, from settings files
     /// as well. An interrupted rotation leaves no state: the next one removes its key, too.
-    pub(super) async fn rotate_keys(&self, relays: u32) -> Report {
-        if let Err(report) = self.check_all_alive(|_| true) {
+    ///
+    /// The member `without` is not asked, so it ends with a key that no other member has.
+    pub(super) async fn rotate_keys(&self, relays: u32, without: &str) -> Report {
+        let takes_part = |member: &Member| member.name != without;
+        if let Err(report) = self.check_all_alive(takes_part) {
             return report;
         }
-        let listed = self.keyring(KeyringOperation::List, relays).await;
+        let ask = |operation| self.keyring_without(operation, relays, without);
+        let listed = ask(KeyringOperation::List).await;
         if listed.error.is_some() {
             return Report {
                 keys: Default::default(),
@@ -137,12 +144,12 @@ impl Gossip {
         operations.extend(old.map(KeyringOperation::Retire));
         for operation in operations {
             let ready = if matches!(operation, KeyringOperation::Retire(_)) {
-                self.check_all_alive(|_| true)
+                self.check_all_alive(takes_part)
             } else {
                 Ok(())
             };
             let report = match ready {
-                Ok(()) => self.keyring(operation, relays).await,
+                Ok(()) => ask(operation).await,
                 Err(report) => report,
             };
             if report.error.is_some() {
@@ -153,6 +160,48 @@ impl Gossip {
             nodes: listed.nodes,
             ..Report::default()
         }
+    }
+
+    /// Makes a key the only one of this node, also in its settings, after a rotation that it has missed.
+    /// Returns whether that has changed anything.
+    pub async fn adopt_key(&self, key: Key) -> Result<bool, KeyringError> {
+        let ring = self.link().envelope.ring();
+        if ring.keys().first() == Some(&key) {
+            return Ok(false);
+        }
+        let old = ring.keys().iter().filter(|old| **old != key).cloned();
+        let mut operations = vec![
+            KeyringOperation::Install(key.clone()),
+            KeyringOperation::Use(key.clone()),
+        ];
+        operations.extend(old.map(KeyringOperation::Retire));
+        for operation in &operations {
+            super::keyring::execute(self.link(), operation).await?;
+        }
+        Ok(true)
+    }
+
+    /// Retires the keys that this node only accepts and another member has not, as after a rotation whose
+    /// last step this node has missed. Returns whether that is settled.
+    pub async fn retire_keys_unknown_to(&self, member: SocketAddr) -> bool {
+        let link = self.link();
+        let ring = link.envelope.ring();
+        if ring.keys().len() < 2 {
+            return true;
+        }
+        let list = Frame::Keyring(KeyringOperation::List);
+        let Ok(Ok(Ok(theirs))) = timeout(NODE_TIMEOUT, tcp::operation(link, member, &list)).await
+        else {
+            return false;
+        };
+        for old in ring.keys().iter().skip(1) {
+            let retire = KeyringOperation::Retire(old.clone());
+            if !theirs.keys().contains(old) && super::keyring::execute(link, &retire).await.is_err()
+            {
+                return false;
+            }
+        }
+        true
     }
 
     /// Seals secrets for a gateway, which can read a new one only if it has the old one. `None`:

@@ -708,7 +708,7 @@ async fn a_call_that_comes_twice_rotates_once() {
         };
         async move {
             gossip
-                .rotate(meta.request(RotateRequest { relay_factor: 0 }))
+                .rotate(meta.request(RotateRequest::default()))
                 .await
                 .unwrap()
                 .into_inner()
@@ -741,7 +741,7 @@ async fn a_server_that_left_blocks_a_rotation_until_it_is_pruned() {
     let rotate = async || {
         stays
             .gossip
-            .rotate(Request::new(RotateRequest { relay_factor: 0 }))
+            .rotate(Request::new(RotateRequest::default()))
             .await
             .unwrap()
             .into_inner()

@@ -127,6 +127,9 @@ pub enum TokenPurpose {
 /// One line for operators, such as a certificate that expires; `None`: nothing needs attention.
 pub type Notice = Arc<ArcSwapOption<HeaderValue>>;
 
+/// The reason why a joined machine cannot get back into its datacenter, which only its own agent knows.
+pub type OwnFinding = Arc<ArcSwapOption<causeway_proto::verdict::Finding>>;
+
 /// Request for a join token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TokenRequest {
@@ -349,6 +352,8 @@ pub struct Context {
     /// Warning for operators, such as a certificate that expires. Added to every response for the
     /// command line.
     pub notice: Notice,
+    /// Added to the health verdict of this datacenter.
+    pub own_finding: OwnFinding,
     /// Access control by tokens; `None`: it is off.
     pub acls: Option<Acls>,
     /// The agent's tokens, among them the default for clients without one; `None`: none was ever

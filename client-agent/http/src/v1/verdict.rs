@@ -105,6 +105,25 @@ fn note_scope(own: &str, denied: &BTreeSet<String>, reports: &mut BTreeMap<Strin
 
 /// Asks one datacenter with the caller's token.
 pub(super) async fn ask(call: &Call<'_>, name: &str, request: ReportRequest) -> Answer {
+    let answer = ask_servers(call, name, request).await;
+    let has_answered = answer
+        .as_ref()
+        .map_or_else(|it| it.code == StatusCode::FORBIDDEN, |_| true);
+    // Servers that answer know better than this agent what is wrong with them.
+    let own = call.ctx.own_finding.load_full();
+    match own
+        .filter(|it| name == call.ctx.info.datacenter && !(has_answered && it.is(Kind::Servers)))
+    {
+        None => answer,
+        Some(finding) => {
+            let mut report = answer.unwrap_or_default();
+            report.reply.findings.insert(0, Finding::clone(&finding));
+            Ok(report)
+        }
+    }
+}
+
+async fn ask_servers(call: &Call<'_>, name: &str, request: ReportRequest) -> Answer {
     let is_remote = name != call.ctx.info.datacenter;
     let meta = Meta {
         datacenter: is_remote.then(|| name.to_owned()),

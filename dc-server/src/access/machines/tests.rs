@@ -190,3 +190,127 @@ fn the_acl_token_of_a_machine_expires_only_while_it_is_gone() {
     datacenter.register("web-1", Some("passing"), None);
     assert_eq!(datacenter.expiry("web-1", end), end);
 }
+
+fn member(name: &str, tags: &[(&str, &str)]) -> Member {
+    let tags = tags.iter().map(|&(key, value)| (key.into(), value.into()));
+    Member {
+        name: name.into(),
+        addr: ([10, 0, 0, 1], 8301).into(),
+        tags: tags.collect(),
+        status: causeway_proto::member::MemberStatus::Alive,
+    }
+}
+
+#[test]
+fn a_name_of_a_pattern_is_reserved_from_the_writing_of_the_files_until_the_agent_has_run() {
+    let datacenter = Datacenter::with_token("web-*");
+    let is_refused = |node, new, now_ms| match datacenter.join(node, 0, new, now_ms) {
+        Err(text) if text.contains("another machine") => true,
+        other => other.map(|_| false).unwrap(),
+    };
+    // The first attempt has not written its files.
+    assert!(!is_refused("web-1", 2, NOW) && !is_refused("web-1", 3, NOW));
+    assert!(datacenter.join("web-1", 2, 0, NOW).is_err());
+    datacenter.join("web-1", 3, 0, NOW).unwrap();
+    assert!(is_refused("web-1", 4, NOW + RESERVATION_MS - 1));
+    datacenter.join("web-1", 3, 0, NOW).unwrap();
+    assert!(!is_refused("web-1", 4, NOW + RESERVATION_MS));
+
+    datacenter.join("web-2", 0, 5, NOW).unwrap();
+    datacenter.register("web-2", Some("passing"), None);
+    datacenter.expiry("web-2", NOW + 1);
+    datacenter.apply([Command::Deregister(DeregisterRequest {
+        node: "web-2".into(),
+        ..DeregisterRequest::default()
+    })]);
+    assert!(!is_refused("web-2", 6, NOW + 2));
+}
+
+#[test]
+fn a_machine_takes_the_name_of_a_live_node_only_with_the_key_of_that_node() {
+    let datacenter = Datacenter::with_token("*");
+    datacenter.register("web-1", Some("passing"), None);
+    let mark = proofs::mark(&[2; 32]);
+    let members = [
+        member("web-1", &[(tag::MACHINE, &mark)]),
+        member("web-2", &[]),
+        member("server", &[(tag::MACHINE, &mark), (tag::ROLE, "consul")]),
+    ];
+    let is_admitted = |(node, held): (&str, u8)| {
+        let request = JoinRequest {
+            node: node.into(),
+            token_secret: SECRET.into(),
+            machine_key: vec![held; 32],
+            new_machine_key: vec![9; 32],
+        };
+        join(&datacenter.0.state(), &members, &request, NOW).is_ok()
+    };
+    assert_eq!(
+        [("web-1", 2), ("web-1", 3), ("web-2", 2), ("server", 2)].map(is_admitted),
+        [true, false, false, false]
+    );
+}
+
+#[test]
+fn a_lock_out_ends_the_machine_its_join_token_and_the_others_of_that_token_that_do_not_run() {
+    let datacenter = Datacenter::with_token("web-*");
+    for (node, key) in [("web-1", 2), ("web-2", 3), ("web-sleeper", 4)] {
+        datacenter.join(node, 0, key, NOW).unwrap();
+    }
+    let server = |release| member("server", &[(tag::ROLE, "consul"), (tag::BUILD, release)]);
+    let mut members = ["web-1", "web-2", "by-hand"]
+        .map(|name| member(name, &[]))
+        .to_vec();
+    members.push(server("1.8.7:causeway-0.7.0"));
+    let lock_out = |node: &str, members: &[Member]| {
+        let request = causeway_proto::acl::RevokeTokensRequest {
+            lock_out: node.into(),
+            ..Default::default()
+        };
+        revocation::decide(&datacenter.0.state(), members, &request, NOW)
+    };
+    for (node, members, refusal) in [
+        ("web-typo", &members[..], "no machine named"),
+        ("server", &members, "a server or a gateway"),
+        ("web-1", &[server("1.8.7:causeway-0.6.0")], "upgrade server"),
+    ] {
+        let status = lock_out(node, members).unwrap_err();
+        assert!(status.message().contains(refusal), "{status}");
+    }
+    assert!(lock_out("by-hand", &members).unwrap().1.never_joined);
+
+    let before = Token::clone(token_of(&datacenter.0.state(), "web-1").unwrap());
+    let (commands, reply) = lock_out("web-1", &members).unwrap();
+    assert_eq!((reply.revoked, reply.never_joined), (1, false));
+    assert_eq!(reply.machines, ["web-1", "web-sleeper"]);
+    assert_eq!(reply.spared, ["web-2"]);
+    datacenter.apply(commands);
+    let is_admitted = |(node, held)| datacenter.join(node, held, 9, NOW).is_ok();
+    assert_eq!(
+        [
+            ("web-1", 2),
+            ("web-2", 3),
+            ("web-sleeper", 4),
+            ("web-new", 0)
+        ]
+        .map(is_admitted),
+        [false, true, false, false]
+    );
+    assert_eq!(records(&datacenter.0.state()).count(), 0);
+    let joined = ["web-1", "web-2"].map(|name| member(name, &[(tag::MACHINE, "mark")]));
+    let unfinished = revocation::unfinished(&datacenter.0.state(), &joined);
+    assert_eq!(
+        Vec::from_iter(unfinished.iter().map(|it| &it.subject)),
+        ["web-1"]
+    );
+
+    // A restore brings the ACL token back.
+    datacenter.apply([Command::Acl(Change {
+        set: vec![item(before)],
+        ..Change::default()
+    })]);
+    assert!(!is_admitted(("web-1", 2)));
+    datacenter.apply(upkeep(&datacenter.0.state(), NOW));
+    assert!(token_of(&datacenter.0.state(), "web-1").is_none());
+    assert!(!lock_out("web-1", &members).unwrap().1.never_joined);
+}

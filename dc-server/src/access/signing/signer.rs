@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use arc_swap::ArcSwapOption;
 use causeway_certs::agents::{self, AgentRoots, Agents};
 use causeway_certs::authority::{Authority, IssueError};
+use causeway_certs::certificates::Subject;
 use causeway_proto::channel::Channel;
 use causeway_proto::rejection::Reason;
 use causeway_proto::signing::signing_server::{Signing as Service, SigningServer};
@@ -65,7 +66,10 @@ impl Service for SigningService {
             &request.dns_names,
             &request.ips,
         );
-        let subject = subject.map_err(invalid)?;
+        let subject = Subject {
+            node: Some(request.node.clone()),
+            ..subject.map_err(invalid)?
+        };
         let authority = Authority::from_pem(stored.certificate.as_bytes(), stored.key.as_bytes())
             .map_err(|e| Reason::Internal.status(e.to_string()))?;
         let certificate = authority

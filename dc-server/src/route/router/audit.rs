@@ -113,10 +113,11 @@ impl Router {
             )]),
             "Machines/RevokeTokens" => {
                 let request: RevokeTokensRequest = message(body).ok()?;
-                Some(vec![object(
-                    "join-token",
-                    if request.all { "*" } else { &request.id },
-                )])
+                Some(vec![match (request.all, request.lock_out.as_str()) {
+                    (true, _) => object("join-token", "*"),
+                    (_, "") => object("join-token", &request.id),
+                    (_, node) => object("node", node),
+                }])
             }
             "Machines/Join" => {
                 let request: JoinRequest = message(body).ok()?;

@@ -47,6 +47,10 @@ fn write(path: &Path, contents: &[u8], mode: u32, owner: Option<[u32; 2]>) -> io
             "the path names no file",
         ));
     };
+    // Root could otherwise replace /dev/null.
+    if fs::metadata(path).is_ok_and(|it| !it.is_file() && !it.is_dir()) {
+        return Err(io::Error::other("it is not a regular file"));
+    }
     fs::create_dir_all(parent_dir(path))?;
 
     // Unique, so that concurrent writers of one file do not share a temporary file.
@@ -117,6 +121,14 @@ mod tests {
             modes.map(for_another_group),
             [0o600, 0o600, 0o600, 0o644, 0o644, 0o604, 0o755]
         );
+    }
+
+    #[test]
+    fn a_special_file_is_left_alone() {
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("socket");
+        let _socket = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
+        assert!(replace(&path, "", PRIVATE).is_err() && !path.is_file());
     }
 
     #[test]

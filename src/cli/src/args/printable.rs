@@ -15,6 +15,17 @@ pub fn cell(text: &str) -> Cow<'_, str> {
     escaped(text, |_| false)
 }
 
+/// The first of many names, and the number of the others.
+pub fn some_of(names: &[String]) -> String {
+    const SHOWN: usize = 20;
+
+    let mut text = cell(&names[..names.len().min(SHOWN)].join(", ")).into_owned();
+    if names.len() > SHOWN {
+        let _ = write!(text, " and {} more", names.len() - SHOWN);
+    }
+    text
+}
+
 fn escaped(text: &str, stays: impl Fn(char) -> bool) -> Cow<'_, str> {
     let steers = |c: char| (c.is_control() && !stays(c)) || turns(c);
     if !text.contains(steers) {

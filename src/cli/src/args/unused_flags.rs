@@ -8,6 +8,7 @@ const OF_THE_AGENT: &[&str] = &[
     "federation doctor",
     "federation gateway",
     "federation list",
+    "federation lock-out",
     "federation remove",
     "federation status",
     "federation why",

@@ -229,7 +229,12 @@ impl Datacenter {
         {
             config["gateway"]["advertise"] = json!(self.gateways());
         }
-        if self.machines.len() > 1 {
+        // A server finds its own address in this list. For one alone, a public address may be that of a
+        // router, which it would dial in vain, so that stands only in `gateway.advertise`.
+        let may_be_forwarded =
+            self.listen.is_some() && self.public.is_empty() && self.private_machines() == 0;
+        let is_own = self.machines.len() == 1 && self.loopback().is_none() && !may_be_forwarded;
+        if self.machines.len() > 1 || is_own {
             config["retry_join"] = self.servers();
         }
         config

@@ -29,7 +29,7 @@ pub static JOIN: Command = Command {
     rest: Rest::Flags,
     about: "Join a federation as a machine or a new datacenter: create its keys, certificates and configuration",
     more: "Needs no running agent. With a token of `federation token create -node`, DIR becomes the directory of a client agent. Repeating the\ncommand there changes nothing, \
-           or repairs the directory after a missed rotation.\n\nFor a new datacenter, it tries UDP, TCP and the HTTP proxy, and takes what answers \
+           or lets the machine in again with a new token. Its agent catches up with rotations by itself.\n\nFor a new datacenter, it tries UDP, TCP and the HTTP proxy, and takes what answers \
            first. DIR/NAME is the directory of this datacenter,\nas `federation create` makes it: \
            `causeway agent -config-dir DIR/NAME` starts a server and gateway, `. DIR/NAME/env` \
            sets the\naddress, certificate and token for the command line, and DIR/NAME/agent is \

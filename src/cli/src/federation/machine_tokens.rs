@@ -7,11 +7,11 @@ use causeway_proto::machines::is_pattern;
 use causeway_util::time;
 use serde_json::{Value, json};
 
-use crate::args::printable::printable;
+use crate::args::printable::{printable, some_of};
 use crate::args::{Input, columns, fail, print_out};
 use crate::client::{self, Api, ApiError, document, escape};
 
-const PATH: &str = "/v1/federation/machine-tokens";
+pub(super) const PATH: &str = "/v1/federation/machine-tokens";
 
 /// `None`: the command is about a token for a datacenter.
 pub(super) fn run(input: &Input) -> Option<ExitCode> {
@@ -123,6 +123,25 @@ fn list(api: &Api, input: &Input) -> Result<ExitCode, ApiError> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// The lines on the machines that may have joined with a revoked token.
+pub(super) fn describe_machines(revocation: &Revocation) -> String {
+    let mut text = String::new();
+    if !revocation.machines.is_empty() {
+        text += &format!(
+            "  These machines were not running, and need a new join token: {}\n",
+            printable(&revocation.machines.join(", "))
+        );
+    }
+    if !revocation.spared.is_empty() {
+        text += &format!(
+            "  These machines are running, and keep their ACL tokens: {}\n  If one of them is not \
+             yours or was copied, run `causeway federation lock-out NAME` in its datacenter.\n",
+            some_of(&revocation.spared)
+        );
+    }
+    text
+}
+
 fn revoke(api: &Api, input: &Input) -> Result<ExitCode, ApiError> {
     let id = input.operands.get(1);
     let datacenters = match input.values("datacenter") {
@@ -154,12 +173,13 @@ fn revoke(api: &Api, input: &Input) -> Result<ExitCode, ApiError> {
                 continue;
             }
         };
+        let revocation: Revocation = document(&response)?;
         let Revocation {
             revoked,
-            machines,
             agents_ca_expires,
-            outdated,
-        } = document(&response)?;
+            ref outdated,
+            ..
+        } = revocation;
         if !wants_json(input) {
             print_out(&format!("{datacenter}: revoked join tokens: {revoked}\n"));
             if agents_ca_expires > 0 {
@@ -168,12 +188,7 @@ fn revoke(api: &Api, input: &Input) -> Result<ExitCode, ApiError> {
                     "  The CA for auto_encrypt is replaced. The old one is accepted until {end}.\n"
                 ));
             }
-            if !machines.is_empty() {
-                print_out(&format!(
-                    "  These machines were not running, and need a new join token: {}\n",
-                    printable(&machines.join(", "))
-                ));
-            }
+            print_out(&describe_machines(&revocation));
         }
         if !outdated.is_empty() {
             code = fail(&format!(

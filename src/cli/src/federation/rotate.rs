@@ -3,6 +3,7 @@
 //! repeated after a failure.
 
 mod authority;
+pub(crate) mod lock_out;
 mod retries;
 mod tokens;
 
@@ -12,13 +13,19 @@ use std::time::Duration;
 use causeway_api::documents::operator::Rotation;
 use retries::{Retries, is_transient};
 
-use crate::args::{Command, Input, Rest, fail, flag, print_out};
+use crate::args::{Command, Flag, Input, Rest, fail, flag, print_out};
 use crate::client;
 use crate::client::{Api, ApiError, escape};
 use crate::keyring::rotate::warn_of_left_clients;
 
 /// Default time for retrying a failed step, in nanoseconds.
 const TIMEOUT: i64 = 300 * 1_000_000_000;
+
+const TIMEOUT_FLAG: Flag = flag(
+    "timeout",
+    "duration",
+    "Time for which a step that fails is tried again. Default: 5m.",
+);
 
 /// The command.
 pub static ROTATE: Command = Command {
@@ -63,11 +70,7 @@ pub static ROTATE: Command = Command {
             "For authority: do not send the new key to the standbys, because a thief could pose \
              as one.",
         ),
-        flag(
-            "timeout",
-            "duration",
-            "Time for which a step that fails is tried again. Default: 5m.",
-        ),
+        TIMEOUT_FLAG,
     ],
     http: true,
     run,
@@ -97,9 +100,8 @@ fn run(input: &Input) -> ExitCode {
     if names_ca && input.bool("self-signed") {
         return fail("Choose either -new-ca or -self-signed");
     }
-    let time = match input.duration("timeout", TIMEOUT).map(u64::try_from) {
-        Ok(Ok(time)) => Duration::from_nanos(time),
-        Ok(Err(_)) => return fail("-timeout must not be negative"),
+    let time = match timeout(input) {
+        Ok(time) => time,
         Err(error) => return fail(&error),
     };
 
@@ -125,6 +127,12 @@ fn run(input: &Input) -> ExitCode {
             ExitCode::FAILURE
         })
     })
+}
+
+fn timeout(input: &Input) -> Result<Duration, String> {
+    u64::try_from(input.duration("timeout", TIMEOUT)?)
+        .map(Duration::from_nanos)
+        .map_err(|_| "-timeout must not be negative".to_owned())
 }
 
 /// The datacenters in the flags, or all.
@@ -190,13 +198,23 @@ fn request_rotation(
     datacenter: &str,
     body: impl Into<bytes::Bytes>,
 ) -> Result<String, RotationError> {
-    let path = format!(
-        "/v1/operator/rotate/{what}?dc={}",
-        escape(datacenter, false)
-    );
-    let rotation: Rotation = api.request("PUT", &path, body)?.document()?;
+    let rotation = rotate(api, what, datacenter, body)?;
     warn_of_left_clients(datacenter, &rotation.skipped);
     Ok(rotation.num_nodes.to_string())
+}
+
+fn rotate(
+    api: &Api,
+    what: &str,
+    datacenter: &str,
+    body: impl Into<bytes::Bytes>,
+) -> Result<Rotation, RotationError> {
+    let separator = if what.contains('?') { '&' } else { '?' };
+    let path = format!(
+        "/v1/operator/rotate/{what}{separator}dc={}",
+        escape(datacenter, false)
+    );
+    Ok(api.request("PUT", &path, body)?.document()?)
 }
 
 /// Prints the result for a datacenter.

@@ -105,19 +105,15 @@ fn away(pool: &Keyring, critical: &[Check]) -> BTreeSet<String> {
 
 /// Names the clients that miss a rotation, once for each datacenter.
 pub(crate) fn warn_of_left_clients(datacenter: &str, clients: &[String]) {
-    const SHOWN: usize = 20;
     static WARNED: parking_lot::Mutex<BTreeSet<String>> = parking_lot::Mutex::new(BTreeSet::new());
 
     if clients.is_empty() || !WARNED.lock().insert(datacenter.to_owned()) {
         return;
     }
-    let mut names = clients[..clients.len().min(SHOWN)].join(", ");
-    if clients.len() > SHOWN {
-        names += &format!(" and {} more", clients.len() - SHOWN);
-    }
     eprintln!(
-        "{datacenter}: these machines have left, and need `causeway federation join` or new files to return: {}",
-        crate::args::printable::printable(&names)
+        "{datacenter}: these machines are away. Those that joined with a join token and run 0.7.0 catch up by \
+         themselves. The others need `causeway federation join` or new files to return: {}",
+        crate::args::printable::some_of(clients)
     );
 }
 

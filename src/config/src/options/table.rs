@@ -45,7 +45,7 @@ options! {
     DISABLE_HOST_NODE_ID = "disable_host_node_id", Flag, "true", Some("disable-host-node-id"), Used, "Generate a random node ID. When false, a new ID is derived from the host (SHA-512 of `/sys/class/dmi/id/product_uuid` or `/etc/machine-id`, as in Consul).";
     BIND_ADDR = "bind_addr", Text, "0.0.0.0", Some("bind"), Used, "Address for gossip and RPC. Addresses may be templates such as `{{ GetPrivateIP }}` or `{{ GetInterfaceIP \"eth0\" }}`.";
     CLIENT_ADDR = "client_addr", Text, "127.0.0.1", Some("client"), Used, "Addresses for DNS and HTTP, separated by spaces.";
-    ADVERTISE_ADDR = "advertise_addr", Text, "", Some("advertise"), Used, "Address advertised to the datacenter. Default: `bind_addr`; for a wildcard, the address of the default route or else the private address of the host, followed when it changes.";
+    ADVERTISE_ADDR = "advertise_addr", Text, "", Some("advertise"), Used, "Address advertised to the datacenter. Default: `bind_addr`; for a wildcard, the address from which the host reaches its datacenter, followed when it changes.";
     ADVERTISE_ADDR_IPV4 = "advertise_addr_ipv4", Text, "", None, Used, "Advertised IPv4 address (tagged address `lan_ipv4`); also the default of `advertise_addr`.";
     ADVERTISE_ADDR_IPV6 = "advertise_addr_ipv6", Text, "", None, Used, "Advertised IPv6 address (tagged address `lan_ipv6`); the default of `advertise_addr` if no IPv4 address is set.";
     ADVERTISE_ADDR_WAN = "advertise_addr_wan", Text, "", Some("advertise-wan"), Used, "Address advertised to other datacenters (tagged address `wan`). Default: `advertise_addr`.";
@@ -88,7 +88,7 @@ options! {
     RETRY_JOIN_WAN = "retry_join_wan", List, "", Some("retry-join-wan"), Unsupported, "Consul's WAN gossip; use `gateway.peers`.";
     RETRY_INTERVAL_WAN = "retry_interval_wan", Duration, "30s", Some("retry-interval-wan"), Unsupported, "Consul's WAN gossip.";
     RETRY_MAX_WAN = "retry_max_wan", Number, "0", Some("retry-max-wan"), Unsupported, "Consul's WAN gossip.";
-    REJOIN_AFTER_LEAVE = "rejoin_after_leave", Flag, "false", Some("rejoin"), Used, "Rejoin the known members at the start, even after this node left.";
+    REJOIN_AFTER_LEAVE = "rejoin_after_leave", Flag, "false", Some("rejoin"), Used, "Rejoin the known members at the start, even after this node left. A machine that joined with a join token does so by default.";
     RECONNECT_TIMEOUT = "reconnect_timeout", Duration, "72h", None, Used, "Time after which a failed member is removed.";
     RECONNECT_TIMEOUT_WAN = "reconnect_timeout_wan", Duration, "72h", None, Unsupported, "Consul's WAN gossip.";
     LEAVE_ON_TERMINATE = "leave_on_terminate", Flag, "", None, Used, "Leave the datacenter on SIGTERM. Default: true for agents, false for servers and for the only gateway of a datacenter.";

@@ -182,6 +182,17 @@ pub(super) fn plan(
         advertised.push(SocketAddr::new(ip, listen.port()).to_string());
     }
 
+    let own = advertised
+        .iter()
+        .flat_map(|text| text.parse::<SocketAddr>());
+    let own_ipv6 = own
+        .map(|address| address.ip())
+        .find(|ip| ip.is_ipv6() && (*ip == advertise || super::advertise::is_own(*ip)));
+    let listen = listen.map(|at| match own_ipv6 {
+        Some(ip) => SocketAddr::new(super::network::receiving(at.ip(), ip), at.port()),
+        None => at,
+    });
+
     let transports = transports(s)?;
     let peers = s.list(&t::GATEWAY_PEERS);
     for (def, list) in [

@@ -2,10 +2,98 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::Path;
 
+use causeway_gossip::runtime::join::host_of;
+
+use super::Plan;
 use super::address::Checker;
-use super::advertise;
-use crate::options::{ConfigError, Def, table as t};
+use super::advertise::{self, Choice, Hints};
+use crate::options::{ConfigError, Def, Settings, table as t};
+
+/// How the advertised address was found.
+#[derive(Debug, Clone)]
+pub struct Detection {
+    /// The result.
+    pub choice: Choice,
+    /// The evidence that was available.
+    pub sources: HintSources,
+}
+
+/// The [`Hints`] as the configuration has them.
+#[derive(Debug, Clone)]
+pub struct HintSources {
+    /// The hosts of `retry_join`.
+    members: Vec<String>,
+    /// The hosts that count only if they are this one.
+    named: Vec<String>,
+    is_ipv4_only: bool,
+    past: Option<(IpAddr, advertise::Basis)>,
+}
+
+impl Detection {
+    fn new(s: &Settings, bind: IpAddr, join: &[String], data_dir: Option<&Path>) -> Option<Self> {
+        let hosts = |all: &[String]| Vec::from_iter(all.iter().filter_map(|it| host_of(it)));
+        let sources = HintSources {
+            members: hosts(join),
+            // A server that is alone has the argument of `federation create` only there.
+            named: match join {
+                [] => hosts(&s.list(&t::GATEWAY_ADVERTISE)),
+                _ => hosts(join),
+            },
+            is_ipv4_only: s.is_set(&t::BIND_ADDR) && bind.is_ipv4(),
+            past: data_dir.and_then(advertise::past),
+        };
+        let choice = advertise::find(&sources.hints(&BTreeMap::new()))?;
+        Some(Self { choice, sources })
+    }
+}
+
+impl HintSources {
+    /// The host names among the hints. A plan does not wait for DNS, so it ignores them.
+    pub fn host_names(&self) -> impl Iterator<Item = &String> {
+        self.named.iter().filter(|it| it.parse::<IpAddr>().is_err())
+    }
+
+    /// The hints, given the addresses of those names.
+    pub fn hints(&self, resolved: &BTreeMap<String, Vec<IpAddr>>) -> Hints {
+        let addresses = |hosts: &[String]| {
+            let of = |host: &String| match host.parse() {
+                Ok(ip) => vec![ip],
+                Err(_) => resolved.get(host).cloned().unwrap_or_default(),
+            };
+            hosts.iter().flat_map(of).collect()
+        };
+        Hints {
+            is_ipv4_only: self.is_ipv4_only,
+            past: self.past,
+            named: addresses(&self.named),
+            members: addresses(&self.members),
+        }
+    }
+}
+
+/// The address at which to listen in order to receive what is sent to `advertised`. `0.0.0.0` includes IPv6
+/// only if it has to.
+pub(super) fn receiving(listen: IpAddr, advertised: IpAddr) -> IpAddr {
+    match listen.is_unspecified() && advertised.is_ipv6() {
+        true => Ipv6Addr::UNSPECIFIED.into(),
+        false => listen,
+    }
+}
+
+impl Plan {
+    /// Replaces the detected address, and all that follows from it.
+    pub fn advertise_at(&mut self, ip: IpAddr) {
+        if self.advertise_wan == self.advertise {
+            self.advertise_wan = ip;
+        }
+        self.advertise = ip;
+        self.bind = receiving(self.bind, ip);
+        self.gossip_bind
+            .set_ip(receiving(self.gossip_bind.ip(), ip));
+    }
+}
 
 /// Addresses of a node, except those for clients.
 pub(super) struct Network {
@@ -15,15 +103,19 @@ pub(super) struct Network {
     pub(super) gossip_bind: SocketAddr,
     /// Advertised to the datacenter.
     pub(super) advertise: IpAddr,
-    /// Whether `advertise` was detected.
-    pub(super) finds_address: bool,
+    /// `None`: `advertise` is configured.
+    pub(super) detection: Option<Detection>,
     /// Advertised to other datacenters.
     pub(super) advertise_wan: IpAddr,
     pub(super) tagged_addresses: BTreeMap<String, String>,
     pub(super) rpc_port: u16,
 }
 
-pub(super) fn network(check: &Checker<'_>) -> Result<Network, ConfigError> {
+pub(super) fn network(
+    check: &Checker<'_>,
+    join: &[String],
+    data_dir: Option<&Path>,
+) -> Result<Network, ConfigError> {
     let s = check.0;
     let bind = bind(check)?;
 
@@ -41,23 +133,18 @@ pub(super) fn network(check: &Checker<'_>) -> Result<Network, ConfigError> {
     let configured = configured.filter(is_main).or(check
         .of_kind(&t::ADVERTISE_ADDR_IPV6, false)?
         .filter(is_main));
-    let advertise = match configured {
-        Some(advertise) => advertise,
+    let (advertise, detection) = match configured {
+        Some(advertise) => (advertise, None),
         None if bind.is_unspecified() => {
-            let wildcard = s.is_set(&t::BIND_ADDR).then_some(bind);
-            advertise::find(wildcard).map_err(|e| s.error(&t::ADVERTISE_ADDR, e))?
+            let text = "is not set, and this host has no address that others could reach: bring \
+                        its network up, or name the address";
+            let found = Detection::new(s, bind, join, data_dir);
+            let found = found.ok_or_else(|| s.error(&t::ADVERTISE_ADDR, text))?;
+            (found.choice.ip, Some(found))
         }
-        None => bind,
+        None => (bind, None),
     };
-    let finds_address = configured.is_none() && bind.is_unspecified();
-
-    // A socket on 0.0.0.0 would not receive packets to an advertised IPv6 address.
-    let bind = match advertise {
-        IpAddr::V6(_) if bind.is_unspecified() && !s.is_set(&t::BIND_ADDR) => {
-            IpAddr::V6(Ipv6Addr::UNSPECIFIED)
-        }
-        _ => bind,
-    };
+    let bind = receiving(bind, advertise);
 
     let wan = [
         &t::ADVERTISE_ADDR_WAN,
@@ -66,7 +153,7 @@ pub(super) fn network(check: &Checker<'_>) -> Result<Network, ConfigError> {
     ];
     let advertise_wan = advertised(check, wan, "wan", &mut tagged_addresses)?.unwrap_or(advertise);
 
-    let gossip_ip = check.ip(&t::SERF_LAN)?.unwrap_or(bind);
+    let gossip_ip = receiving(check.ip(&t::SERF_LAN)?.unwrap_or(bind), advertise);
     let serf_port = check.port(&t::PORTS_SERF_LAN)?.ok_or_else(|| {
         s.error(
             &t::PORTS_SERF_LAN,
@@ -78,7 +165,7 @@ pub(super) fn network(check: &Checker<'_>) -> Result<Network, ConfigError> {
         bind,
         gossip_bind: SocketAddr::new(gossip_ip, serf_port),
         advertise,
-        finds_address,
+        detection,
         advertise_wan,
         tagged_addresses,
         rpc_port: check.port(&t::PORTS_SERVER)?.unwrap_or(8300),

@@ -223,12 +223,9 @@ pub(crate) async fn join(call: &Call<'_>) -> Result<Reply, Failure> {
 
 pub(crate) async fn force_leave(call: &Call<'_>) -> Result<Reply, Failure> {
     super::token(call)?;
-    let known = call
-        .ctx
-        .members
-        .members()
-        .iter()
-        .any(|member| member.name == call.rest);
+    let members = call.ctx.members.members();
+    let member = members.iter().find(|member| member.name == call.rest);
+    let known = member.is_some();
     // A machine that died while all servers were down is in the catalog, but not in gossip.
     if !known && is_removable(call).await.unwrap_or(false) {
         let meta = call.meta()?;
@@ -248,6 +245,11 @@ pub(crate) async fn force_leave(call: &Call<'_>) -> Result<Reply, Failure> {
     // As in Consul, whose agent refutes the message and answers 200.
     if call.rest == call.ctx.info.node_name {
         let text = "this agent is running and stays a member; `causeway leave` ends it";
+        return Ok(Reply::empty().header(NOTICE, text));
+    }
+    if member.is_some_and(|member| member.is_alive()) {
+        let text = "that node is alive and stays a member; stop its agent, or shut it out with \
+                    `causeway federation lock-out`";
         return Ok(Reply::empty().header(NOTICE, text));
     }
     call.ctx

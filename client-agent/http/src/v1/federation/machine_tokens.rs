@@ -56,23 +56,31 @@ pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
             })
         }
         Method::DELETE => {
-            let (id, all) = (call.params.get("id").to_owned(), call.params.has("all"));
-            if id.is_empty() != all || !matches!(call.params.get("all"), "" | "true") {
+            let request = RevokeTokensRequest {
+                id: call.params.get("id").to_owned(),
+                all: call.params.has("all"),
+                lock_out: call.params.get("lock-out").to_owned(),
+            };
+            let (has_id, locks_out) = (!request.id.is_empty(), !request.lock_out.is_empty());
+            if u8::from(has_id) + u8::from(request.all) + u8::from(locks_out) != 1
+                || !matches!(call.params.get("all"), "" | "true")
+            {
                 return Err(Failure::bad(
-                    "Name one join token with ?id=, or all with ?all",
+                    "Name one join token with ?id=, all with ?all, or a machine with ?lock-out=",
                 ));
             }
-            let (reply, _) = call_once!(
-                call,
-                meta,
-                MachinesClient<_>,
-                revoke_tokens,
-                RevokeTokensRequest { id, all }
-            )?;
-            if reply.revoked == 0 && !all {
+            let (reply, _) = call_once!(call, meta, MachinesClient<_>, revoke_tokens, request)?;
+            if reply.revoked == 0 && has_id {
                 return Err(Failure::new(
                     StatusCode::NOT_FOUND,
                     "this datacenter has no join token with that ID",
+                ));
+            }
+            // An earlier release ignores the name, and succeeds.
+            if locks_out && !reply.locked_out {
+                return Err(Failure::new(
+                    StatusCode::CONFLICT,
+                    "a lock-out needs release 0.7.0 on all servers: upgrade the leader",
                 ));
             }
             call.json(&Revocation {
@@ -80,6 +88,8 @@ pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
                 machines: reply.machines,
                 agents_ca_expires: reply.agents_ca_expires,
                 outdated: reply.outdated,
+                spared: reply.spared,
+                never_joined: reply.never_joined,
             })
         }
         _ => {

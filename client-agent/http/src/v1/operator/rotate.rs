@@ -83,6 +83,7 @@ pub(crate) async fn rotate(call: &Call<'_>) -> Result<Reply, Failure> {
         "gossip" => {
             let request = meta.request(RotateRequest {
                 relay_factor: RELAY_FACTOR,
+                without: call.params.get("without").to_owned(),
             });
             once(&meta, async { note_release(client.rotate(request).await) }).await
         }

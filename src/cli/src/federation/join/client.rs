@@ -1,7 +1,7 @@
 //! Joins as a machine with a client agent, or repairs the directory of one that has joined.
 
-mod calls;
 mod files;
+mod servers;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -13,17 +13,17 @@ use causeway_config::options::{Settings, table as t};
 use causeway_config::plan::sources::Sources;
 use causeway_config::plan::{host_name, own_directory};
 use causeway_gateway::Access;
+use causeway_node::machine::calls::{Applicant, Grant};
+use causeway_node::machine::{KEY_FILE, read_key};
 use causeway_proto::join_token::Token;
 use causeway_proto::machines;
 use serde_json::{Value, json};
 
-use self::calls::{Grant, Servers};
+use self::servers::Servers;
 use super::super::directory::{Datacenter, Secrets};
 use super::super::{FederationError, disk};
 use crate::args::Input;
 
-/// The file with the secret by which a machine that has joined is recognised.
-const KEY_FILE: &str = "machine-key";
 const CONFIG_FILE: &str = "agent.json";
 
 fn refuse<T>(text: String) -> Result<T, FederationError> {
@@ -197,9 +197,7 @@ pub(super) fn join(input: &Input, token: &Token) -> Result<String, FederationErr
             "{CONFIG_FILE} has acl or its tokens as a list: write them as objects"
         ));
     }
-    let held = read(&out.join(KEY_FILE))?
-        .and_then(|text| STANDARD.decode(text.trim()).ok())
-        .unwrap_or_default();
+    let held = read_key(&out).map_err(disk(&out.join(KEY_FILE)))?;
 
     let mut datacenter = Datacenter {
         name: name.clone(),
@@ -208,8 +206,16 @@ pub(super) fn join(input: &Input, token: &Token) -> Result<String, FederationErr
     };
     let trusted = read(&out.join(datacenter.ca()))?.unwrap_or_default();
 
-    let servers = Servers::new(token, input.value("servers"), &node)?;
-    let grant = servers.join(&held, &trusted)?;
+    let servers = Servers::new(token, input.value("servers"));
+    let applicant = Applicant {
+        datacenter: name,
+        domain: &token.domain,
+        node: &node,
+        held: &held,
+        trusted: &trusted,
+        token: Some((token, rand::random())),
+    };
+    let grant = servers.join(&applicant)?;
 
     let default_policy = if grant.reply.default_allow {
         "allow"
@@ -246,13 +252,10 @@ pub(super) fn join(input: &Input, token: &Token) -> Result<String, FederationErr
         changes.push((out.join(CONFIG_FILE), Some(format!("{config:#}\n"))));
     }
     changes.extend(outdated_keyring(data_dir, &grant.reply.gossip_key)?.map(|path| (path, None)));
-    let must_confirm = held != grant.machine_key && !machines::is_pattern(&token.node);
-    files::change(&out, &changes, || {
-        if must_confirm {
-            servers.confirm(&grant)
-        } else {
-            Ok(())
-        }
+    files::protect(&out.join(CONFIG_FILE), held.is_empty())?;
+    files::change(&out, &changes, || match held == grant.machine_key {
+        true => Ok(()),
+        false => servers.confirm(&applicant, &grant),
     })?;
     warn_of_other_files(&sources, &config);
 
@@ -275,8 +278,9 @@ pub(super) fn join(input: &Input, token: &Token) -> Result<String, FederationErr
         (Some(_), false) => {
             let paths = Vec::from_iter(changes.iter().map(|(path, _)| path.display().to_string()));
             format!(
-                "{node} has the current settings of {name}, and may register {services}. Restart \
-                 its agent, because these files have changed:\n  {}\n",
+                "{node} has the current settings of {name}, and may register {services}. A running \
+                 agent takes them up by itself, but one of 0.6.0 or earlier needs a restart. \
+                 These files have changed:\n  {}\n",
                 paths.join("\n  ")
             )
         }

@@ -1,8 +1,9 @@
 //! Joins as a new datacenter: writes its directory, and separate settings for each role.
 
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
-use causeway_config::plan::advertise;
+use causeway_config::plan::advertise::{self, Basis, Hints};
 use causeway_gateway::Access;
 use causeway_gateway::federation::join::{JoinGrant, Keys, Kind};
 use serde_json::json;
@@ -21,13 +22,23 @@ pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), Federat
 
     let (keys, granted) = machine.redeem()?;
     let secrets = Secrets::new(tokens(&granted))?;
-    write_directory(
-        &machine.datacenter(servers, &granted),
-        machine,
-        &keys,
-        &granted,
-        &secrets,
-    )?;
+    let mut datacenter = machine.datacenter(servers, &granted);
+    if machine.servers.is_none() && datacenter.public.is_empty() {
+        // The other datacenters need not reach the address that was chosen for this one's machines.
+        let dialled = datacenter.listen.and_then(|listen| {
+            let own = Some(listen.ip()).filter(|ip| !ip.is_unspecified());
+            let outward = advertise::outward(&machine.token.addresses);
+            let ip = own
+                .or(outward.filter(IpAddr::is_ipv4))
+                .or_else(|| advertise::outward(&[]))?;
+            Some(SocketAddr::new(ip, listen.port()).to_string())
+        });
+        let gateways = datacenter.gateways();
+        datacenter
+            .public
+            .extend(dialled.filter(|it| !gateways.contains(it)));
+    }
+    write_directory(&datacenter, machine, &keys, &granted, &secrets)?;
     settle(machine, &keys, &granted, &secrets.gossip)?;
 
     let name = &machine.name;
@@ -107,11 +118,36 @@ fn servers(machine: &Machine<'_>) -> Result<Vec<(String, u16)>, FederationError>
                 .map_err(|e| FederationError::Usage(format!("-servers: {e}")))?;
             Ok(all.into_iter().map(|(host, _)| (host, port)).collect())
         }
-        // If the address is ambiguous, the agent reports it at startup.
-        None => Ok(advertise::find(None)
-            .map(|ip| (ip.to_string(), port))
-            .into_iter()
-            .collect()),
+        // Without any address, the agent reports that at its start.
+        None => {
+            let hubs = machine
+                .token
+                .addresses
+                .iter()
+                .flat_map(|it| it.parse::<SocketAddr>());
+            let toward_hubs = Hints {
+                members: hubs.map(|hub| hub.ip()).collect(),
+                ..Hints::default()
+            };
+            // Among several private networks, one with a route of its own to the federation is the likeliest.
+            let choice = advertise::find(&Hints::default()).map(|first| {
+                let routed = advertise::find(&toward_hubs).filter(|it| it.basis == Basis::Route);
+                routed
+                    .filter(|_| first.basis == Basis::Guess)
+                    .unwrap_or(first)
+            });
+            if let Some(choice) = choice.as_ref().filter(|it| !it.others.is_empty()) {
+                eprintln!(
+                    "The machines of {} will reach this server at {}. It also has {}. To choose \
+                     another address, replace that one in retry_join of server.json and \
+                     agent/agent.json, or join with -servers.",
+                    machine.name,
+                    choice.ip,
+                    choice.others.join(", ")
+                );
+            }
+            Ok(Vec::from_iter(choice.map(|it| (it.ip.to_string(), port))))
+        }
     }
 }
 

@@ -71,6 +71,16 @@ fn state_file(key: &Path, extension: &str) -> PathBuf {
     }
 }
 
+/// A file, or else the node's current copy of it, whose text as written fits. The node cannot update a file
+/// that is read-only.
+fn file_with(file: &Path, fits: impl Fn(&str) -> bool) -> Option<PathBuf> {
+    let copy = in_force::data_dir(file)
+        .join(in_force::COPY_DIRECTORY)
+        .join(file.file_name()?);
+    let mut both = [file.to_owned(), copy].into_iter();
+    both.find(|path| in_force::read_new_pem(path).is_ok_and(|text| fits(&text)))
+}
+
 /// Drops an unfinished rotation if another machine has since finished one, or has begun a later one.
 fn forget_if_overtaken(ca: &Path, key: &Path) -> Result<(), ApiError> {
     let file = state_file(key, "rotation");
@@ -217,18 +227,8 @@ impl Succession {
         let is_ours = self.old.is_root() && in_force::contains(&self.old_key, self.old.key_pem());
         // If this fails, the key goes to another file.
         let _ = is_ours.then(|| change(key, self.old.key_pem(), self.new.key_pem()));
-        if in_force::read_new_pem(key)
-            .is_ok_and(|text| in_force::contains(&text, self.new.key_pem()))
-        {
-            return Ok(key.to_owned());
-        }
-        let copy = in_force::data_dir(key)
-            .join(in_force::COPY_DIRECTORY)
-            .join(key.file_name().unwrap_or_default());
-        if in_force::read_new_pem(&copy)
-            .is_ok_and(|text| in_force::contains(&text, self.new.key_pem()))
-        {
-            return Ok(copy);
+        if let Some(path) = file_with(key, |text| in_force::contains(text, self.new.key_pem())) {
+            return Ok(path);
         }
         let other = state_file(key, "next.pem");
         super::super::write(&other, self.new.key_pem())
@@ -529,9 +529,8 @@ pub(super) fn rotate(
     holders.retain(|name| *name == own || (is_standby(name) && !is_stolen));
     print_out(&format!(
         "The CA key will be replaced in {}. If another datacenter has it, the rotation will wait \
-         until you copy the new {} there and reload\n",
-        holders.join(" and "),
-        key.display()
+         until you copy the new key there and reload\n",
+        holders.join(" and ")
     ));
 
     print_out("==> Announcing the new CA...\n");
@@ -592,7 +591,9 @@ pub(super) fn rotate(
                  each \"causeway tls cert create\" above with\n  -ca {} -key {}\nand put the two \
                  files that it makes in the place of those that are named with it. No restart is \
                  needed",
-                ca.display(),
+                file_with(&ca, |text| in_force::contains(text, both.new.cert_pem()))
+                    .unwrap_or(ca.clone())
+                    .display(),
                 key.display()
             );
             return missing();
@@ -627,10 +628,16 @@ pub(super) fn rotate(
     }
     remove_state(&given)?;
 
+    let is_current = |text: &str| {
+        in_force::contains(text, both.new.cert_pem()) && !in_force::contains(text, &both.old_pem)
+    };
+    let certificate = file_with(&ca, is_current).map_or_else(
+        || "the output of `causeway export-config`".to_owned(),
+        |path| path.display().to_string(),
+    );
     print_out(&format!(
-        "The new CA is in {} and {}. Copy the first to other machines that use the command line \
-         or HTTPS, and make their certificates anew\n",
-        ca.display(),
+        "The new CA is in {certificate} and {}. Copy the first to other machines that use the \
+         command line or HTTPS, and make their certificates anew\n",
         key.display()
     ));
     Ok(true)

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use causeway_api::documents::acl::Token;
 use causeway_api::documents::agent::AgentConfig;
+use causeway_proto::access::REPLACED_BY;
 use causeway_util::uuid;
 use serde_json::{Value, json};
 
@@ -37,7 +38,7 @@ struct Matches<'a> {
 
 /// Description of a token with a successor.
 fn marked(name: &str, successor: &str) -> String {
-    format!("{name}, replaced by {successor}")
+    format!("{name}{REPLACED_BY}{successor}")
 }
 
 /// Finds the tokens with this description. Operators may have created others with the same one,

@@ -18,6 +18,11 @@ fn set(path: &Path, contents: Option<&[u8]>) -> io::Result<()> {
         return files::update(path, contents);
     }
     files::replace(path, contents, files::PRIVATE)?;
+    give_to_service(path)
+}
+
+/// Gives a private file the owner and the group of its directory.
+fn give_to_service(path: &Path) -> io::Result<()> {
     let directory = path.with_file_name(".").metadata()?;
     // Only root can give a file away. Another user keeps it, and runs the agent.
     let is_given = chown(path, Some(directory.uid()), Some(directory.gid())).is_ok();
@@ -26,6 +31,22 @@ fn set(path: &Path, contents: Option<&[u8]>) -> io::Result<()> {
         fs::set_permissions(path, fs::Permissions::from_mode(0o640))?;
     }
     Ok(())
+}
+
+/// Closes an existing file to other users before it gets its first secrets, as if it were new. Later, an
+/// open file is the operator's choice, on which the agent may depend, so it only causes a warning.
+pub(super) fn protect(path: &Path, is_first_join: bool) -> Result<(), FederationError> {
+    if !path.metadata().is_ok_and(|file| file.mode() & 0o007 != 0) {
+        return Ok(());
+    }
+    if !is_first_join {
+        let path = path.display();
+        eprintln!("Warning: {path} has secrets, and is open to all users: run `chmod o= {path}`.");
+        return Ok(());
+    }
+    fs::set_permissions(path, fs::Permissions::from_mode(files::PRIVATE))
+        .and_then(|()| give_to_service(path))
+        .map_err(disk(path))
 }
 
 /// Writes the files in their order, and deletes those without a text. If that or `confirm` fails, it

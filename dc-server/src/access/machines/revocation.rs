@@ -1,0 +1,143 @@
+//! Decides which join tokens and machines a revocation or a lock-out ends. Pure.
+//!
+//! A thief may have joined with a stolen token under any name that fits it, and could fetch each new
+//! gossip key without running an agent. So the machines of such a token lose their ACL tokens, unless
+//! they are running. Those are reported, for the operator to judge.
+
+use std::collections::BTreeSet;
+
+use causeway_certs::agents;
+use causeway_proto::acl::{Change, MachineToken, RevokeTokensReply, RevokeTokensRequest};
+use causeway_proto::command::command::Command;
+use causeway_proto::findings::Kind;
+use causeway_proto::machines::{admits, token_hash};
+use causeway_proto::member::{Member, tag};
+use causeway_proto::rejection::Reason;
+use causeway_proto::verdict::{Finding, Severity};
+use tonic::Status;
+
+use super::{
+    LOCK_OUT, MAX_LIFETIME_MS, deletion, joined, origin, records, revoke, store, stored, token_of,
+};
+use crate::store::State;
+
+/// Checks that a machine can be locked out, and returns whether it has joined with a join token.
+fn has_joined(state: &State, members: &[Member], node: &str) -> Result<bool, Status> {
+    let refuse = |text: String| Err(Reason::Refused.status(text));
+    // A joined machine is a client, whatever it announces.
+    let has_joined = token_of(state, node).is_some()
+        || stored(state, LOCK_OUT).any(|record| record.services == [node]);
+    // Such a server would give the new gossip key to every member.
+    let is_outdated = |it: &&Member| {
+        it.is_server() && it.is_alive() && it.is_before(7) && !(has_joined && it.name == node)
+    };
+    if let Some(Member { name, .. }) = members.iter().find(is_outdated) {
+        return refuse(format!(
+            "a lock-out needs release 0.7.0 on all servers: upgrade {name}"
+        ));
+    }
+    let member = members.iter().find(|it| it.name == node);
+    if !has_joined && member.is_some_and(|it| it.is_server() || it.gateway_addr().is_some()) {
+        return refuse(format!(
+            "{node} is a server or a gateway, and has more secrets than a lock-out replaces: \
+             follow \"After the CA key was stolen\" in docs/certificates.md"
+        ));
+    }
+    let is_repeated = state
+        .authority()
+        .is_some_and(|it| agents::is_locked_out(&it.certificate, node));
+    let is_in_catalog = state.node(node).is_some_and(|row| row.node().name == node);
+    if !has_joined && !is_repeated && member.is_none() && !is_in_catalog {
+        return refuse(format!(
+            "{} has no machine named {node:?}, so nothing was changed: take the name from \
+             `causeway members`",
+            state.datacenter()
+        ));
+    }
+    Ok(has_joined || member.is_some_and(|it| !it.tag(tag::MACHINE).is_empty()))
+}
+
+/// Finds joined machines that are still members, although a lock-out has ended their ACL tokens.
+pub(crate) fn unfinished(state: &State, members: &[Member]) -> Vec<Finding> {
+    let names = BTreeSet::from_iter(stored(state, LOCK_OUT).flat_map(|record| record.services));
+    let left = members.iter().filter(|member| {
+        names.contains(&member.name)
+            && member.is_alive()
+            && !member.tag(tag::MACHINE).is_empty()
+            && token_of(state, &member.name).is_none()
+    });
+    Vec::from_iter(left.map(|Member { name, .. }| {
+        let summary = format!("the lock-out of {name} has not finished");
+        Finding::new(Kind::Rotation, Severity::Warning, name, summary).costs(
+            "The machine is still a member, and has the gossip key",
+            format!("Unless it is still running, repeat `causeway federation lock-out {name}`"),
+        )
+    }))
+}
+
+/// The commands that delete join tokens and the ACL tokens of machines, with the report on them.
+pub(crate) fn decide(
+    state: &State,
+    members: &[Member],
+    request: &RevokeTokensRequest,
+    now_ms: u64,
+) -> Result<(Vec<Command>, RevokeTokensReply), Status> {
+    let all = request.all;
+    let locked_out = Some(request.lock_out.as_str()).filter(|node| !node.is_empty());
+    let mut reply = RevokeTokensReply::default();
+    if let Some(node) = locked_out {
+        reply.never_joined = !has_joined(state, members, node)?;
+        reply.locked_out = true;
+    }
+
+    let mut undecided = state.forgotten(members);
+    undecided.retain(|check| check.status == "passing");
+    if let Some(node) = undecided.first().filter(|_| all).map(|check| &check.node) {
+        return Err(Reason::Unreachable.status(format!(
+            "nothing was revoked, because it is not known yet whether {node} is running: try \
+             again or, if it is gone for good, run `causeway force-leave -prune {node}`"
+        )));
+    }
+    let alive = members.iter().filter(|member| member.is_alive());
+    let mut running = BTreeSet::from_iter(alive.map(|member| &*member.name));
+    running.extend(undecided.iter().map(|check| &*check.node));
+
+    let is_chosen = |record: &MachineToken| {
+        all || record.id == request.id || locked_out.is_some_and(|node| admits(&record.node, node))
+    };
+    let mut ids = BTreeSet::from_iter(records(state).filter(is_chosen).map(|record| record.id));
+    let mut commands = Vec::from_iter(ids.iter().filter_map(|id| revoke(state, id)));
+    reply.revoked = commands.len() as u32;
+    if !all && locked_out.is_none() {
+        return Ok((commands, reply));
+    }
+
+    // The machine's own join token may have expired since it was stolen.
+    let own = locked_out.and_then(|node| token_of(state, node));
+    ids.extend(own.map(|token| origin(token).to_owned()));
+    let (mut change, mut hashes) = (Change::default(), Vec::new());
+    for (node, token) in joined(state).filter(|(_, token)| all || ids.contains(origin(token))) {
+        if running.contains(node) && locked_out != Some(node) {
+            reply.spared.push(node.to_owned());
+        } else {
+            reply.machines.push(node.to_owned());
+            change.delete.push(deletion(token));
+            hashes.extend(token_hash(token.secret_id.as_bytes()));
+        }
+    }
+    reply.spared.sort();
+    reply.machines.sort();
+    // This comes first, so that a repeated call still finds the machines of each join token.
+    if !change.delete.is_empty() {
+        let record = locked_out.map(|node| MachineToken {
+            id: format!("{LOCK_OUT}{now_ms}"),
+            hash: hashes,
+            node: String::new(),
+            services: vec![node.to_owned()],
+            created_ms: now_ms,
+            expires_ms: now_ms + MAX_LIFETIME_MS,
+        });
+        commands.splice(0..0, record.iter().map(store).chain([Command::Acl(change)]));
+    }
+    Ok((commands, reply))
+}

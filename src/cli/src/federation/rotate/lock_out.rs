@@ -1,0 +1,144 @@
+//! `federation lock-out`: ends all that a client's machine has, whether or not its agent is running.
+//!
+//! The order matters. The machine's key and join tokens go first, because they would fetch the next
+//! gossip key. Its certificates go again after that key has changed, because the old one got new ones.
+
+use std::process::ExitCode;
+
+use causeway_api::documents::federation::Revocation;
+use serde_json::Value;
+
+use super::retries::{Retries, is_transient};
+use super::{TIMEOUT_FLAG, rotate, timeout};
+use crate::args::{Command, Input, Rest, fail, print_out};
+use crate::client::{self, Api, ApiError, escape};
+use crate::federation::machine_tokens::{PATH, describe_machines};
+use crate::keyring::rotate::warn_of_left_clients;
+
+/// The command.
+pub static LOCK_OUT: Command = Command {
+    name: "federation lock-out",
+    operands: "NODE",
+    rest: Rest::Flags,
+    about: "Shut a stolen or copied machine out of this datacenter",
+    more: "It ends the machine's ACL token, key and certificates, and each join token that fits its \
+           name. The other members then get a new\ngossip key, and the machine is removed. Machines \
+           that joined with such a token lose theirs too, unless they are running.\nThe caller needs \
+           acl:write, operator:write, agent:read and node:read. The exit code is 2 if the machine keeps an ACL \
+           token, because it did not\njoin with a join token.",
+    flags: &[TIMEOUT_FLAG],
+    http: true,
+    run,
+};
+
+fn run(input: &Input) -> ExitCode {
+    let [node] = input.operands.as_slice() else {
+        return fail("Usage: causeway federation lock-out NODE");
+    };
+    let time = match timeout(input) {
+        Ok(time) => time,
+        Err(error) => return fail(&error),
+    };
+    client::run(input, "Error locking the machine out", |api| {
+        lock_out(api, &Retries::new(api, time), node)
+    })
+}
+
+/// Removes the node from gossip and the catalog, and returns whether gossip still counts it as alive.
+fn remove(api: &Api, node: &str) -> Result<bool, ApiError> {
+    let members: Vec<Value> = api.read("/v1/agent/members")?;
+    let member = members.iter().find(|member| member["Name"] == node);
+    if member.is_some_and(|member| member["Status"] == 1) {
+        return Ok(true);
+    }
+    let path = format!("/v1/agent/force-leave/{}?prune", escape(node, false));
+    match api.put(&path, "") {
+        // The catalog need not have it either.
+        Err(_) if member.is_none() => Ok(false),
+        result => result.map(|_| false),
+    }
+}
+
+fn lock_out(api: &Api, retries: &Retries<'_>, node: &str) -> Result<ExitCode, ApiError> {
+    let own = api.agent_config()?;
+    if own.node_name == node {
+        return Ok(fail(&format!(
+            "This is the agent of {node}: run the command on a server"
+        )));
+    }
+    let name = escape(node, false);
+    let revoke = || {
+        api.request("DELETE", &format!("{PATH}?lock-out={name}"), "")?
+            .document::<Revocation>()
+    };
+
+    let mut revocation = match revoke() {
+        Err(ApiError::Refused { code: 400, body }) if body.contains("?id=") => {
+            return Ok(fail(
+                "A lock-out needs release 0.7.0 on this agent and on all servers: upgrade them",
+            ));
+        }
+        Err(ApiError::Refused { code: 500, body }) => {
+            return Ok(fail(&format!(
+                "Error locking the machine out: {}",
+                body.trim()
+            )));
+        }
+        revocation => revocation?,
+    };
+    revocation.machines.retain(|other| other != node);
+    print_out(&format!(
+        "No join token or machine key admits {node} any more. Revoked join tokens: {}\n{}",
+        revocation.revoked,
+        describe_machines(&revocation)
+    ));
+
+    let rest = || {
+        // A node that only the catalog has would hold up the rotation.
+        remove(api, node)?;
+        let failed = retries.everywhere(std::slice::from_ref(&own.datacenter), &|datacenter| {
+            let mut rotation = rotate(api, &format!("gossip?without={name}"), datacenter, "")?;
+            // The report above has named those that cannot catch up.
+            rotation
+                .skipped
+                .retain(|it| !revocation.machines.contains(it));
+            warn_of_left_clients(datacenter, &rotation.skipped);
+            Ok(format!(
+                "the other members ({}) use a new gossip key",
+                rotation.num_nodes
+            ))
+        });
+        if !failed.is_empty() {
+            return Ok(false);
+        }
+        retries.retry("its certificates", is_transient, revoke)?;
+        retries.retry(node, is_transient, || match remove(api, node)? {
+            true => Err(ApiError::Refused {
+                code: 503,
+                body: "gossip still counts it as alive".to_owned(),
+            }),
+            false => Ok(true),
+        })
+    };
+    let outcome = rest();
+    if !matches!(outcome, Ok(true)) {
+        eprintln!(
+            "{node} may still be a member. Run the same command again until it succeeds. Keep this \
+             output, because only the first run names the other machines."
+        );
+        return outcome.map(|_| ExitCode::FAILURE);
+    }
+    if revocation.never_joined {
+        eprintln!(
+            "{node} is no member any more, but it did not join with a join token. Delete its ACL \
+             tokens with `causeway acl token delete`, and revoke a certificate that was made by \
+             hand with `causeway tls cert revoke`."
+        );
+        return Ok(ExitCode::from(2));
+    }
+    print_out(&format!(
+        "{node} is locked out. Take it out of any automation that would give it a new join token, \
+         and delete the ACL tokens of its programs.\n"
+    ));
+    Ok(ExitCode::SUCCESS)
+}
