@@ -514,11 +514,15 @@ impl<L: Log> Acl for Service<L> {
             may_have_secrets(remote_caller, &self.store.state(), &self.datacenter)?;
         }
 
+        // A local token does not end a replica's wait. The reply still has its index, for those who
+        // compare the replica's with that of the tokens.
+        let latest = std::sync::atomic::AtomicU64::new(0);
         let mut reply = self
             .read(&request, &[Topic::Acls], |state| {
                 if *copies {
                     let index = state.acl_index(Kind::Unspecified);
-                    if *unless_same && index == known {
+                    if *unless_same && state.acl_shared_unchanged_since(known) {
+                        latest.store(index, std::sync::atomic::Ordering::Relaxed);
                         let primary_record = state.acl_primary().map(|record| published(record));
                         return (
                             ItemsReply {
@@ -526,7 +530,7 @@ impl<L: Log> Acl for Service<L> {
                                 same: true,
                                 ..ItemsReply::default()
                             },
-                            index,
+                            known,
                         );
                     }
                     let mut items = [Kind::Policy, Kind::Role, Kind::Token]
@@ -596,6 +600,11 @@ impl<L: Log> Acl for Service<L> {
                 )
             })
             .await?;
+        if reply.get_ref().same {
+            return Ok(self
+                .answer(latest.into_inner())
+                .response(reply.into_inner()));
+        }
         if remote_caller.is_none() && !acls.shows_global_secrets(&self.store.state(), &meta) {
             reply
                 .get_mut()

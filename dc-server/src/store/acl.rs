@@ -292,6 +292,24 @@ impl State {
         .max(1)
     }
 
+    /// Whether the items that apply in all datacenters are the same as at this [`State::acl_index`].
+    pub fn acl_shared_unchanged_since(&self, index: u64) -> bool {
+        let i = &self.indexes;
+        let shared = self
+            .global_tokens_index()
+            .max(i.acl_policies)
+            .max(i.acl_roles);
+        (shared.max(1)..=self.acl_index(Kind::Unspecified)).contains(&index)
+    }
+
+    /// An index after which no global token has changed.
+    fn global_tokens_index(&self) -> u64 {
+        match &self.acls.local_changes {
+            Some(range) if *range.end() == self.indexes.acl_tokens => *range.start(),
+            _ => self.indexes.acl_tokens,
+        }
+    }
+
     /// The primary datacenter, if it was ever moved; `None`: the configured one.
     pub fn acl_primary(&self) -> Option<&Arc<PrimaryRecord>> {
         self.acls.primary.as_ref()
@@ -533,8 +551,9 @@ impl Writer<'_> {
         if let (Some(item), _) = self.state.acl(target.kind(), &target.id, "") {
             self.record_change(JournalChange::Acl(change_of(Action::Removed, &item)));
         }
+        let was_local = self.state.acl_token(&target.id).is_some_and(|it| it.local);
         if self.state.unlink_acl(target) {
-            self.acl_touch_item(target.kind(), &target.id);
+            self.acl_touch_item(target.kind(), &target.id, was_local);
         }
     }
 
@@ -670,16 +689,20 @@ impl Writer<'_> {
             None => Action::Added,
         };
         self.record_change(JournalChange::Acl(change_of(action, &item)));
+        let is_local = matches!(&item.item, Some(AclItem::Token(token)) if token.local)
+            && self.state.acl_token(&target.id).is_none_or(|old| old.local);
         self.state.link_acl(item);
-        self.acl_touch_item(kind, &target.id);
+        self.acl_touch_item(kind, &target.id, is_local);
         Ok(())
     }
 
     /// Tokens come and go with every login, so a change of one wakes only its own watchers.
-    fn acl_touch_item(&mut self, kind: Kind, id: &str) {
+    fn acl_touch_item(&mut self, kind: Kind, id: &str, is_local: bool) {
         if kind != Kind::Token {
             return self.acl_touch(kind);
         }
+        self.state.acls.local_changes =
+            is_local.then(|| self.state.global_tokens_index()..=self.index);
         self.state.indexes.acl_tokens = self.index;
         self.touched.tokens.insert(id.into());
     }

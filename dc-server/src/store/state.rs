@@ -381,6 +381,9 @@ pub(super) struct Acls {
     pub(super) rules: OrdMap<Name, Arc<BindingRule>>,
     /// The primary datacenter, if it was ever moved.
     pub(super) primary: Option<Arc<PrimaryRecord>>,
+    /// The last indexes of the tokens, if only local ones have changed since the first of them. It is
+    /// not saved, because forgetting it only costs each replica one comparison.
+    pub(super) local_changes: Option<std::ops::RangeInclusive<u64>>,
 }
 
 /// A restore in progress.

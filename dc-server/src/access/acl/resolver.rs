@@ -473,12 +473,12 @@ impl Acls {
         derive: impl Fn(&Token) -> Option<DerivedToken>,
     ) -> Option<Arc<Identity>> {
         let state = self.0.store.state();
-        let index = state.acl_index(Kind::Token);
+        let index = state.acl_index(Kind::Unspecified);
         let accessor = {
             let mut all = all.lock();
             if all
                 .get(datacenter)
-                .is_none_or(|(cached_at, _)| *cached_at != index)
+                .is_none_or(|(cached_at, _)| !state.acl_shared_unchanged_since(*cached_at))
             {
                 if all.len() >= MAX_DATACENTERS {
                     all.clear();

@@ -137,6 +137,28 @@ async fn memory_answers_tokens_that_see_some_nodes() {
         [(index, true, true), (index, false, false)]
     );
     assert_eq!(list(index - 1, true).await, (index, false, false));
+
+    // A local token raises their index, and sends them nothing.
+    let create = async |local| {
+        let token = causeway_proto::acl::Token {
+            local,
+            ..Default::default()
+        };
+        let item = Some(causeway_proto::acl::item::Item::Token(token));
+        let request = causeway_proto::acl::SetRequest {
+            item: Some(causeway_proto::acl::Item { item }),
+            create: true,
+            handed_on: false,
+        };
+        let mut client = AclClient::new(server.channel());
+        client.set(with_token(ROOT).request(request)).await.unwrap();
+    };
+    create(true).await;
+    let (later, same, _) = list(index, true).await;
+    assert!(later > index && same);
+    create(false).await;
+    create(true).await;
+    assert!(!list(later, true).await.1);
     server.stop().await;
 }
 

@@ -209,7 +209,18 @@ impl Acls {
         // Servers of the previous release find tokens only by their secrets.
         let may_derive = servers_accept_derived_tokens(&self.0.gateways.members.borrow());
         let list_items = |derived| {
-            let unless_same = self.inputs(derived) == last.inputs;
+            let mut inputs = self.inputs(derived);
+            // Our own local tokens matter only while one of them keeps a copy out.
+            if last.lacks.is_empty()
+                && self
+                    .0
+                    .store
+                    .state()
+                    .acl_shared_unchanged_since(last.inputs.own)
+            {
+                inputs.own = last.inputs.own;
+            }
+            let unless_same = inputs == last.inputs;
             let request = ListRequest {
                 copies: true,
                 derived,

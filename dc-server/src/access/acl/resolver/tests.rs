@@ -458,6 +458,31 @@ async fn copies_that_lack_something_are_not_sent_again_while_nothing_changes() {
         .unwrap();
     assert_eq!((whole.load(Ordering::SeqCst), last.lacks.as_str()), (2, ""));
     assert_eq!(store.state().acl_by_secret(SECRET).unwrap().name, "deploy");
+
+    // A login here is no reason either.
+    let local = Token {
+        accessor_id: "login".into(),
+        secret_id: "9f2b7c1e-0000-4000-8000-00000000000f".into(),
+        local: true,
+        ..Token::default()
+    };
+    let set = vec![Item {
+        item: Some(AclItem::Token(local)),
+    }];
+    let change = Change {
+        set,
+        ..Change::default()
+    };
+    propose(Command {
+        call: None,
+        command: Some(command::Command::Acl(change)),
+    })
+    .await;
+    assert!(store.state().acl_token("login").is_some());
+    acls.copy_once("dc1", &gateways, &last, &propose)
+        .await
+        .unwrap();
+    assert_eq!(whole.load(Ordering::SeqCst), 2);
 }
 
 /// dc3, where dc2 executes prepared queries copied from dc1. dc3 has copies of dc1's tokens without
