@@ -22,11 +22,14 @@ fn catalog() -> BTreeSet<String> {
 
 #[test]
 fn the_catalog_lists_exactly_the_metrics_of_the_code() {
-    let recorded = Regex::new(r#"(?:counter|gauge|histogram)!\(\s*"(\w+)""#).unwrap();
+    let recorded =
+        Regex::new(r#"(?:counter!|gauge!|histogram!|Series::new|Counts::new)\(\s*"(\w+)""#)
+            .unwrap();
     let catalog = catalog();
     let sources = whole_product();
     for (path, text) in &sources {
-        for found in recorded.captures_iter(text) {
+        let product = text.split("#[cfg(test)]\nmod tests").next().unwrap();
+        for found in recorded.captures_iter(product) {
             let name = &found[1];
             assert!(
                 catalog.contains(name),

@@ -9,6 +9,7 @@
 //! * Limits: exponential [`backoff`], a token bucket ([`rate`]), a [`quota`] for each holder of a
 //!   resource, a [`response_budget`] for slow clients, and a limit that a reload can change
 //!   ([`bound`]).
+//! * Metric [`series`] that end with their subject.
 //! * The operating system: atomic replacement of [`files`], tracked [`tasks`], Unix time
 //!   ([`clock`]), and a clock that counts suspensions ([`boot_clock`]).
 
@@ -31,6 +32,7 @@ pub mod quota;
 pub mod rate;
 pub mod redact;
 pub mod response_budget;
+pub mod series;
 pub mod tasks;
 #[cfg(test)]
 mod testing;

@@ -35,7 +35,6 @@ mod dns;
 mod error;
 mod failovers;
 mod gateway;
-mod gauges;
 mod gossip;
 mod http;
 pub mod log;

@@ -16,6 +16,7 @@ use causeway_proto::member::{MemberStatus, Members};
 use causeway_proto::meta::Meta;
 use causeway_proto::status::StatsRequest;
 use causeway_proto::status::status_client::StatusClient;
+use causeway_util::series::{self, Counts};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -35,6 +36,14 @@ pub fn now() -> u64 {
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default()
         .as_secs()
+}
+
+/// The gauge of the names that another datacenter answers for. `source` tells its two writers apart.
+pub(super) fn moved_names() -> Counts<4> {
+    Counts::new(
+        "causeway_failover_moved",
+        ["source", "local", "datacenter", "service"],
+    )
 }
 
 /// Installs the recorder of metrics; `None`: there is already one.
@@ -76,11 +85,12 @@ pub(super) fn start(
             upkeep.run_upkeep();
         }
     });
-    let metrics = Arc::new(Metrics::new(
-        Arc::new(move || handle.render()),
-        naming,
-        now(),
-    ));
+    let render = move || {
+        let mut text = handle.render();
+        series::render(&mut text);
+        text
+    };
+    let metrics = Arc::new(Metrics::new(Arc::new(render), naming, now()));
     shared.tasks.spawn(run(
         metrics.clone(),
         server,

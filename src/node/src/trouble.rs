@@ -17,9 +17,9 @@ use causeway_proto::member::tag;
 use causeway_tunnel::Outlook;
 
 use crate::agent::Agent;
-use crate::gauges;
 use crate::notices::is_current_server;
 use crate::shared::Shared;
+use crate::telemetry;
 
 const REVIEW_INTERVAL: Duration = Duration::from_secs(3);
 /// The reviews in a row that must find the same outcome. Elections and restarts pass sooner.
@@ -87,7 +87,7 @@ pub(super) fn start(shared: &Arc<Shared>, agent: Arc<Agent>, notice: Notice, gos
     let client = (!shared.plan.server).then(|| shared.clone());
     let translates = shared.plan.settings.bool(&t::TRANSLATE_WAN_ADDRS);
     shared.spawn(async move {
-        let (mut outlook, mut moved) = (Outlook::default(), gauges::moved());
+        let (mut outlook, mut moved) = (Outlook::default(), telemetry::moved_names());
         let mut reported: Option<(Outcome, String)> = None;
         for review in 0_usize.. {
             tokio::time::sleep(REVIEW_INTERVAL).await;
@@ -96,7 +96,10 @@ pub(super) fn start(shared: &Arc<Shared>, agent: Arc<Agent>, notice: Notice, gos
             if review % REVIEWS_PER_OUTLOOK == 0 {
                 outlook = agent.tunnel.outlook(translates).await;
                 let names = outlook.moved.iter();
-                moved.set(names.map(|it| ["lookups", it.local, &it.datacenter, &it.service]));
+                moved.set(
+                    std::time::Instant::now(),
+                    names.map(|it| ["lookups", it.local, &it.datacenter, &it.service]),
+                );
             }
             let mut found = troubles(&agent, &outlook, &own, expires, is_full);
             found.extend(client.iter().flat_map(|shared| of_secrets(shared)));

@@ -8,11 +8,12 @@ use causeway_http::call::backend::Notice;
 use causeway_proto::findings::Kind;
 use causeway_proto::verdict::{Finding, ReportRequest, Severity};
 use causeway_server::verdict::{Inspector, Process};
+use causeway_util::series::Counts;
 use tokio::sync::Notify;
 
 use super::failovers::Failovers;
-use super::gauges::{self, Counts};
 use super::reload::Reloader;
+use super::telemetry;
 
 /// Shortest time between two updates of the metric.
 const MIN_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
@@ -92,9 +93,9 @@ async fn of_process(reloader: &Reloader, notice: &Notice) -> Vec<Finding> {
 
 /// Updates the metric after each read, so that no scrape waits for a server that is down.
 async fn keep_metric(inspector: &Inspector, metrics_read: &Notify, is_pushed: bool) {
-    let mut kinds = Counts::new("causeway_findings", ["name", "severity"]);
+    let mut kinds = Counts::new("causeway_findings", ["name", "severity"]).keeping_zeros();
     let mut subjects = Counts::new("causeway_finding", ["name", "severity", "subject"]);
-    let mut moved = gauges::moved();
+    let mut moved = telemetry::moved_names();
     loop {
         tokio::select! {
             () = metrics_read.notified() => {}
@@ -105,10 +106,17 @@ async fn keep_metric(inspector: &Inspector, metrics_read: &Notify, is_pushed: bo
             Err(_) => vec![Finding::new(Kind::Release, Severity::Unknown, "", "")],
         };
         let all = || findings.iter().filter(|it| it.severity() != Severity::Pass);
-        subjects.set(all().map(|it| [&it.name, it.severity().word(), &it.subject]));
-        kinds.set(all().map(|it| [&it.name, it.severity().word()]));
+        let now = std::time::Instant::now();
+        subjects.set(
+            now,
+            all().map(|it| [&it.name, it.severity().word(), &it.subject]),
+        );
+        kinds.set(now, all().map(|it| [&it.name, it.severity().word()]));
         let served = all().filter(|it| it.is(Kind::Service) && !it.served_by.is_empty());
-        moved.set(served.map(|it| ["verdict", "down", &it.served_by, &it.service]));
+        moved.set(
+            now,
+            served.map(|it| ["verdict", "down", &it.served_by, &it.service]),
+        );
         tokio::time::sleep(MIN_UPDATE_INTERVAL).await;
     }
 }

@@ -3,8 +3,9 @@
 
 pub(crate) mod collector;
 pub(crate) mod loss;
+pub(crate) mod measured;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use causeway_proto::federation::v1::{LinkStatus, LinkTraffic};
@@ -17,30 +18,6 @@ use crate::transport::TransportKind;
 const MIN_FALLBACK_TIME: Duration = Duration::from_millis(500);
 /// Gateways remembered; beyond that, those without a link are forgotten.
 const MAX_GATEWAYS: usize = 4096;
-
-/// Gateways of one datacenter with metrics of their own, and the label for all others.
-const MAX_MEASURED_GATEWAYS: usize = 256;
-const OTHERS_LABEL: &str = "(others)";
-
-/// Gateways with metrics of their own, by datacenter. They choose their names, and a time series
-/// lives as long as this process, so they are limited.
-#[derive(Debug, Default)]
-pub struct MeasuredGateways(BTreeMap<String, BTreeSet<String>>);
-
-impl MeasuredGateways {
-    /// Label of a gateway in metrics.
-    pub fn name<'a>(&mut self, datacenter: &str, gateway: &'a str) -> &'a str {
-        let known = self.0.entry(datacenter.to_owned()).or_default();
-        if known.contains(gateway) {
-            gateway
-        } else if known.len() < MAX_MEASURED_GATEWAYS {
-            known.insert(gateway.to_owned());
-            gateway
-        } else {
-            OTHERS_LABEL
-        }
-    }
-}
 
 /// Metrics of a link.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -345,27 +322,6 @@ impl TransportHistory {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn gateways_that_name_themselves_anew_make_no_metrics_without_end() {
-        let mut measured = MeasuredGateways::default();
-        let names: Vec<String> = (0..2 * MAX_MEASURED_GATEWAYS)
-            .map(|n| format!("g{n}"))
-            .collect();
-        let shown: BTreeSet<&str> = names
-            .iter()
-            .map(|name| measured.name("dc3", name))
-            .collect();
-        assert_eq!(shown.len(), MAX_MEASURED_GATEWAYS + 1);
-        assert_eq!(
-            [
-                measured.name("dc3", "g0"),
-                measured.name("dc3", "g999"),
-                measured.name("dc2", "g999")
-            ],
-            ["g0", OTHERS_LABEL, "g999"]
-        );
-    }
 
     const QUIC: (TransportKind, &str) = (TransportKind::Quic, "UDP answered first");
     const TCP: (TransportKind, &str) = (TransportKind::Tcp, "stands by for QUIC");

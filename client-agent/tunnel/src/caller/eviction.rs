@@ -3,6 +3,8 @@
 //! no longer exists.
 #![allow(clippy::disallowed_methods, reason = "reads the clock")]
 
+use std::time::Duration;
+
 use causeway_agent::limits;
 use tokio::time::Instant;
 
@@ -11,6 +13,9 @@ use super::name::Name;
 use super::{MAX_HOSTS, MAX_SELECTIONS, REFRESH_INTERVAL, State};
 use crate::carrier::limits::{FileBudget, FileUse, OutOfFiles};
 use crate::host::Host;
+
+/// How long a name that no longer exists keeps its series, so that alerts see its last connections.
+const METRICS_LINGER_TIME: Duration = Duration::from_secs(600);
 
 impl State {
     /// The selections that are not in use, those that are missed least first.
@@ -36,9 +41,17 @@ impl State {
         })
     }
 
-    /// Drops those of them whose addresses no program can still expect. `is_listed`: whether the
+    /// Ends their metrics, and drops those whose addresses no program can still expect. `is_listed`: whether the
     /// catalog has a node without services. Returns whether there were any.
     pub(super) fn expire_gone(&mut self, now: Instant, is_listed: impl Fn(&Host) -> bool) -> bool {
+        for remote in self.hosts.values() {
+            if remote
+                .gone_since
+                .is_some_and(|since| now >= since + METRICS_LINGER_TIME)
+            {
+                remote.metrics.show(remote.metrics.read().open > 0);
+            }
+        }
         let has_expired = |(host, remote): &(&Host, &Name)| {
             let timeout = match remote.life.is_advertised() {
                 true => IDLE_TIMEOUT,

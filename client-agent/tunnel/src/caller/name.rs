@@ -165,6 +165,9 @@ impl Name {
 
     /// Records whether its datacenter has an instance for it.
     pub(super) fn set_exists(&mut self, exists: bool, now: Instant) {
+        if exists && self.gone_since.is_some() {
+            self.metrics.show(true);
+        }
         self.gone_since = (!exists).then(|| self.gone_since.unwrap_or(now));
     }
 

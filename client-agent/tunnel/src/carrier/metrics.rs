@@ -1,8 +1,9 @@
 //! Metrics for the flows of one service, also shown by `reach list`.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use metrics::{Counter, Gauge, counter, gauge};
+use causeway_util::series::Series;
 use parking_lot::Mutex;
 
 use super::outcome::Outcome;
@@ -27,10 +28,12 @@ pub(crate) struct Metrics {
     received: AtomicU64,
     /// Why the last failed flow was refused or lost.
     error: Mutex<Option<String>>,
-    shown_open: Gauge,
-    shown_total: Counter,
-    shown_sent: Counter,
-    shown_received: Counter,
+    /// Names that differ only in their selection share these.
+    shown_open: Series,
+    shown_total: Series,
+    shown_sent: Series,
+    shown_received: Series,
+    shown_refused: Mutex<BTreeMap<&'static str, Series>>,
 }
 
 /// Current values of the metrics.
@@ -70,24 +73,37 @@ impl Metrics {
             sent: AtomicU64::new(0),
             received: AtomicU64::new(0),
             error: Mutex::default(),
-            shown_open: gauge!("causeway_flows_open", &labels),
-            shown_total: counter!("causeway_flows_total", &labels),
-            shown_sent: counter!("causeway_flow_sent_bytes_total", &labels),
-            shown_received: counter!("causeway_flow_received_bytes_total", &labels),
+            shown_open: Series::new("causeway_flows_open", &labels),
+            shown_total: Series::new("causeway_flows_total", &labels),
+            shown_sent: Series::new("causeway_flow_sent_bytes_total", &labels),
+            shown_received: Series::new("causeway_flow_received_bytes_total", &labels),
+            shown_refused: Mutex::default(),
             labels,
         }
+    }
+
+    /// Shows or hides the series. The counts are kept, because the service may return.
+    pub(crate) fn show(&self, is_shown: bool) {
+        let refused = self.shown_refused.lock();
+        let all = [
+            &self.shown_open,
+            &self.shown_total,
+            &self.shown_sent,
+            &self.shown_received,
+        ];
+        (all.into_iter().chain(refused.values())).for_each(|series| series.show(is_shown));
     }
 
     pub(crate) fn begin(&self) {
         self.open.fetch_add(1, Ordering::Relaxed);
         self.total.fetch_add(1, Ordering::Relaxed);
-        self.shown_open.increment(1.0);
+        self.shown_open.add(1.0);
         self.shown_total.increment(1);
     }
 
     pub(crate) fn end(&self, ended: &Outcome) {
         self.open.fetch_sub(1, Ordering::Relaxed);
-        self.shown_open.decrement(1.0);
+        self.shown_open.add(-1.0);
         let (reason, text) = match ended {
             Outcome::Regular | Outcome::Reset => return,
             Outcome::Refused(refusal, text) => (refusal.as_str(), text.clone()),
@@ -105,11 +121,9 @@ impl Metrics {
     pub(crate) fn refuse(&self, reason: &'static str, text: String) {
         self.refused.fetch_add(1, Ordering::Relaxed);
         let [side, datacenter, name] = self.labels.clone();
-        counter!(
-            "causeway_flows_refused_total",
-            &[side, datacenter, name, ("why", reason.to_owned())]
-        )
-        .increment(1);
+        let labels = [side, datacenter, name, ("why", reason.to_owned())];
+        let new = || Series::new("causeway_flows_refused_total", &labels);
+        (self.shown_refused.lock().entry(reason).or_insert_with(new)).increment(1);
         *self.error.lock() = Some(text);
     }
 

@@ -6,6 +6,7 @@
 
 use std::net::SocketAddr;
 
+use super::measured::Measured;
 use super::{Change, LinkMetrics, Packets};
 use crate::link::connection::handle::Link;
 use crate::transport::TransportKind;
@@ -37,53 +38,48 @@ impl LinkMetrics {
     }
 }
 
-type Labels = [(&'static str, String); 3];
-
-fn labels(datacenter: &str, gateway: &str, kind: TransportKind) -> Labels {
-    [
-        ("datacenter", datacenter.to_owned()),
-        ("gateway", gateway.to_owned()),
-        ("path", kind.as_str().to_owned()),
-    ]
-}
-
 /// Sets whether there is an established link with this transport. Without one, its other metrics
 /// keep their last values.
-pub(crate) fn up(datacenter: &str, gateway: &str, kind: TransportKind, up: bool) {
-    metrics::gauge!(
-        "causeway_gateway_link_up",
-        &labels(datacenter, gateway, kind)
-    )
-    .set(if up { 1.0 } else { 0.0 });
+pub(crate) fn up(peer: &mut Measured, kind: TransportKind, up: bool) {
+    let series = peer.series("causeway_gateway_link_up", &[("path", kind.as_str())]);
+    series.set(u8::from(up).into());
 }
 
 /// Publishes the metrics of an established link.
 #[allow(clippy::cast_precision_loss, reason = "gauges; exact to 2^53")]
-pub(crate) fn gauges(datacenter: &str, gateway: &str, kind: TransportKind, values: &LinkMetrics) {
-    let labels = labels(datacenter, gateway, kind);
+pub(crate) fn gauges(peer: &mut Measured, kind: TransportKind, values: &LinkMetrics) {
+    let path = ("path", kind.as_str());
+    let mut set = |name, value| peer.series(name, &[path]).set(value);
     if let Some(rtt) = values.rtt {
-        metrics::gauge!("causeway_gateway_link_rtt_seconds", &labels).set(rtt.as_secs_f64());
+        set("causeway_gateway_link_rtt_seconds", rtt.as_secs_f64());
     }
 
     // Unknown values are not set: over TCP the kernel counts packets.
     if let Some(packets) = values.packets {
-        metrics::gauge!("causeway_gateway_link_lost_packets", &labels).set(packets.lost as f64);
-        metrics::gauge!("causeway_gateway_link_black_holes", &labels)
-            .set(packets.black_holes as f64);
-        metrics::gauge!("causeway_gateway_link_sent_packets", &labels).set(packets.sent as f64);
-        metrics::gauge!("causeway_gateway_link_congestion_events", &labels)
-            .set(packets.congestion_events as f64);
-        metrics::gauge!("causeway_gateway_link_cwnd_bytes", &labels).set(packets.cwnd as f64);
-        metrics::gauge!("causeway_gateway_link_mtu_bytes", &labels).set(packets.mtu as f64);
+        set("causeway_gateway_link_lost_packets", packets.lost as f64);
+        set(
+            "causeway_gateway_link_black_holes",
+            packets.black_holes as f64,
+        );
+        set("causeway_gateway_link_sent_packets", packets.sent as f64);
+        set(
+            "causeway_gateway_link_congestion_events",
+            packets.congestion_events as f64,
+        );
+        set("causeway_gateway_link_cwnd_bytes", packets.cwnd as f64);
+        set("causeway_gateway_link_mtu_bytes", packets.mtu as f64);
     }
 
     if let Some(migrations) = values.migrations {
-        metrics::gauge!("causeway_gateway_link_migrations", &labels).set(migrations as f64);
+        set("causeway_gateway_link_migrations", migrations as f64);
     }
     if let Some(skew) = values.skew_ms {
-        metrics::gauge!("causeway_gateway_link_clock_skew_seconds", &labels)
-            .set(skew as f64 / 1000.0);
+        set(
+            "causeway_gateway_link_clock_skew_seconds",
+            skew as f64 / 1000.0,
+        );
     }
+    set("causeway_gateway_link_calls", values.calls as f64);
 
     for (class, (sent, received)) in [
         ("rpc", values.rpc),
@@ -91,28 +87,20 @@ pub(crate) fn gauges(datacenter: &str, gateway: &str, kind: TransportKind, value
         ("relay", values.relay),
     ] {
         for (direction, bytes) in [("sent", sent), ("received", received)] {
-            let mut labels = labels.to_vec();
-            labels.push(("class", class.to_owned()));
-            labels.push(("direction", direction.to_owned()));
-            metrics::gauge!("causeway_gateway_link_bytes", &labels).set(bytes as f64);
+            let labels = [path, ("class", class), ("direction", direction)];
+            (peer.series("causeway_gateway_link_bytes", &labels)).set(bytes as f64);
         }
     }
-    metrics::gauge!("causeway_gateway_link_calls", &labels).set(values.calls as f64);
 }
 
 /// Counts and logs a change of transport.
-pub(crate) fn changed(datacenter: &str, gateway: &str, change: &Change) {
+pub(crate) fn changed(peer: &mut Measured, datacenter: &str, gateway: &str, change: &Change) {
     match change {
         Change::Fallback(fallback) => {
-            let labels = [
-                ("datacenter", datacenter.to_owned()),
-                ("gateway", gateway.to_owned()),
-                ("from", fallback.from.as_str().to_owned()),
-                ("to", fallback.to.as_str().to_owned()),
-            ];
-            metrics::counter!("causeway_gateway_fallbacks_total", &labels).increment(1);
             let from = fallback.from.as_str();
             let to = fallback.to.as_str();
+            let labels = [("from", from), ("to", to)];
+            (peer.series("causeway_gateway_fallbacks_total", &labels)).increment(1);
             tracing::warn!(
                 datacenter,
                 gateway,

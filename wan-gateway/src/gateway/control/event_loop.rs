@@ -854,7 +854,7 @@ impl ControlLoop {
         for (_, datacenter, gateway) in &up {
             self.records.directory.linked(now, datacenter, gateway);
         }
-        self.telemetry.report_links(&up, &self.connections);
+        self.telemetry.report_links(now, &up, &self.connections);
 
         if is_review_due {
             let gateways: BTreeSet<(&str, &str)> = up

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use super::connections::Connections;
-use crate::diagnostics::link_status::{MeasuredGateways, TransportHistory, collector};
+use crate::diagnostics::link_status::measured::MeasuredGateways;
+use crate::diagnostics::link_status::{TransportHistory, collector};
 use crate::directory::{Directory, NameStatus};
 use crate::link::{ConnId, State};
 use crate::transport::TransportKind;
@@ -61,6 +62,7 @@ impl Telemetry {
     /// which links went down.
     pub(super) fn report_links(
         &mut self,
+        now: Instant,
         up: &[(ConnId, String, String)],
         connections: &Connections,
     ) {
@@ -70,23 +72,24 @@ impl Telemetry {
             let Some(active) = connections.active.get(id) else {
                 continue;
             };
-            let gateway = self.measured.name(datacenter, gateway);
+            let peer = self.measured.of(now, datacenter, gateway);
             let kind = active.link.conn.kind();
-            let key = (datacenter.clone(), gateway.to_owned(), kind);
+            let key = (datacenter.clone(), peer.gateway.clone(), kind);
             if !connections.links.is_idle_and_well(*id)
                 || (self.reports + id).is_multiple_of(IDLE_REPORT_PERIOD)
                 || !self.last_up.contains(&key)
             {
-                collector::gauges(datacenter, gateway, kind, &active.metrics);
-                collector::up(datacenter, gateway, kind, true);
+                collector::gauges(peer, kind, &active.metrics);
+                collector::up(peer, kind, true);
             }
             now_up.insert(key);
         }
 
         for (datacenter, gateway, kind) in self.last_up.difference(&now_up) {
-            collector::up(datacenter, gateway, *kind, false);
+            collector::up(self.measured.of(now, datacenter, gateway), *kind, false);
         }
         self.last_up = now_up;
+        self.measured.expire(now);
     }
 
     /// Records when calls to a gateway change to another transport.
@@ -108,7 +111,12 @@ impl Telemetry {
             .set_linked(|datacenter, gateway| gateways.contains_key(&(datacenter, gateway)));
         for ((datacenter, gateway), up) in gateways {
             if let Some(change) = self.transports.record(now, datacenter, gateway, &up) {
-                collector::changed(datacenter, self.measured.name(datacenter, gateway), &change);
+                collector::changed(
+                    self.measured.of(now, datacenter, gateway),
+                    datacenter,
+                    gateway,
+                    &change,
+                );
             }
         }
     }

@@ -1,0 +1,184 @@
+//! Metric series that end with their subject, such as a service or a finding.
+//!
+//! The recorder of the `metrics` crate keeps each series for the life of the process, which suits labels
+//! with few values. A [`Series`] is a field of its subject's table entry, and is rendered only while that
+//! entry exists. Entries with equal labels share one value.
+
+mod counts;
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
+
+use parking_lot::Mutex;
+
+pub use self::counts::Counts;
+
+/// The series that have a holder. Their order groups them by metric, as the text format requires.
+static ALL: Mutex<BTreeMap<Arc<Key>, Arc<Shared>>> = Mutex::new(BTreeMap::new());
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    name: &'static str,
+    /// As they are written between the braces.
+    labels: Box<str>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    key: Arc<Key>,
+    /// The bits of an `f64` for a gauge.
+    value: AtomicU64,
+    /// The number of holders that have not hidden it.
+    showing: AtomicU32,
+}
+
+/// One holder of a series. It is a counter if its name ends in `_total`, and otherwise a gauge.
+#[derive(Debug)]
+pub struct Series {
+    /// It is `None` only during the drop.
+    shared: Option<Arc<Shared>>,
+    is_shown: AtomicBool,
+}
+
+fn is_counter(name: &str) -> bool {
+    name.ends_with("_total")
+}
+
+impl Series {
+    /// Holds the series with this name and these labels. A new one begins at 0.
+    pub fn new(name: &'static str, labels: &[(&str, impl AsRef<str>)]) -> Self {
+        let written = labels.iter().map(|(label, value)| {
+            let value = value.as_ref().replace('\\', r"\\");
+            let value = value.replace('"', "\\\"").replace('\n', r"\n");
+            format!("{label}=\"{value}\"")
+        });
+        let labels = Vec::from_iter(written).join(",").into();
+        let key = Arc::new(Key { name, labels });
+        let mut all = ALL.lock();
+        let shared = all.entry(Arc::clone(&key)).or_insert_with(|| {
+            Arc::new(Shared {
+                key,
+                value: AtomicU64::new(0),
+                showing: AtomicU32::new(0),
+            })
+        });
+        shared.showing.fetch_add(1, Relaxed);
+        Self {
+            shared: Some(Arc::clone(shared)),
+            is_shown: AtomicBool::new(true),
+        }
+    }
+
+    /// Adds to a counter.
+    pub fn increment(&self, by: u64) {
+        if let Some(shared) = &self.shared {
+            shared.value.fetch_add(by, Relaxed);
+        }
+    }
+
+    /// Sets a gauge.
+    pub fn set(&self, value: f64) {
+        self.update(|_| value);
+    }
+
+    /// Adds to a gauge.
+    pub fn add(&self, by: f64) {
+        self.update(|value| value + by);
+    }
+
+    fn update(&self, next: impl Fn(f64) -> f64) {
+        if let Some(shared) = &self.shared {
+            let next = |bits| Some(next(f64::from_bits(bits)).to_bits());
+            let _ = shared.value.fetch_update(Relaxed, Relaxed, next);
+        }
+    }
+
+    /// Says whether this holder wants the series rendered. A hidden series keeps its value.
+    pub fn show(&self, is_shown: bool) {
+        if let Some(shared) = &self.shared
+            && self.is_shown.swap(is_shown, Relaxed) != is_shown
+        {
+            match is_shown {
+                true => shared.showing.fetch_add(1, Relaxed),
+                false => shared.showing.fetch_sub(1, Relaxed),
+            };
+        }
+    }
+}
+
+impl Drop for Series {
+    fn drop(&mut self) {
+        self.show(false);
+        // Holders come and go only under this lock, so the count is exact.
+        let mut all = ALL.lock();
+        if let Some(shared) = self.shared.take()
+            && Arc::strong_count(&shared) == 2
+        {
+            all.remove(&shared.key);
+        }
+    }
+}
+
+/// Appends all series that are shown, in the text format of Prometheus.
+pub fn render(text: &mut String) {
+    let mut last = "";
+    for (key, shared) in ALL.lock().iter() {
+        let Key { name, labels } = &**key;
+        if shared.showing.load(Relaxed) == 0 {
+            continue;
+        }
+        if std::mem::replace(&mut last, name) != *name {
+            let kind = if is_counter(name) { "counter" } else { "gauge" };
+            let _ = writeln!(text, "# TYPE {name} {kind}");
+        }
+        let _ = match shared.value.load(Relaxed) {
+            count if is_counter(name) => writeln!(text, "{name}{{{labels}}} {count}"),
+            bits => writeln!(text, "{name}{{{labels}}} {}", f64::from_bits(bits)),
+        };
+    }
+}
+
+/// The rendered series that contain a text, for tests.
+pub fn matching(part: &str) -> Vec<String> {
+    let mut text = String::new();
+    render(&mut text);
+    let lines = text.lines().filter(|line| line.contains(part));
+    lines.map(str::to_owned).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_series_is_shared_and_ends_with_its_last_holder() {
+        let new = || Series::new("shared_total", &[("name", "a\"\\\nb")]);
+        let (first, second) = (new(), new());
+        first.increment(1);
+        second.increment(2);
+        let expected = [
+            "# TYPE shared_total counter",
+            r#"shared_total{name="a\"\\\nb"} 3"#,
+        ];
+        drop(first);
+        assert_eq!(matching("shared_"), expected);
+
+        second.show(false);
+        assert_eq!(matching("shared_"), [""; 0]);
+        second.show(true);
+        assert_eq!(matching("shared_"), expected);
+
+        drop(second);
+        assert!(ALL.lock().keys().all(|key| key.name != "shared_total"));
+    }
+
+    #[test]
+    fn a_gauge_goes_up_and_down() {
+        let gauge = Series::new("level", &[("a", "1"), ("b", "2")]);
+        gauge.set(2.5);
+        gauge.add(-3.0);
+        assert_eq!(matching("level{"), [r#"level{a="1",b="2"} -0.5"#]);
+    }
+}
