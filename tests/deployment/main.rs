@@ -7,6 +7,7 @@
 
 mod ageing;
 mod auditing;
+mod churn;
 mod company;
 mod company_ca;
 mod diagnosis;

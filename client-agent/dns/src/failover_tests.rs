@@ -13,6 +13,19 @@ use crate::lookup::answer::{QueryContext, Setup};
 use crate::lookup::resolve;
 use crate::{Config, TEST_TIMEOUT};
 
+fn context(name: &str, qtype: RecordType) -> QueryContext {
+    QueryContext {
+        owner: Name::from_ascii(name).unwrap(),
+        qtype,
+        udp: None,
+        edns: false,
+        unix: 0,
+        local: false,
+        from: None,
+        dnssec: Default::default(),
+    }
+}
+
 #[tokio::test]
 async fn answers_name_the_datacenter_that_failover_selects() {
     let s = stage();
@@ -26,16 +39,6 @@ async fn answers_name_the_datacenter_that_failover_selects() {
         ..Config::default()
     })
     .unwrap();
-    let context = |name: &str, qtype| QueryContext {
-        owner: Name::from_ascii(name).unwrap(),
-        qtype,
-        udp: None,
-        edns: false,
-        unix: 0,
-        local: false,
-        from: None,
-        dnssec: Default::default(),
-    };
     let answer = async |name: &str, qtype| {
         let context = context(name, qtype);
         resolve::resolve(
@@ -131,4 +134,31 @@ async fn answers_name_the_datacenter_that_failover_selects() {
         );
         assert_eq!(ready.unwrap().reply.answers.len(), 1);
     }
+}
+
+#[tokio::test]
+async fn a_name_whose_fallback_is_refused_by_a_limit_is_not_denied() {
+    let s = stage();
+    s.resolver.define(&[entry("new", &["dc2"], false, "0s")]);
+    s.fake
+        .put("dc2", instance("n2", "10.0.0.2", "new", "new", 1));
+    s.fake
+        .refuse("dc2", Some(causeway_proto::rejection::Reason::Overloaded));
+    let config = Config {
+        datacenter: "dc1".into(),
+        ..Config::default()
+    };
+    let setup = Setup::new(config).unwrap();
+    let context = context("new.service.consul.", RecordType::A);
+    let (resolver, deadline) = (Some(&s.resolver), Instant::now() + TEST_TIMEOUT);
+    let reply = resolve::resolve(
+        &setup,
+        &s.views,
+        resolver,
+        &context,
+        false,
+        deadline,
+        Instant::now,
+    );
+    assert_eq!(reply.await.code, hickory_proto::op::ResponseCode::ServFail);
 }

@@ -290,11 +290,7 @@ async fn a_small_read_does_not_hang_with_an_equal_one() {
 /// Without the header, a client would take the empty list for the end of the service.
 #[tokio::test]
 async fn an_empty_list_says_why_its_fallback_was_not_read() {
-    for (refusal, header) in [
-        (Some(Reason::Overloaded), "overloaded"),
-        (Some(Reason::Unreachable), "unreachable"),
-        (None, ""),
-    ] {
+    for (refusal, header) in [(Some(Reason::Unreachable), "unreachable"), (None, "")] {
         let stage = stage();
         stage
             .resolver
@@ -322,4 +318,22 @@ async fn an_empty_list_says_why_its_fallback_was_not_read() {
             tokio::task::yield_now().await;
         }
     }
+}
+
+#[tokio::test]
+async fn a_lookup_whose_fallback_is_refused_by_a_limit_fails() {
+    let stage = stage();
+    stage
+        .resolver
+        .define(&[entry("web", &["dc2"], false, "0s")]);
+    stage.set("dc1", 81, "critical");
+    stage.fake.refuse("dc2", Some(Reason::Overloaded));
+    let (mut context, _) = context(&Servers::new());
+    context.resolver = Some(stage.resolver.clone());
+    let api = Api::new(context);
+    let answer = send_request(&api, "GET", "/v1/health/service/web?passing&cached").await;
+    assert_eq!(answer.code, 429, "{}", answer.text);
+    // A list that has local instances denies nothing.
+    let answer = send_request(&api, "GET", "/v1/health/service/web?cached").await;
+    assert_eq!(answer.code, 200, "{}", answer.text);
 }

@@ -131,6 +131,16 @@ impl TokenState {
         }
     }
 
+    /// As `==`, but it compares versions in place of rules.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Valid(one), Self::Valid(other)) => {
+                (one.version, one.own_version) == (other.version, other.own_version)
+            }
+            _ => self == other,
+        }
+    }
+
     /// Whether the token may get any data of a datacenter that cannot check it now.
     pub fn may_read_copies(&self) -> bool {
         matches!(self, Self::Unchecked | Self::Valid(_))

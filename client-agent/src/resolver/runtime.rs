@@ -189,7 +189,6 @@ impl Resolver {
         inner.rules_state.send_replace(RulesState::Awaited);
         inner.tasks.spawn(inner.clone().follow_rules(file));
         inner.tasks.spawn(inner.clone().follow_datacenters());
-        inner.tasks.spawn(inner.clone().expire_clients());
         inner.tasks.close();
         resolver
     }
@@ -230,6 +229,7 @@ impl Resolver {
             stop,
         });
         inner.tasks.spawn(inner.clone().follow());
+        inner.tasks.spawn(inner.clone().expire_clients());
         Self(inner)
     }
 

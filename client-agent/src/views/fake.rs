@@ -1,7 +1,7 @@
 //! A catalog in memory that serves views, for tests.
 #![allow(clippy::disallowed_methods, reason = "a test's clock and tasks")]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -171,13 +171,27 @@ impl Fake {
     }
 }
 
+/// Turns a whole list of names into its difference from the one that was sent, if there is one.
+fn as_difference(change: &mut Change, sent: &mut Option<BTreeSet<String>>) -> bool {
+    let Change::Names(names) = change else {
+        return false;
+    };
+    let now = BTreeSet::from_iter(names.upsert.clone());
+    let Some(before) = sent.replace(now.clone()) else {
+        return false;
+    };
+    names.upsert = now.difference(&before).cloned().collect();
+    names.remove = before.difference(&now).cloned().collect();
+    true
+}
+
 type Events = Pin<Box<dyn futures::Stream<Item = Result<ViewEvent, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl ViewsService for Fake {
     type SubscribeStream = Events;
 
-    /// Sends the whole topic as a snapshot after each change.
+    /// Sends the whole topic as a snapshot after each change, and only the difference for the names.
     async fn subscribe(
         &self,
         request: Request<SubscribeRequest>,
@@ -235,24 +249,27 @@ impl ViewsService for Fake {
         breaks.mark_unchanged();
         tokio::spawn(async move {
             version.mark_changed();
+            let mut sent_names = None;
             let mut beat = tokio::time::interval(Duration::from_millis(500));
+            beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
             loop {
                 let event = tokio::select! {
                     biased;
                     _ = breaks.changed() => return,
                     () = sender.closed() => return,
-                    _ = version.changed() => ViewEvent { filtered: false,
-                        index: *version.borrow_and_update(),
-                        reset: true,
-                        complete: true,
-                        change: Some(fake.change(&dc, kind, &request.key)),
-                    },
+                    _ = version.changed() => {
+                        let index = *version.borrow_and_update();
+                        let mut change = fake.change(&dc, kind, &request.key);
+                        let reset = !as_difference(&mut change, &mut sent_names);
+                        ViewEvent { filtered: false, index, reset, complete: reset, change: Some(change) }
+                    }
                     _ = beat.tick() => ViewEvent {
                         change: Some(Change::Heartbeat(Heartbeat::default())),
                         ..ViewEvent::default()
                     },
                 };
                 if fake.world.lock().unwrap().mute {
+                    sent_names = None;
                     continue;
                 }
                 if sender.send(Ok(event)).await.is_err() {

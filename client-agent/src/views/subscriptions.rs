@@ -1,13 +1,15 @@
 //! Opens the streams that keep views current, and answers lookups from their table.
 #![allow(
     clippy::disallowed_methods,
-    reason = "reads the clock, draws random numbers and owns the stream tasks"
+    reason = "reads the clock, draws random numbers and owns the task of the streams"
 )]
 
+mod absence;
 mod codec;
 mod follow;
 mod frozen;
 pub(super) mod outage;
+mod rows;
 mod saving;
 mod token;
 mod window;
@@ -29,11 +31,12 @@ use causeway_util::boot_clock;
 use causeway_util::tasks::Tasks;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use self::follow::{Subject, run_view};
+use self::absence::{Listings, absent_service};
+use self::follow::Follower;
 use self::outage::Outages;
 use self::window::Windows;
 use super::expiring_cache::ExpiringCache;
@@ -59,6 +62,9 @@ const REST_PER_VIEW: Duration = Duration::from_micros(500);
 const STALE_NAMES_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a view that nobody waits for may take to find the spelling of its name.
 const PREFETCH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a limit explains why views are missing. It outlasts the longest pause between attempts.
+const LIMIT_TTL: Duration = Duration::from_secs(10);
 
 /// Limits on the memory of views.
 #[derive(Debug, Clone)]
@@ -115,6 +121,9 @@ struct Inner {
     names: Table<NamesView>,
     failures: Mutex<ExpiringCache<ViewError>>,
     absences: Mutex<ExpiringCache<u64>>,
+    listings: Listings,
+    /// Passes new views to the task that runs them.
+    opened: mpsc::UnboundedSender<rows::Row>,
     outages: Outages,
     /// See [`Views::ages`].
     ages: Mutex<Vec<(String, Duration)>>,
@@ -201,6 +210,7 @@ impl Views {
         let started = Instant::now();
         let version = || Arc::new(ViewVersion::new(started));
         let agent = client.map(|(agent, _)| agent);
+        let (opened, new_rows) = mpsc::unbounded_channel();
         let inner = Arc::new(Inner {
             channel,
             datacenter: datacenter.to_lowercase(),
@@ -220,6 +230,8 @@ impl Views {
             names: Table::new(max_views.min(1024)),
             failures: Mutex::new(ExpiringCache::new(4096)),
             absences: Mutex::new(ExpiringCache::new(4096)),
+            listings: Listings::default(),
+            opened,
             outages: Outages::default(),
             ages: Mutex::default(),
             windows: Windows::default(),
@@ -241,7 +253,7 @@ impl Views {
 
         inner
             .tasks
-            .spawn_on(drop_idle_views(inner.clone()), &inner.home);
+            .spawn_on(rows::run(inner.clone(), new_rows), &inner.home);
         inner.tasks.close();
         Self(inner, None)
     }
@@ -263,9 +275,7 @@ impl Views {
             self.0.permissions_version.invalidate();
         }
         self.0.saved.set_token(token.as_deref().map(String::as_str));
-        self.0.services.drop_where(|_| true);
-        self.0.nodes.drop_where(|_| true);
-        self.0.names.drop_where(|_| true);
+        self.0.close_all();
     }
 
     /// Sets how stale answers of an unreachable datacenter may be
@@ -306,6 +316,11 @@ impl Views {
         names
             .and_then(|slot| slot.live())
             .is_some_and(|live| live.up)
+    }
+
+    /// The refusal, if a limit has just kept out a view of a datacenter.
+    pub(crate) fn limit(&self, dc: &str) -> Option<ViewError> {
+        (self.0.failures.lock()).get(Instant::now(), &format!("limit {dc}"))
     }
 
     /// Whether the agent has lost touch with the leader of its own datacenter. The first call opens
@@ -359,31 +374,6 @@ impl Views {
             .map_or(Lookup::Cold, Lookup::Failed)
     }
 
-    /// A service without instances in place of the failure of its view, if the last known list of
-    /// names lacks it. No view is kept of such a service, so an outage has only that list.
-    pub(crate) fn last_known_absence(
-        &self,
-        dc: &str,
-        name: &str,
-        failure: ViewError,
-    ) -> Result<LiveValue<ServiceView>, ViewError> {
-        let (inner, now) = (&*self.0, Instant::now());
-        let names = inner.names.get(&key(dc, "")).and_then(|slot| slot.live());
-        let Some(names) = names.filter(|names| {
-            !matches!(failure, ViewError::Denied | ViewError::NoPath(_))
-                && names.value.find(name).is_none()
-                && names.index >= inner.written(&key(dc, name))
-        }) else {
-            return Err(failure);
-        };
-        names.view_version.touch(now);
-        match inner.check_age(now, dc, absent_service(&names)) {
-            Lookup::Warm(live) => Ok(live),
-            Lookup::Failed(error) => Err(error),
-            Lookup::Cold => Err(failure),
-        }
-    }
-
     /// As [`Views::cached_service`], and adds everything on which the result depends to `inputs`.
     pub fn tracked_service(
         &self,
@@ -395,13 +385,17 @@ impl Views {
         let observations = inner.observations_version.version();
         let opening = inner.services.get(&key(dc, name));
         let opening = opening.map(|slot| (slot.view_version.version(), slot));
+        let listing = opening.is_none().then(|| self.listing(dc, name));
         let found = self.cached_service(dc, name);
         match (&found, opening) {
             (Lookup::Warm(live), _) if Arc::ptr_eq(&live.view_version, &inner.absent_version) => {
                 inputs.expire_at(Instant::now() + follow::ABSENCE_TTL);
             }
             (Lookup::Warm(live), _) => {
-                inputs.add_version(&live.view_version, live.version);
+                match listing.filter(|listing| listing.holds(&live.view_version)) {
+                    Some(listing) => inputs.extend(&listing),
+                    None => inputs.add_version(&live.view_version, live.version),
+                }
                 if self.is_frozen(dc, live) {
                     inputs.add_version(&inner.observations_version, observations);
                 }
@@ -420,7 +414,7 @@ impl Views {
     }
 
     /// Starts to open the view of a service, or with `None` the list of names, and does not wait.
-    pub(crate) fn prefetch(&self, dc: &str, name: Option<&str>) {
+    pub fn prefetch(&self, dc: &str, name: Option<&str>) {
         let Some(name) = name else {
             return drop(self.open::<NamesContent>(dc, "", ""));
         };
@@ -603,14 +597,14 @@ impl Views {
                 if service.live().is_none() {
                     self.0.services.remove(&slot_key, &service);
                     service.fail(ViewError::Deadline);
-                    service.cancel.cancel();
+                    service.close();
                     self.0.saved.forget(ServiceContent::KIND, &slot_key);
                 }
                 Ok(absent_service(&known))
             }
             Some(spelling) if **spelling != *requested_spelling => {
                 self.0.services.remove(&key(dc, name), &service);
-                service.cancel.cancel();
+                service.close();
                 let service = self.open::<ServiceContent>(dc, name, spelling)?;
                 service.ready().await
             }
@@ -689,33 +683,21 @@ impl Views {
         let now = Instant::now();
         let key = key(dc, name);
         let suspended = || boot_clock::now().saturating_duration_since(Instant::now());
-        let new = || {
-            Slot::new(
-                inner.started,
-                suspended,
-                inner.stop.child_token(),
-                inner.saved.token_version(),
-            )
-        };
+        let new = || Slot::new(inner.started, suspended, inner.saved.token_version());
         let (slot, new) = C::table(inner).get_or_new(&key, new).ok_or_else(|| {
             let text = "this agent has no room for more views; spread the lookups over more agents";
-            crate::limits::reached("views", text);
-            ViewError::Other {
+            let error = ViewError::Other {
                 reason: Reason::Overloaded,
                 text: text.to_owned(),
-            }
+            };
+            inner.record_limit("views", dc, &error);
+            error
         })?;
         slot.view_version.touch(now);
         if new {
-            let subject = Subject {
-                dc: dc.to_owned(),
-                key,
-                spelled: spelled.to_owned(),
-            };
-            inner.tasks.spawn_on(
-                run_view::<C>(inner.clone(), subject, slot.clone(), self.1),
-                &inner.home,
-            );
+            let follower = Follower::<C>::new(self.clone(), key, spelled, slot.clone());
+            // Once the views have stopped, the follower is dropped, which fails its slot.
+            let _ = inner.opened.send(follower.into_row());
         }
         Ok(slot)
     }
@@ -744,10 +726,14 @@ impl Inner {
     /// Whether the list of a datacenter's names has a service in this spelling.
     fn lists(&self, dc: &str, spelled: &str) -> bool {
         let names = self.names.get(&key(dc, "")).and_then(|slot| slot.live());
-        let has = |names: &NamesView| {
-            (names.find(&spelled.to_lowercase())).is_some_and(|name| **name == *spelled)
-        };
-        names.is_some_and(|names| has(&names.value))
+        names.is_some_and(|names| names.value.has(spelled))
+    }
+
+    /// Records that a limit has refused a view of a datacenter.
+    fn record_limit(&self, limit: &'static str, dc: &str, error: &ViewError) {
+        crate::limits::reached(limit, &error.to_string());
+        let (key, error) = (format!("limit {dc}"), error.clone());
+        (self.failures.lock()).insert(Instant::now(), &key, error, LIMIT_TTL);
     }
 
     fn stale_limit(&self) -> Duration {
@@ -781,21 +767,6 @@ impl Inner {
     }
 }
 
-fn absent_service(names: &LiveValue<NamesView>) -> LiveValue<ServiceView> {
-    LiveValue {
-        value: Arc::new(ServiceView::default()),
-        index: names.index,
-        filtered: false,
-        up: names.up,
-        behind: names.behind,
-        confirmed_at: names.confirmed_at,
-        down: names.down,
-        view_version: names.view_version.clone(),
-        version: names.version,
-        corrections: 0,
-    }
-}
-
 fn key(dc: &str, name: &str) -> String {
     let mut key = String::with_capacity(dc.len() + 1 + name.len());
     key.push_str(dc);
@@ -821,45 +792,6 @@ async fn with_deadline<T>(
     timeout_at(deadline.into(), work)
         .await
         .unwrap_or(Err(ViewError::Deadline))
-}
-
-/// Drops idle views.
-async fn drop_idle_views(inner: Arc<Inner>) {
-    let every = (inner.limits.idle / 4).clamp(Duration::from_millis(50), Duration::from_secs(30));
-    loop {
-        tokio::select! {
-            () = inner.stop.cancelled() => return,
-            () = sleep(every) => {}
-        }
-        let second = inner.started.elapsed().as_secs();
-        let idle = inner.limits.idle.as_secs();
-        let unused = |view: &ViewVersion| {
-            // The idle time begins when the last holder has let go.
-            if view.is_pinned() {
-                view.touch(Instant::now());
-            }
-            !view.is_pinned() && u64::from(view.touched.load(Ordering::Relaxed)) + idle < second
-        };
-        // Views of unreachable datacenters cannot be fetched again, so they stay for as long as
-        // they may be served, idle or not.
-        let now = Instant::now();
-        let limit = inner.stale_limit();
-        inner
-            .services
-            .drop_where(|s| unused(&s.view_version) && !is_served_stale(s, now, limit));
-        inner
-            .nodes
-            .drop_where(|s| unused(&s.view_version) && !is_served_stale(s, now, limit));
-        inner
-            .names
-            .drop_where(|s| unused(&s.view_version) && !is_served_stale(s, now, limit));
-    }
-}
-
-fn is_served_stale<T>(slot: &Slot<T>, now: Instant, limit: Duration) -> bool {
-    slot.status()
-        .and_then(|live| live.age(now))
-        .is_some_and(|age| age <= limit)
 }
 
 fn millis(duration: Duration) -> u64 {

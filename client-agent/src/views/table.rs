@@ -1,16 +1,16 @@
-//! Table of views: where the task of each view publishes its state, and where lookups read it.
+//! Table of views: where the row of each view publishes its state, and where lookups read it.
 //!
 //! A [`Table`] maps the key `datacenter/name` to a [`Slot`]. It starts no tasks and reads no clock;
 //! [`super::subscriptions`] does both. A lookup takes the read lock of one shard to find its slot,
-//! and then reads an immutable state, which the view's task replaces as a whole.
+//! and then reads an immutable state, which the view's row replaces as a whole.
 //!
 //! # States of a slot
 //!
-//! | [`Progress`] | entered by | a lookup that waits for the slot |
+//! | state | entered by | a lookup that waits for the slot |
 //! |---|---|---|
-//! | `Waiting` | [`Slot::new`] | goes on waiting, until its own deadline |
-//! | `Ready` | [`Slot::publish`] with content | gets the content |
-//! | `Failed` | [`Slot::fail`], when the view ends | gets the error |
+//! | waiting | [`Slot::new`] | goes on waiting, until its own deadline |
+//! | ready | [`Slot::publish`] with content | gets the content |
+//! | failed | [`Slot::fail`], when the view ends | gets the error |
 //!
 //! # Versions
 //!
@@ -18,7 +18,7 @@
 //! change by reading an atomic. The writer stores the state and then increases the version; the
 //! reader takes the version and then the state. So content is at least as new as its version, and a
 //! race can only invalidate a response too early. Heartbeats publish nothing. They only store their
-//! time, from which a reader sees by itself that a stream is silent, even before the task's timer
+//! time, from which a reader sees by itself that a stream is silent, even before the row's timer
 //! has run.
 //!
 //! # Invariants
@@ -28,22 +28,21 @@
 //! - Every key is in the shard that its hash selects.
 //! - No shard exceeds its share of the capacity. A full shard evicts its least recently used view
 //!   that is among no [`Inputs`](super::Inputs), or refuses the new one.
-//! - A slot that is `Ready` has content.
 //!
-//! Evicting or dropping a slot cancels its task. That task removes only its own slot, so that it
+//! Evicting or dropping a slot closes it, which ends its row. That row removes only its own slot, so that it
 //! never takes away a newer view with the same key.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use causeway_proto::rejection::Reason;
-use parking_lot::RwLock;
-use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
+use futures::task::AtomicWaker;
+use parking_lot::{Mutex, RwLock};
 
 use super::version::ViewVersion;
 use super::view::{self, State, Stored};
@@ -111,13 +110,6 @@ impl<T> LiveValue<T> {
     }
 }
 
-#[derive(Debug, Clone)]
-enum Progress {
-    Waiting,
-    Ready,
-    Failed(ViewError),
-}
-
 /// The token that may read the content of a view.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Reader {
@@ -131,23 +123,19 @@ pub(super) struct Reader {
 pub(super) struct Slot<T> {
     pub(super) view_version: Arc<ViewVersion>,
     state: ArcSwap<State<T>>,
-    progress: watch::Sender<Progress>,
-    pub(super) cancel: CancellationToken,
+    failure: Mutex<Option<Box<ViewError>>>,
+    is_closed: AtomicBool,
+    row: AtomicWaker,
     /// Version of the agent's token when the view was opened.
     token_version: u64,
     /// See [`Reader::permissions`].
     permissions: AtomicU64,
     /// Its version and its permissions when it was last saved.
-    pub(super) saved: parking_lot::Mutex<Option<(u64, u64)>>,
+    pub(super) saved: Mutex<Option<(u64, u64)>>,
 }
 
 impl<T> Slot<T> {
-    pub(super) fn new(
-        started: Instant,
-        suspended: fn() -> Duration,
-        cancel: CancellationToken,
-        token_version: u64,
-    ) -> Self {
+    pub(super) fn new(started: Instant, suspended: fn() -> Duration, token_version: u64) -> Self {
         Self {
             view_version: Arc::new(ViewVersion::with_clock(started, suspended)),
             state: ArcSwap::from_pointee(State {
@@ -159,8 +147,9 @@ impl<T> Slot<T> {
                 confirmed_at: None,
                 down: None,
             }),
-            progress: watch::Sender::new(Progress::Waiting),
-            cancel,
+            failure: Mutex::default(),
+            is_closed: AtomicBool::new(false),
+            row: AtomicWaker::new(),
             token_version,
             permissions: AtomicU64::new(0),
             saved: Default::default(),
@@ -221,50 +210,58 @@ impl<T> Slot<T> {
     }
 
     pub(super) fn publish(&self, state: State<T>) {
-        let ready = state.value.is_some();
         self.state.store(Arc::new(state));
         self.view_version.invalidate();
-        if ready {
-            self.progress.send_replace(Progress::Ready);
-        }
     }
 
     /// Ends the view: readers get this error, and cached responses are invalidated.
     pub(super) fn fail(&self, error: ViewError) {
+        self.failure.lock().get_or_insert_with(|| Box::new(error));
         self.view_version.invalidate();
-        self.progress.send_replace(Progress::Failed(error));
+    }
+
+    /// Asks the view's row to end.
+    pub(super) fn close(&self) {
+        self.is_closed.store(true, Ordering::SeqCst);
+        self.wake();
+    }
+
+    /// Lets the view's row look at its slot and its token again.
+    pub(super) fn wake(&self) {
+        self.row.wake();
+    }
+
+    /// Whether the view's row must end. If not, the next [`Slot::wake`] calls this waker.
+    pub(super) fn is_closed(&self, row: &Waker) -> bool {
+        self.row.register(row);
+        self.is_closed.load(Ordering::SeqCst)
+    }
+
+    /// Waits for content that meets a condition, or for the view's failure.
+    async fn first(
+        &self,
+        condition: impl Fn(&LiveValue<T>) -> bool,
+    ) -> Result<LiveValue<T>, ViewError> {
+        loop {
+            // It is made first, so that no change is missed.
+            let changed = self.view_version.changed.notified();
+            if let Some(error) = self.failure.lock().as_deref() {
+                return Err(error.clone());
+            }
+            if let Some(live) = self.live().filter(&condition) {
+                return Ok(live);
+            }
+            changed.await;
+        }
     }
 
     /// Resolves when the content meets the condition, or when the stream is down or silent.
     pub(super) async fn wait_until(&self, condition: impl Fn(&LiveValue<T>) -> bool) {
-        let mut progress = self.progress.subscribe();
-        loop {
-            if matches!(*progress.borrow_and_update(), Progress::Failed(_)) {
-                return;
-            }
-            // Read after `borrow_and_update`, so that no change is missed.
-            if self
-                .live()
-                .is_some_and(|live| !live.up || live.behind || condition(&live))
-                || progress.changed().await.is_err()
-            {
-                return;
-            }
-        }
+        let _ = (self.first(|live| !live.up || live.behind || condition(live))).await;
     }
 
     pub(super) async fn ready(&self) -> Result<LiveValue<T>, ViewError> {
-        let mut progress = self.progress.subscribe();
-        loop {
-            match progress.borrow_and_update().clone() {
-                Progress::Ready => return self.live().ok_or(ViewError::Stopped),
-                Progress::Failed(error) => return Err(error),
-                Progress::Waiting => {}
-            }
-            if progress.changed().await.is_err() {
-                return Err(ViewError::Stopped);
-            }
-        }
+        self.first(|_| true).await
     }
 }
 
@@ -314,7 +311,7 @@ impl<T> Table<T> {
                 .filter(|(_, slot)| !slot.view_version.is_pinned())
                 .min_by_key(|(_, slot)| slot.view_version.touched.load(Ordering::Relaxed))
                 .map(|(key, _)| key.clone())?;
-            shard.remove(&oldest)?.cancel.cancel();
+            shard.remove(&oldest)?.close();
         }
         let slot = Arc::new(new());
         shard.insert(key.into(), slot.clone());
@@ -338,7 +335,7 @@ impl<T> Table<T> {
             shard.write().retain(|_, slot| {
                 let should_drop = should_drop(slot);
                 if should_drop {
-                    slot.cancel.cancel();
+                    slot.close();
                 }
                 !should_drop
             });
@@ -370,15 +367,10 @@ impl<T> Table<T> {
                 self.capacity
             );
 
-            for (key, slot) in slots.iter() {
+            for key in slots.keys() {
                 assert!(
                     self.shard(key).is_some_and(|own| std::ptr::eq(own, shard)),
                     "{key} is in the wrong shard"
-                );
-                let is_ready = matches!(*slot.progress.borrow(), Progress::Ready);
-                assert!(
-                    !is_ready || slot.live().is_some(),
-                    "{key} is ready without content"
                 );
             }
         }
@@ -401,7 +393,7 @@ mod tests {
     #[test]
     fn content_ages_while_the_machine_is_suspended() {
         const HOUR: Duration = Duration::from_secs(3600);
-        let slot = Slot::new(*START, || HOUR, CancellationToken::new(), 0);
+        let slot = Slot::new(*START, || HOUR, 0);
         slot.view_version.record_event(*START);
         for up in [true, false] {
             let heard = Some(*START);
@@ -426,7 +418,7 @@ mod tests {
     fn content_has_an_age_at_once_after_a_pause() {
         let start = *START;
         let at = |seconds| start + Duration::from_secs(seconds);
-        let slot = Slot::new(start, || Duration::ZERO, CancellationToken::new(), 0);
+        let slot = Slot::new(start, || Duration::ZERO, 0);
         let view = |up| State {
             value: Some(1.into()),
             index: 1,
@@ -455,10 +447,10 @@ mod tests {
             ..ProptestConfig::default()
         })]
 
-        /// No task is left running for a view that lookups cannot find, and no view is left without
-        /// its task.
+        /// No row is left running for a view that lookups cannot find, and no view is left without
+        /// its row.
         #[test]
-        fn a_view_is_in_the_table_until_it_is_cancelled(
+        fn a_view_is_in_the_table_until_it_is_closed(
             steps in prop::collection::vec((0..40_usize, 0..8_u8), 0..100),
         ) {
             let table = Table::new(SHARD_COUNT);
@@ -466,10 +458,10 @@ mod tests {
 
             for (number, action) in steps {
                 match (action, opened.get(number)) {
-                    // A task ends, possibly long after its key got a newer slot.
+                    // A row ends, possibly long after its key got a newer slot.
                     (0, Some((key, slot))) => {
                         table.remove(key, slot);
-                        slot.cancel.cancel();
+                        slot.close();
                     }
                     (1, _) => table.drop_where(|slot| slot.live().is_some()),
                     (2, Some((_, slot))) => {
@@ -478,7 +470,7 @@ mod tests {
                     }
                     _ => {
                         let key = format!("dc1/s{number}");
-                        let new = || Slot::new(*START, || Duration::ZERO, CancellationToken::new(), 0);
+                        let new = || Slot::new(*START, || Duration::ZERO, 0);
                         if let Some((slot, true)) = table.get_or_new(&key, new) {
                             opened.push((key, slot));
                         }
@@ -488,7 +480,7 @@ mod tests {
                 table.check_invariants();
                 for (key, slot) in &opened {
                     let is_found = table.get(key).is_some_and(|found| Arc::ptr_eq(&found, slot));
-                    prop_assert_eq!(is_found, !slot.cancel.is_cancelled(), "{}", key);
+                    prop_assert_eq!(is_found, !slot.is_closed(Waker::noop()), "{}", key);
                 }
             }
         }

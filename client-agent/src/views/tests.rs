@@ -124,6 +124,56 @@ async fn names_in_another_spelling_and_another_datacenter() {
 }
 
 #[tokio::test]
+async fn a_new_service_wakes_few_of_those_who_wait_for_other_names() {
+    let s = stage();
+    s.views.service_names(Some("dc2"), soon()).await.unwrap();
+    let waiting = Vec::from_iter((0..100).map(|number| {
+        let mut inputs = super::Inputs::default();
+        s.views
+            .tracked_service("dc2", &format!("new-{number}"), &mut inputs);
+        inputs
+    }));
+    s.fake
+        .put("dc2", instance("n2", "10.2.0.1", "new", "New-0", 80));
+    tokio::time::timeout(TEST_TIMEOUT, waiting[0].changed())
+        .await
+        .unwrap();
+    let woken = |all: &[super::Inputs]| {
+        all.iter()
+            .filter(|it| !it.are_current(Instant::now()))
+            .count()
+    };
+    assert!(woken(&waiting) < 20);
+
+    s.fake.refuse("dc2", Some(Reason::Unreachable));
+    until("the outage wakes all", || woken(&waiting) == 100).await;
+}
+
+#[tokio::test]
+async fn a_view_has_no_task_of_its_own() {
+    let s = stage();
+    // The fake starts no task for a subscription that it holds.
+    s.fake.hold(Some("dc2"));
+    let tasks = || {
+        tokio::runtime::Handle::current()
+            .metrics()
+            .num_alive_tasks()
+    };
+    let before = tasks();
+    for number in 0..50 {
+        let _ = s
+            .views
+            .node(Some("dc2"), &format!("n{number}"), Instant::now())
+            .await;
+    }
+    until("all are asked for", || {
+        s.fake.streams.load(Ordering::SeqCst) >= 50
+    })
+    .await;
+    assert_eq!(tasks(), before);
+}
+
+#[tokio::test]
 async fn names_that_do_not_exist_cost_no_streams() {
     let s = stage();
     let fresh = s.views.service(None, "nope0", soon()).await.unwrap();

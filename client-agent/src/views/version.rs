@@ -21,6 +21,9 @@ use super::view::STALE_THRESHOLD;
 /// A time that never comes, so that a view without a stream is never silent.
 const NO_STREAM: u64 = u64::MAX;
 
+/// In place of a version in [`Inputs`]: its changes do not matter.
+const ANY_VERSION: u64 = u64::MAX;
+
 static ALL_CHANGES: AtomicU64 = AtomicU64::new(0);
 
 /// Version of a view. Caches compare it, without a lock, to see whether a response made from the
@@ -28,7 +31,7 @@ static ALL_CHANGES: AtomicU64 = AtomicU64::new(0);
 #[derive(Debug)]
 pub struct ViewVersion {
     version: AtomicU64,
-    changed: Notify,
+    pub(super) changed: Notify,
     pub(super) touched: AtomicU32,
     /// The number of [`Inputs`] that have it.
     pins: AtomicU32,
@@ -193,6 +196,21 @@ impl Inputs {
         self.versions.push((ViewPin::new(source.clone()), version));
     }
 
+    /// Keeps a view open, without depending on its version.
+    pub(super) fn hold(&mut self, source: &Arc<ViewVersion>) {
+        self.add_version(source, ANY_VERSION);
+    }
+
+    /// Whether they keep this view open.
+    pub(super) fn holds(&self, source: &Arc<ViewVersion>) -> bool {
+        (self.versions.iter()).any(|(pin, _)| Arc::ptr_eq(&pin.0, source))
+    }
+
+    /// The versions whose changes matter.
+    fn followed(&self) -> impl Iterator<Item = &(ViewPin, u64)> {
+        (self.versions.iter()).filter(|(_, version)| *version != ANY_VERSION)
+    }
+
     /// Adds the inputs of another value.
     pub fn extend(&mut self, other: &Self) {
         self.versions.extend_from_slice(&other.versions);
@@ -206,7 +224,7 @@ impl Inputs {
 
     fn are_unchanged(&self) -> bool {
         let is_same = |(pin, version): &(ViewPin, u64)| pin.0.version() == *version;
-        self.versions.iter().all(is_same)
+        self.followed().all(is_same)
     }
 
     /// Whether the value still holds.
@@ -222,10 +240,7 @@ impl Inputs {
     /// Completes when the value no longer holds.
     pub async fn changed(&self) {
         // A `Notified` sees every notification since it was made, also before its first poll.
-        let notified = self
-            .versions
-            .iter()
-            .map(|(pin, _)| pin.0.changed.notified());
+        let notified = self.followed().map(|(pin, _)| pin.0.changed.notified());
         let mut notified = Vec::from_iter(notified.map(Box::pin));
         if !self.are_unchanged() {
             return;

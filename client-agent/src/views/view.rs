@@ -1,7 +1,7 @@
 //! State machine of one view: applies the events of a stream to the content, and knows how old that
 //! content is.
 //!
-//! [`Machine`] is sans-I/O. The view's task in [`super::subscriptions`] opens the stream, reads the
+//! [`Machine`] is sans-I/O. The view's row in [`super::subscriptions`] opens the stream, reads the
 //! clock, runs the timers, and publishes [`Machine::state`] whenever a call returns
 //! [`Effect::Publish`]. [`Content`] is what differs between the topics.
 //!
@@ -47,15 +47,16 @@
 //! counts as broken. The machine checks the latter for every event as well, because a process that
 //! was paused reads old events before its timers run.
 //!
-//! While a heartbeat [stands](causeway_rpc::view::standing), the task runs no timer. A lapse then
+//! While a heartbeat [stands](causeway_rpc::view::standing), the row has no timer. A lapse then
 //! says how long ago the silence began.
 //!
 //! # Failures
 //!
 //! An event that cannot be used is a [`Violation`], and leaves the published content as it was. The
-//! task then calls [`Machine::broken`], and subscribes again after a [`backoff`].
+//! row then calls [`Machine::broken`], and subscribes again after a [`backoff`].
 
 mod content;
+mod names;
 mod stored;
 
 use std::time::{Duration, Instant};
@@ -67,9 +68,8 @@ pub use causeway_rpc::view::standing::{
     BROKEN_AFTER as STREAM_TIMEOUT, STALE_AFTER as STALE_THRESHOLD,
 };
 
-pub use self::content::{
-    Content, NamesContent, NamesView, NodeContent, NodeView, ServiceContent, ServiceView,
-};
+pub use self::content::{Content, NodeContent, NodeView, ServiceContent, ServiceView};
+pub use self::names::{NamesContent, NamesView};
 pub use self::stored::Stored;
 
 /// Heartbeats of a server without a leader all imply the same time of last contact, give or take
@@ -417,7 +417,17 @@ impl<C: Content> Machine<C> {
     /// Whether the stream has said that the subject does not exist, so that the stream can be
     /// closed.
     pub fn is_absent(&self) -> bool {
-        self.is_absent && self.up && self.content.as_ref().is_some_and(C::is_absent)
+        self.is_absent && self.is_empty()
+    }
+
+    /// Whether the stream is up, and its content is empty.
+    pub fn is_empty(&self) -> bool {
+        self.up && self.content.as_ref().is_some_and(C::is_absent)
+    }
+
+    /// Whether the content is current, and no snapshot is arriving.
+    pub fn is_steady(&self) -> bool {
+        self.up && !self.behind && self.partial_snapshot.is_none()
     }
 
     /// Whether there is content to serve.

@@ -184,7 +184,7 @@ fn by_client(setup: &Setup, datacenter: &str, mut reply: Reply) -> Reply {
 fn service(
     setup: &Setup,
     context: &QueryContext,
-    (selection, addressing): (&Selection, &Addressing),
+    (resolver, selection, addressing): (Option<&Resolver>, &Selection, &Addressing),
     live: LiveValue<ServiceView>,
     now: Instant,
     first: Option<usize>,
@@ -201,17 +201,25 @@ fn service(
         reports_datacenter: selection.change_count.is_some(),
     };
     let orders = live.value.instances.len();
-    from_live(setup, live, now, orders, |view| {
+    let ready = from_live(setup, live, now, orders, |view| {
         let mut reply = answer::service(setup, context, lookup, view, first, rng);
         reply.by_client |= selection.steering.is_some();
         by_client(setup, lookup.dc, reply)
-    })
+    });
+    if ready.reply.code != ResponseCode::NXDomain || !selection.plan.can_fail_over() {
+        return ready;
+    }
+    // Neither reply is cached, because no version changes when a limit refuses a view.
+    match resolver.and_then(|resolver| resolver.limit(selection)) {
+        Some(refusal) => answer::unavailable(&refusal).into(),
+        None => ready.reply.into(),
+    }
 }
 
 /// Makes the reply for a service from memory; `None`: the query must wait.
 fn cached_service(
     setup: &Setup,
-    views: &Views,
+    (views, resolver): (&Views, Option<&Resolver>),
     selection: Selection,
     context: &QueryContext,
     now: Instant,
@@ -248,7 +256,7 @@ fn cached_service(
     let mut ready = service(
         setup,
         context,
-        (&selection, &addressing),
+        (resolver, &selection, &addressing),
         live,
         now,
         first,
@@ -390,9 +398,15 @@ fn cached_step(
                 datacenter: dc.as_deref(),
             };
             match name.cached_selection(setup, resolver, now) {
-                Ok(selection) => {
-                    cached_service(setup, views, selection?, context, now, first, rng)?
-                }
+                Ok(selection) => cached_service(
+                    setup,
+                    (views, resolver),
+                    selection?,
+                    context,
+                    now,
+                    first,
+                    rng,
+                )?,
                 Err(error) => answer::unavailable(&error).into(),
             }
         }
@@ -534,7 +548,7 @@ async fn resolve_step(
             service(
                 setup,
                 context,
-                (&selection, &addressing),
+                (resolver, &selection, &addressing),
                 live,
                 clock(),
                 None,

@@ -3,11 +3,11 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use causeway_util::tasks::Tasks;
 use parking_lot::{Mutex, RwLock};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::DropGuard;
 
 use super::{Inner, NewChoices, Resolver};

@@ -118,6 +118,21 @@ impl Resolver {
         all.min_by_key(|obstacle| *obstacle != Obstacle::Arriving)
     }
 
+    /// The refusal, if a limit keeps the agent from reading a fallback. An empty answer would then deny a
+    /// service that may exist.
+    pub fn limit(&self, selection: &Selection) -> Option<ViewError> {
+        let inner = &*self.0;
+        let (fallbacks, _) = selection.plan.fallbacks(&inner.datacenters.load().list);
+        fallbacks.iter().find_map(|one| {
+            let refusal = inner.views.limit(&one.target.id.datacenter)?;
+            let is_known = matches!(
+                inner.lookup(&one.target),
+                Lookup::Warm(_) | Lookup::Failed(ViewError::Denied)
+            );
+            (!is_known).then_some(refusal)
+        })
+    }
+
     async fn follow_up(&self, selection: &Selection, index: u64, deadline: Instant) {
         let inner = &*self.0;
         let Selection { target, plan, .. } = selection;

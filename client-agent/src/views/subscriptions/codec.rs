@@ -1,11 +1,15 @@
 //! Reads the events of a view. tonic's stream would keep the buffer of the snapshot for as long as the
 //! view is open, which takes more memory than its content.
 
+use std::future::poll_fn;
+use std::task::{Context, Poll, ready};
+
 use bytes::{BufMut, Bytes};
 use causeway_proto::channel::Channel;
 use causeway_proto::rejection::Reason;
 use causeway_proto::view::{SubscribeRequest, ViewEvent};
 use causeway_rpc::view::{PREFIX_BYTES, Splitter};
+use futures::FutureExt;
 use http::{HeaderMap, HeaderValue, Method, Uri, Version, header};
 use http_body_util::{BodyExt, Full};
 use prost::Message;
@@ -26,15 +30,21 @@ fn check_status(headers: &HeaderMap) -> Result<(), Status> {
 impl Events {
     /// The next event; `None`: the stream has ended. Cancel-safe.
     pub(super) async fn message(&mut self) -> Result<Option<ViewEvent>, Status> {
+        poll_fn(|cx| self.poll_message(cx)).await
+    }
+
+    pub(super) fn poll_message(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<ViewEvent>, Status>> {
         loop {
             if let Some(event) = self.splitter.take()? {
                 let event = ViewEvent::decode(event.slice(PREFIX_BYTES..));
-                return event
-                    .map(Some)
-                    .map_err(|error| Status::internal(error.to_string()));
+                let event = event.map_err(|error| Status::internal(error.to_string()));
+                return Poll::Ready(event.map(Some));
             }
-            let Some(frame) = self.body.frame().await.transpose()? else {
-                return Ok(None);
+            let Some(frame) = ready!(self.body.frame().poll_unpin(cx)).transpose()? else {
+                return Poll::Ready(Ok(None));
             };
             match frame.into_data() {
                 Ok(data) => self.splitter.push(&data),

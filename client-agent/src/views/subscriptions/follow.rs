@@ -2,7 +2,10 @@
 //!
 //! Content is dated by [`boot_clock::now`], so that it ages while the machine is suspended.
 
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use causeway_proto::meta::{self, Consistency, Meta, ResponseMeta};
@@ -12,6 +15,9 @@ use causeway_proto::view::view_event::Change;
 use causeway_proto::view::{HeartbeatKind, SubscribeRequest, TopicKind, ViewEvent};
 use causeway_rpc::view::standing::{MayStand, Pulse};
 use causeway_util::boot_clock;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio::task::coop;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 use tracing::Instrument;
@@ -21,9 +27,10 @@ use super::super::table::Slot;
 use super::super::view::{Effect, Machine, STALE_THRESHOLD, STREAM_TIMEOUT, Violation, backoff};
 use super::codec::Events;
 use super::outage::{MAX_RETRY_INTERVAL, Outage};
-use super::saving::{Saving, forget_copy, save_copy};
+use super::rows::Row;
+use super::saving::{Saving, forget_copy, is_forgotten, save_copy};
 use super::token::recheck;
-use super::{Inner, Topic, fact_key, key};
+use super::{Inner, Topic, Views, fact_key, key};
 use crate::acl::TokenState;
 
 /// How long the absence of a name is cached.
@@ -56,214 +63,102 @@ impl StreamEnd {
     }
 }
 
-/// What a view is about.
-pub(super) struct Subject {
-    pub(super) dc: String,
-    pub(super) key: String,
+/// What a view is about, and who reads it.
+struct Subject<C: Topic> {
+    /// Their trace is that of the lookup which has opened the view, until the first stream takes it.
+    views: Views,
+    /// The datacenter, `/`, and the name in lower case.
+    key: String,
     /// The service's or node's name as it is registered.
-    pub(super) spelled: String,
+    spelled: Box<str>,
+    slot: Arc<Slot<C::Value>>,
+    /// The state of the token when the stream was opened; `None`: the view is of this datacenter.
+    token: Option<TokenState>,
 }
 
-/// Runs the stream of one view until it is dropped. `trace`: that of the lookup which opened it.
-pub(super) async fn run_view<C: Topic>(
-    inner: Arc<Inner>,
-    subject: Subject,
-    slot: Arc<Slot<C::Value>>,
-    mut trace: Option<Trace>,
-) {
-    let Subject { dc, key, spelled } = subject;
-    let is_remote = dc != inner.datacenter;
-    let mut token_state = inner.token_state.subscribe();
-    let mut token = TokenState::Unchecked;
-    let mut machine = Machine::<C>::new();
-    if is_remote {
-        let resolved = async {
-            drop(
-                token_state
-                    .wait_for(|state| *state != TokenState::Pending)
-                    .await,
-            )
-        };
-        slot.cancel.run_until_cancelled(resolved).await;
-        token = token_state.borrow_and_update().clone();
-        if let Some((event, confirmed_at, permissions)) =
-            inner.saved.recall(C::KIND, &key, inner.stale_limit())
-        {
-            machine = Machine::restored(event, confirmed_at);
-            slot.set_permissions(permissions);
+/// A view ends with its row, also after a panic or a shutdown.
+impl<C: Topic> Drop for Subject<C> {
+    fn drop(&mut self) {
+        let is_answer = self.slot.status().is_some() && is_forgotten(&self.slot);
+        C::table(self.inner()).remove(&self.key, &self.slot);
+        // Those who wait for an absent subject still get its empty content.
+        match is_answer {
+            true => self.slot.view_version.invalidate(),
+            false => self.slot.fail(ViewError::Stopped),
         }
-        if !recheck(&token, &dc, &slot, &machine) {
-            machine = Machine::new();
-            slot.set_permissions(token.version().unwrap_or_default());
+        self.announce(None);
+    }
+}
+
+impl<C: Topic> Subject<C> {
+    fn inner(&self) -> &Inner {
+        &self.views.0
+    }
+
+    fn dc(&self) -> &str {
+        self.key.split_once('/').map_or("", |(dc, _)| dc)
+    }
+
+    /// `names`: the only names that have changed in a list; `None`: anything may have.
+    fn publish(&self, machine: &Machine<C>, names: Option<Vec<String>>) {
+        self.slot.publish(machine.state());
+        self.announce(names);
+    }
+
+    fn announce(&self, names: Option<Vec<String>>) {
+        let listings = &self.inner().listings;
+        match names {
+            _ if C::KIND != TopicKind::ServiceNames => {}
+            Some(keys) => keys.iter().for_each(|key| listings.invalidate(key)),
+            None => listings.invalidate_all(),
         }
     }
 
-    let mut attempt = 0_u32;
-    let mut unanswered = 0_u32;
-    let started = Instant::now();
-    let mut last_event_at = boot_clock::now();
-    let mut outage: Option<Arc<Outage>> = None;
-
-    loop {
-        if is_remote && *token_state.borrow() != token {
-            token = token_state.borrow_and_update().clone();
-            if !recheck(&token, &dc, &slot, &machine) {
-                C::table(&inner).remove(&key, &slot);
-                slot.fail(ViewError::Denied);
-                return;
+    /// Runs some work, unless the slot is closed or the token changes first.
+    fn attend<'a, T>(
+        &'a self,
+        mut work: Pin<&'a mut (impl Future<Output = T> + ?Sized)>,
+    ) -> impl Future<Output = Result<T, Interruption>> {
+        poll_fn(move |cx: &mut Context<'_>| {
+            // All rows share one task. Waking this one makes that task yield at once, where it
+            // would otherwise poll each of the others in vain.
+            if !coop::has_budget_remaining() {
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
             }
-        }
-
-        // Only the first stream belongs to the trace of that lookup.
-        let trace = trace
-            .take()
-            .unwrap_or_else(|| Trace::new(rand::random(), rand::random()))
-            .child(rand::random());
-        let id = trace.id();
-        let own = trace.span();
-        let span = tracing::debug_span!("view", trace = %id, span = %own, kind = ?C::KIND, datacenter = dc, name = spelled);
-        let began = boot_clock::now();
-        let age_then =
-            |machine: &Machine<C>| machine.max_replacement_age(began).unwrap_or_default();
-        let age_before = age_then(&machine);
-        let follow = async {
-            // Boxed, like the other waits, to keep the task small while its view is quiet.
-            let open = Box::pin(subscribe(
-                &inner,
-                (&dc, &spelled),
-                trace,
-                &slot,
-                &mut machine,
-                &mut outage,
-            ));
-            let mut stream = match open.await {
-                Ok(stream) => stream,
-                Err(end) => return end,
-            };
-            let opened_at = boot_clock::now();
-            let end =
-                follow_stream(&inner, (&dc, &spelled), &slot, &mut machine, &mut stream).await;
-            let lasted_until = machine.last_event().unwrap_or(opened_at);
-            last_event_at = last_event_at.max(lasted_until);
-            // A stream that ends soon after its snapshot does not make the next one come sooner.
-            if lasted_until.saturating_duration_since(opened_at) >= 2 * STREAM_TIMEOUT {
-                attempt = 0;
+            if self.slot.is_closed(cx.waker()) {
+                return Poll::Ready(Err(Interruption::Closed));
             }
-            end
-        };
-        let end = tokio::select! {
-            biased;
-            () = slot.cancel.cancelled() => {
-                save_copy::<C>(&inner, &key, &slot, Saving::WithAge);
-                C::table(&inner).remove(&key, &slot);
-                slot.fail(ViewError::Stopped);
-                return;
+            if let Some(token) = &self.token
+                && !token.is_same(&self.inner().token_state.borrow())
+            {
+                return Poll::Ready(Err(Interruption::Token));
             }
-            // It subscribes again, since gateways keep their copies for one version of the
-            // permissions.
-            _ = token_state.changed(), if is_remote => {
-                // The bundle's heartbeats no longer apply to it.
-                if let Some(time) = slot.view_version.end_standing() {
-                    machine.stood_until(time);
-                    last_event_at = time;
-                }
-                continue;
-            }
-            end = follow.instrument(span) => end,
-        };
-
-        let (error, removed) = match end {
-            StreamEnd::Absent => {
-                inner.absences.lock().insert(
-                    Instant::now(),
-                    &fact_key::<C>(&key),
-                    machine.state().index,
-                    ABSENCE_TTL,
-                );
-                forget_copy::<C>(&inner, &key, &slot);
-                C::table(&inner).remove(&key, &slot);
-                // Invalidates responses that were cached from this view.
-                slot.view_version.invalidate();
-                return;
-            }
-            StreamEnd::Removed => {
-                forget_copy::<C>(&inner, &key, &slot);
-                (ViewError::NoPath(dc.clone()), true)
-            }
-            StreamEnd::Broken(error) => (error, false),
-        };
-
-        if error == ViewError::Denied {
-            forget_copy::<C>(&inner, &key, &slot);
-        }
-        if is_remote && error.reason() == Reason::Overloaded {
-            crate::limits::reached("remote_views", &error.to_string());
-        }
-        let is_outage =
-            is_remote && matches!(error.reason(), Reason::Unreachable | Reason::Deadline);
-        // If a gateway had a newer copy of this view, it may have those of the others. The same
-        // copy again changes nothing.
-        let is_newer = age_before.saturating_sub(age_then(&machine)) > STALE_THRESHOLD;
-        if let Some(outage) = outage.take_if(|_| !is_outage || is_newer) {
-            outage.answered();
-        }
-
-        if machine.broken(error.reason()) == Effect::Publish {
-            tracing::debug!(datacenter = dc, topic = spelled, %error, "view stream failed; serving its last content");
-            slot.publish(machine.state());
-        }
-
-        let is_permanent = match &error {
-            ViewError::Denied => true,
-            // Without a valid token, content is served only as long as its stream is up.
-            _ if !token.may_read_copies() && machine.has_content() => true,
-            ViewError::NoPath(_) => {
-                removed
-                    || !machine.has_content()
-                    || boot_clock::now() > last_event_at + NO_PATH_TIMEOUT
-            }
-            ViewError::Unreachable(_) => !machine.has_content(),
-            _ => !machine.has_content() && started.elapsed() > FIRST_SNAPSHOT_TIMEOUT,
-        };
-        if is_permanent {
-            let whole_dc = matches!(error, ViewError::NoPath(_) | ViewError::Unreachable(_));
-            for name in [fact_key::<C>(&key)].iter().chain(whole_dc.then_some(&dc)) {
-                inner
-                    .failures
-                    .lock()
-                    .insert(Instant::now(), name, error.clone(), FAILURE_TTL);
-            }
-            C::table(&inner).remove(&key, &slot);
-            slot.fail(error);
-            return;
-        }
-
-        let delay = if outage.is_some() {
-            // The turns limit the cost of these retries: a long delay, now or after the next
-            // stream, would only delay the return.
-            unanswered = unanswered.saturating_add(1);
-            backoff(unanswered, rand::random()).min(MAX_RETRY_INTERVAL / 2)
-        } else {
-            attempt = attempt.saturating_add(1);
-            unanswered = 0;
-            backoff(attempt, rand::random())
-        };
-
-        // A view without content does not queue, since a lookup waits for it.
-        let queue = (is_outage && machine.has_content())
-            .then(|| &*outage.get_or_insert_with(|| inner.outages.of(&dc)));
-        let retry = async {
-            match queue {
-                Some(outage) => outage.wait(delay, rand::random()).await,
-                None => sleep(delay).await,
-            }
-        };
-        tokio::select! {
-            () = slot.cancel.cancelled() => {}
-            _ = token_state.changed(), if is_remote => {}
-            () = Box::pin(retry) => {}
-        }
+            work.as_mut().poll(cx).map(Ok)
+        })
     }
+}
+
+enum Interruption {
+    Closed,
+    Token,
+}
+
+/// What decides when a view subscribes again, and when it gives up.
+struct Retries {
+    started: Instant,
+    last_event_at: Instant,
+    /// The streams that have failed in a row, and the attempts during an outage.
+    failed: u32,
+    unanswered: u32,
+    outage: Option<Arc<Outage>>,
+}
+
+/// The row of one view.
+pub(super) struct Follower<C: Topic> {
+    subject: Subject<C>,
+    machine: Machine<C>,
+    retries: Retries,
 }
 
 /// The events of a view, and the pulse of their bundle if they have one.
@@ -272,24 +167,244 @@ struct Stream {
     pulse: Option<Pulse>,
 }
 
+impl<C: Topic> Follower<C> {
+    pub(super) fn new(views: Views, key: String, spelled: &str, slot: Arc<Slot<C::Value>>) -> Self {
+        let mut subject = Subject {
+            views,
+            key,
+            spelled: spelled.into(),
+            slot,
+            token: None,
+        };
+        if subject.dc() != subject.inner().datacenter {
+            subject.token = Some(TokenState::Pending);
+        }
+        Self {
+            subject,
+            machine: Machine::new(),
+            retries: Retries {
+                started: Instant::now(),
+                last_event_at: boot_clock::now(),
+                failed: 0,
+                unanswered: 0,
+                outage: None,
+            },
+        }
+    }
+
+    /// All waits but that for the next event are boxed, so that a quiet row is small.
+    pub(super) fn into_row(mut self) -> Row {
+        Box::pin(async move {
+            loop {
+                match self.attempt().await {
+                    Ok(None) => return,
+                    Ok(Some(())) => {}
+                    Err(Interruption::Token) if self.follow_token() => {}
+                    Err(Interruption::Token) => return self.subject.slot.fail(ViewError::Denied),
+                    Err(Interruption::Closed) => {
+                        let Subject { key, slot, .. } = &self.subject;
+                        return save_copy::<C>(self.subject.inner(), key, slot, Saving::WithAge);
+                    }
+                }
+            }
+        })
+    }
+
+    /// Takes up a new state of the token, and returns whether the view may go on. It then subscribes
+    /// again, because gateways keep their copies for one version of the permissions.
+    fn follow_token(&mut self) -> bool {
+        let Self {
+            subject,
+            machine,
+            retries,
+        } = self;
+        let token = subject.inner().token_state.borrow().clone();
+        let is_first = subject.token.replace(token.clone()) == Some(TokenState::Pending)
+            && !machine.has_content();
+        let (inner, slot) = (subject.inner(), &subject.slot);
+        if !is_first {
+            // The bundle's heartbeats no longer apply to it.
+            if let Some(time) = slot.view_version.end_standing() {
+                machine.stood_until(time);
+                retries.last_event_at = time;
+            }
+            return recheck(&token, subject.dc(), slot, machine);
+        }
+
+        (retries.started, retries.last_event_at) = (Instant::now(), boot_clock::now());
+        if let Some((event, confirmed_at, permissions)) =
+            (inner.saved).recall(C::KIND, &subject.key, inner.stale_limit())
+        {
+            *machine = Machine::restored(event, confirmed_at);
+            slot.set_permissions(permissions);
+        }
+        if !recheck(&token, subject.dc(), slot, machine) {
+            *machine = Machine::new();
+            slot.set_permissions(token.version().unwrap_or_default());
+        }
+        true
+    }
+
+    /// Follows one stream, and waits until the next one is due; `None`: the view has ended.
+    async fn attempt(&mut self) -> Result<Option<()>, Interruption> {
+        let trace = self
+            .subject
+            .views
+            .1
+            .take_if(|_| self.subject.token != Some(TokenState::Pending));
+        let Self {
+            subject,
+            machine,
+            retries,
+        } = self;
+        if subject.token == Some(TokenState::Pending) {
+            return subject.attend(pin!(std::future::pending())).await;
+        }
+
+        let began = boot_clock::now();
+        let age_before = machine.max_replacement_age(began).unwrap_or_default();
+        let opened = {
+            let mut open = Box::pin(subscribe(subject, trace, machine, &mut retries.outage));
+            subject.attend(open.as_mut()).await?
+        };
+        let end = match opened {
+            Err(end) => end,
+            Ok(mut stream) => {
+                let opened_at = boot_clock::now();
+                let end = follow_stream(subject, machine, &mut stream).await?;
+                let lasted_until = machine.last_event().unwrap_or(opened_at);
+                retries.last_event_at = retries.last_event_at.max(lasted_until);
+                // A stream that ends soon after its snapshot does not make the next one come sooner.
+                if lasted_until.saturating_duration_since(opened_at) >= 2 * STREAM_TIMEOUT {
+                    retries.failed = 0;
+                }
+                end
+            }
+        };
+
+        // If a gateway had a newer copy of this view, it may have those of the others. The same
+        // copy again changes nothing.
+        let age_after = machine.max_replacement_age(began).unwrap_or_default();
+        let is_newer = age_before.saturating_sub(age_after) > STALE_THRESHOLD;
+        let Some(mut pause) = self.after(end, is_newer) else {
+            return Ok(None);
+        };
+        self.subject.attend(pause.as_mut()).await.map(Some)
+    }
+
+    /// Handles the end of a stream. Returns the pause before the next one; `None`: the view has ended.
+    fn after(&mut self, end: StreamEnd, is_newer: bool) -> Option<BoxFuture<'static, ()>> {
+        let Self {
+            subject,
+            machine,
+            retries,
+        } = self;
+        let (inner, dc) = (subject.inner(), subject.dc());
+        let Subject { key, slot, .. } = &*subject;
+        let is_remote = subject.token.is_some();
+        let (error, is_removed) = match end {
+            StreamEnd::Absent => {
+                let (name, index) = (fact_key::<C>(key), machine.state().index);
+                (inner.absences.lock()).insert(Instant::now(), &name, index, ABSENCE_TTL);
+                forget_copy::<C>(inner, key, slot);
+                return None;
+            }
+            StreamEnd::Removed => (ViewError::NoPath(dc.to_owned()), true),
+            StreamEnd::Broken(error) => (error, false),
+        };
+
+        if is_removed || error == ViewError::Denied {
+            forget_copy::<C>(inner, key, slot);
+        }
+        if is_remote && error.reason() == Reason::Overloaded {
+            inner.record_limit("remote_views", dc, &error);
+        }
+        let is_outage =
+            is_remote && matches!(error.reason(), Reason::Unreachable | Reason::Deadline);
+        if let Some(outage) = retries.outage.take_if(|_| !is_outage || is_newer) {
+            outage.answered();
+        }
+
+        let effect = machine.broken(error.reason());
+        let has_content = machine.has_content();
+        let is_permanent = match &error {
+            ViewError::Denied => true,
+            // Without a valid token, content is served only as long as its stream is up.
+            _ if has_content
+                && subject
+                    .token
+                    .as_ref()
+                    .is_some_and(|it| !it.may_read_copies()) =>
+            {
+                true
+            }
+            ViewError::NoPath(_) => {
+                is_removed
+                    || !has_content
+                    || boot_clock::now() > retries.last_event_at + NO_PATH_TIMEOUT
+            }
+            ViewError::Unreachable(_) => !has_content,
+            _ => !has_content && retries.started.elapsed() > FIRST_SNAPSHOT_TIMEOUT,
+        };
+        if is_permanent {
+            let whole_dc = matches!(error, ViewError::NoPath(_) | ViewError::Unreachable(_));
+            for name in [&*fact_key::<C>(key)]
+                .into_iter()
+                .chain(whole_dc.then_some(dc))
+            {
+                (inner.failures.lock()).insert(Instant::now(), name, error.clone(), FAILURE_TTL);
+            }
+            C::table(inner).remove(key, slot);
+            slot.fail(error);
+            return None;
+        }
+        if effect == Effect::Publish {
+            tracing::debug!(datacenter = dc, topic = &*subject.spelled, %error, "view stream failed; serving its last content");
+            subject.publish(machine, None);
+        }
+
+        let delay = if retries.outage.is_some() {
+            // The turns limit the cost of these retries: a long delay, now or after the next
+            // stream, would only delay the return.
+            retries.unanswered = retries.unanswered.saturating_add(1);
+            backoff(retries.unanswered, rand::random()).min(MAX_RETRY_INTERVAL / 2)
+        } else {
+            retries.failed = retries.failed.saturating_add(1);
+            retries.unanswered = 0;
+            backoff(retries.failed, rand::random())
+        };
+        // A view without content does not queue, since a lookup waits for it.
+        if !(is_outage && has_content) {
+            return Some(sleep(delay).boxed());
+        }
+        let outage = Arc::clone(retries.outage.get_or_insert_with(|| inner.outages.of(dc)));
+        Some(async move { outage.wait(delay, rand::random()).await }.boxed())
+    }
+}
+
 /// Opens a stream. `outage`: the one that this view waited for, which current content ends.
 async fn subscribe<C: Topic>(
-    inner: &Inner,
-    (dc, spelled): (&str, &str),
-    trace: Trace,
-    slot: &Slot<C::Value>,
+    subject: &Subject<C>,
+    trace: Option<Trace>,
     machine: &mut Machine<C>,
     outage: &mut Option<Arc<Outage>>,
 ) -> Result<Box<Stream>, StreamEnd> {
-    let is_remote = dc != inner.datacenter;
+    let (inner, dc, is_remote) = (subject.inner(), subject.dc(), subject.token.is_some());
     // The list of names shows whether a datacenter answers, so it does not wait behind services.
     let _place = match C::KIND {
         TopicKind::ServiceNames => None,
         // A saved copy is served only after its first attempt.
-        _ if machine.has_content() && slot.status().is_none() => None,
+        _ if machine.has_content() && subject.slot.status().is_none() => None,
         _ => inner.windows.enter(dc).await,
     };
-    let takes_copies = is_remote && inner.token_state.borrow().may_read_copies();
+    let trace = trace
+        .unwrap_or_else(|| Trace::new(rand::random(), rand::random()))
+        .child(rand::random());
+    let span = tracing::debug_span!("view", trace = %trace.id(), span = %trace.span(), kind = ?C::KIND, datacenter = dc, name = &*subject.spelled);
+    let takes_copies = subject
+        .token
+        .as_ref()
+        .is_some_and(TokenState::may_read_copies);
     let meta = Meta {
         datacenter: is_remote.then(|| dc.to_owned()),
         // Content cached by the gateways is better than none, and than older content.
@@ -300,22 +415,23 @@ async fn subscribe<C: Topic>(
         token: inner.token.load().as_deref().cloned(),
         consistency: Consistency::Stale,
         trace: Some(trace),
-        min_index: if C::KIND == TopicKind::ServiceHealth {
-            inner.written(&key(dc, &spelled.to_lowercase()))
-        } else {
-            0
+        min_index: match C::KIND {
+            TopicKind::ServiceHealth => inner.written(&subject.key),
+            _ => 0,
         },
         ..Meta::default()
     };
 
     let mut request = meta.request(SubscribeRequest {
         kind: C::KIND.into(),
-        key: spelled.to_owned(),
+        key: subject.spelled.to_string(),
     });
     request.extensions_mut().insert(MayStand);
     let subscribe = super::codec::subscribe(inner.channel.clone(), request);
     let requested_at = boot_clock::now();
-    match timeout(SUBSCRIBE_TIMEOUT, subscribe).await {
+    let result = timeout(SUBSCRIBE_TIMEOUT, subscribe.instrument(span.clone())).await;
+    let _entered = span.enter();
+    match result {
         // The process was paused: the response, and the snapshot behind it, may be as old as the
         // request.
         Ok(Ok(_))
@@ -350,7 +466,7 @@ async fn subscribe<C: Topic>(
 
 /// Reads the next event of a stream that has been silent for this long; `None`: it stays silent.
 async fn timed_event<C: Topic>(
-    slot: &Slot<C::Value>,
+    subject: &Subject<C>,
     machine: &mut Machine<C>,
     events: &mut Events,
     silence: Duration,
@@ -359,7 +475,7 @@ async fn timed_event<C: Topic>(
         return Some(event);
     }
     if machine.silent() == Effect::Publish {
-        slot.publish(machine.state());
+        subject.publish(machine, None);
     }
     let left = STREAM_TIMEOUT.saturating_sub(STALE_THRESHOLD.max(silence));
     timeout(left, events.message()).await.ok()
@@ -367,55 +483,104 @@ async fn timed_event<C: Topic>(
 
 /// Follows one stream to its end.
 async fn follow_stream<C: Topic>(
-    inner: &Inner,
-    (dc, spelled): (&str, &str),
-    slot: &Slot<C::Value>,
+    subject: &Subject<C>,
     machine: &mut Machine<C>,
     stream: &mut Stream,
-) -> StreamEnd {
-    let (mut stands, mut silence) = (false, Duration::ZERO);
+) -> Result<StreamEnd, Interruption> {
+    // `None` while a heartbeat stands.
+    let mut silence = Some(Duration::ZERO);
+    let mut unlisted: Option<BoxFuture<'_, ()>> = None;
     loop {
-        let event = match stands {
-            true => Some(stream.events.message().await),
-            false => Box::pin(timed_event(slot, machine, &mut stream.events, silence)).await,
+        let event = {
+            let events = &mut stream.events;
+            let mut next = match silence {
+                Some(silence) => {
+                    Box::pin(timed_event(subject, machine, events, silence)).left_future()
+                }
+                None => poll_fn(|cx| events.poll_message(cx).map(Some)).right_future(),
+            };
+            let mut either = poll_fn(|cx| match (next.poll_unpin(cx), &mut unlisted) {
+                (Poll::Pending, Some(unlisted)) => unlisted.poll_unpin(cx).map(|()| None),
+                (event, _) => event.map(Some),
+            });
+            subject.attend(Pin::new(&mut either)).await?
         };
-        if let Some(time) = slot.view_version.end_standing() {
+        if let Some(time) = subject.slot.view_version.end_standing() {
             machine.stood_until(time);
         }
-        let event = match event {
-            Some(Ok(Some(event))) => event,
-            Some(Ok(None)) => {
-                return StreamEnd::Broken(other(Reason::Draining, "the server ended the stream"));
-            }
-            Some(Err(status)) => return StreamEnd::of(dc, &status),
-            None => return StreamEnd::Broken(unusable(Violation::Late)),
+        let handled = match event {
+            None => Err(StreamEnd::Absent),
+            Some(Some(Ok(Some(event)))) => handle(subject, machine, event, stream.pulse.as_ref()),
+            Some(Some(Ok(None))) => Err(StreamEnd::Broken(other(
+                Reason::Draining,
+                "the server ended the stream",
+            ))),
+            Some(Some(Err(status))) => Err(StreamEnd::of(subject.dc(), &status)),
+            Some(None) => Err(StreamEnd::Broken(unusable(Violation::Late))),
+        };
+        silence = match handled {
+            Ok(silence) => silence,
+            Err(end) => return Ok(end),
         };
 
-        let now = boot_clock::now();
-        let is_standing = matches!(&event.change, Some(Change::Heartbeat(beat)) if beat.kind() == HeartbeatKind::Standing);
-        // A gateway sends empty events while the snapshot waits for its link.
-        let shows_saved_copy =
-            event.change.is_none() && machine.has_content() && slot.status().is_none();
-        let effect = match machine.handle(now, event) {
-            Ok(effect) => effect,
-            Err(violation) => return StreamEnd::Broken(unusable(violation)),
-        };
-
-        let pulse = stream.pulse.clone().filter(|_| is_standing);
-        let alive_at = machine.last_event().unwrap_or(now);
-        (stands, silence) = (pulse.is_some(), now.saturating_duration_since(alive_at));
-
-        // Before the content is published, so that readers take it for current.
-        slot.view_version.record_standing(alive_at, pulse);
-        if effect == Effect::Publish || shows_saved_copy {
-            slot.publish(machine.state());
+        // The tunnel holds the view of a remote service for days, so it would not end by being idle.
+        if C::KIND == TopicKind::ServiceHealth && subject.token.is_some() && machine.is_empty() {
+            let wait = || {
+                subject
+                    .views
+                    .until_unlisted(subject.dc(), &subject.spelled)
+                    .boxed()
+            };
+            unlisted.get_or_insert_with(wait);
+        } else {
+            unlisted = None;
         }
-        // A listed service may be empty, because the token sees none of its nodes. Only its own
-        // view can say so, and when that changes.
-        if machine.is_absent() && !(C::KIND == TopicKind::ServiceHealth && inner.lists(dc, spelled))
-        {
-            return StreamEnd::Absent;
+    }
+}
+
+/// Applies one event. Returns how long the stream has been silent; `None`: a heartbeat stands.
+fn handle<C: Topic>(
+    subject: &Subject<C>,
+    machine: &mut Machine<C>,
+    event: ViewEvent,
+    pulse: Option<&Pulse>,
+) -> Result<Option<Duration>, StreamEnd> {
+    let (now, slot) = (boot_clock::now(), &subject.slot);
+    let is_standing = matches!(&event.change, Some(Change::Heartbeat(beat)) if beat.kind() == HeartbeatKind::Standing);
+    // A gateway sends empty events while the snapshot waits for its link.
+    let shows_saved_copy =
+        event.change.is_none() && machine.has_content() && slot.status().is_none();
+    let names = match &event.change {
+        Some(Change::Names(names)) if machine.is_steady() && !event.reset => {
+            let all = names.upsert.iter().chain(&names.remove);
+            Some(
+                all.map(|name| key(subject.dc(), &name.to_lowercase()))
+                    .collect(),
+            )
         }
+        _ => None,
+    };
+    let effect =
+        (machine.handle(now, event)).map_err(|error| StreamEnd::Broken(unusable(error)))?;
+
+    let pulse = pulse.filter(|_| is_standing).cloned();
+    let alive_at = machine.last_event().unwrap_or(now);
+    let silence = pulse
+        .is_none()
+        .then(|| now.saturating_duration_since(alive_at));
+    // Before the content is published, so that readers take it for current.
+    slot.view_version.record_standing(alive_at, pulse);
+    if effect == Effect::Publish || shows_saved_copy {
+        subject.publish(machine, names.filter(|_| machine.is_steady()));
+    }
+    // A listed service may be empty, because the token sees none of its nodes. Only its own view can say
+    // so, and when that changes.
+    let is_listed = || {
+        C::KIND == TopicKind::ServiceHealth && subject.inner().lists(subject.dc(), &subject.spelled)
+    };
+    match machine.is_absent() && !is_listed() {
+        true => Err(StreamEnd::Absent),
+        false => Ok(silence),
     }
 }
 

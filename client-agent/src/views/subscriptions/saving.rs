@@ -145,3 +145,8 @@ pub(super) fn forget_copy<C: Topic>(inner: &Inner, key: &str, slot: &Slot<C::Val
     *saved = FORGOTTEN;
     inner.saved.forget(C::KIND, key);
 }
+
+/// Whether [`forget_copy`] was called for a view.
+pub(super) fn is_forgotten<T>(slot: &Slot<T>) -> bool {
+    *slot.saved.lock() == FORGOTTEN
+}

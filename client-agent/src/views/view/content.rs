@@ -1,12 +1,12 @@
 //! The content of each kind of view, and how changes apply to it.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use causeway_proto::catalog::{Node, ServiceHealth};
 use causeway_proto::view::view_event::Change;
-use causeway_proto::view::{NamesChange, NodeChange, ServiceHealthChange, TopicKind};
+use causeway_proto::view::{NodeChange, ServiceHealthChange, TopicKind};
 use prost::Message;
 use prost::encoding::message;
 
@@ -57,34 +57,6 @@ impl Pack for ServiceView {
 pub struct NodeView {
     /// `None`: the node does not exist.
     pub node: Option<Arc<Node>>,
-}
-
-/// The names of all services of a datacenter.
-#[derive(Debug, Default, Clone)]
-pub struct NamesView {
-    by_lower: HashMap<Box<str>, Arc<str>>,
-}
-
-impl NamesView {
-    /// The name as it was registered. Case is ignored, as in Consul.
-    pub fn find(&self, lower: &str) -> Option<&Arc<str>> {
-        self.by_lower.get(lower)
-    }
-
-    /// All names, in no particular order.
-    pub fn iter(&self) -> impl Iterator<Item = &Arc<str>> {
-        self.by_lower.values()
-    }
-
-    /// Number of names.
-    pub fn len(&self) -> usize {
-        self.by_lower.len()
-    }
-
-    /// Whether the list is empty.
-    pub fn is_empty(&self) -> bool {
-        self.by_lower.is_empty()
-    }
 }
 
 /// Content of a view: how changes apply to it, and the value that readers get.
@@ -216,52 +188,6 @@ impl Content for NodeContent {
     fn to_snapshot(value: &NodeView) -> Change {
         Change::Node(NodeChange {
             node: value.node.as_deref().cloned(),
-        })
-    }
-}
-
-/// Content of the view of all service names, by the name in lower case.
-#[derive(Debug, Default, Clone)]
-pub struct NamesContent(BTreeMap<Box<str>, Arc<str>>);
-
-impl Content for NamesContent {
-    type Value = NamesView;
-    const KIND: TopicKind = TopicKind::ServiceNames;
-
-    fn apply(&mut self, change: Change) -> bool {
-        let Change::Names(change) = change else {
-            return false;
-        };
-        for gone in change.remove {
-            let lower = gone.to_lowercase();
-            if self
-                .0
-                .get(lower.as_str())
-                .is_some_and(|registered| **registered == *gone)
-            {
-                self.0.remove(lower.as_str());
-            }
-        }
-        for name in change.upsert {
-            self.0.insert(name.to_lowercase().into(), name.into());
-        }
-        true
-    }
-
-    fn value(&self) -> Stored<NamesView> {
-        Stored::from(NamesView {
-            by_lower: self.0.iter().map(|(k, v)| (k.clone(), v.clone())).collect(),
-        })
-    }
-
-    fn is_absent(&self) -> bool {
-        false
-    }
-
-    fn to_snapshot(value: &NamesView) -> Change {
-        Change::Names(NamesChange {
-            upsert: value.iter().map(|name| name.to_string()).collect(),
-            remove: Vec::new(),
         })
     }
 }

@@ -53,6 +53,10 @@ impl<T> Stored<T> {
         }
     }
 
+    pub(super) fn plain(value: Arc<T>) -> Self {
+        Self(Form::Plain(value))
+    }
+
     pub(super) fn packable(value: T) -> Self
     where
         T: Pack,

@@ -174,7 +174,7 @@ impl Inner {
             } else {
                 EXPORTS_TIMEOUT
             };
-            deadline.min(std::time::Instant::now() + wait)
+            deadline.min(Instant::now().into_std() + wait)
         };
         let exports = self
             .await_exports(&host.datacenter, soon(), demand.is_current)

@@ -12,7 +12,7 @@ use causeway_agent::resolver::runtime::Resolver;
 use causeway_agent::resolver::{
     Matcher, Place, Request, RuleError, Rules, Target, UNRESOLVED, order_by_weight,
 };
-use causeway_agent::views::{Inputs, Lookup, ServiceView, Views};
+use causeway_agent::views::{Inputs, ServiceView, Views};
 use causeway_proto::catalog::ServiceHealth;
 use causeway_proto::selector::{LimitError, Selector, has_tag, named_port};
 use causeway_util::filter::FilterError;
@@ -259,9 +259,13 @@ impl Selected {
         let planned = self.planned(resolver);
         // Old content counts as well, since the path may soon be restored.
         let mut inputs = Inputs::default();
-        let found = views.tracked_service(&self.host.datacenter, &planned.service, &mut inputs);
-        let Lookup::Warm(live) = found else {
-            return self.evaluated.store(None);
+        let datacenter = &self.host.datacenter;
+        let Some(live) = views.last_known_service(datacenter, &planned.service, &mut inputs) else {
+            // A service that was gone has returned, and a program may still have its address.
+            if self.evaluated.swap(None).is_some_and(|old| !old.exists) {
+                views.prefetch(datacenter, Some(&planned.service));
+            }
+            return;
         };
         let same = self.evaluated().filter(|old| {
             Arc::ptr_eq(&old.planned, &planned) && old.view.as_ptr() == Arc::as_ptr(&live.value)

@@ -4,6 +4,7 @@
     reason = "reads the clock and starts tasks"
 )]
 
+mod churn;
 mod named_nodes;
 mod selections;
 
@@ -60,7 +61,9 @@ impl StatusService for Servers {
         let exported = self.exported.load(Ordering::SeqCst);
         let operations = vec![if exported { "connect" } else { "read" }.to_owned()];
         let rule = ExportRule {
-            services: ["db", "db454", "db2729"].map(str::to_owned).into(),
+            services: ["db", "db454", "db2729", "preview-*"]
+                .map(str::to_owned)
+                .into(),
             operations,
             ports: vec![self.further_port.load(Ordering::SeqCst)],
             flows_per_client: u32::try_from(MAX_FLOWS_PER_CLIENT).unwrap(),

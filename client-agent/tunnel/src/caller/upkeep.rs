@@ -11,7 +11,7 @@ use causeway_util::tasks::Tasks;
 use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
-use tokio::time::{Instant, interval, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::name::Name;
@@ -97,6 +97,7 @@ impl Inner {
         *self.saved.lock().await = Some(SavedContent::new(saved));
         let mut exports_file = self.restore_exports().await;
         let mut tick = interval(RECONCILE_INTERVAL);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last = None;
         let mut rest = None;
         let mut uses_expired_at = Instant::now();
@@ -249,7 +250,7 @@ impl Inner {
     async fn refresh(self: &Arc<Self>, datacenter: &str) {
         self.read_exports(datacenter, true).await;
         let hosts = self.names_to_refresh(datacenter);
-        let deadline = std::time::Instant::now() + EXPORTS_TIMEOUT * 2;
+        let deadline = Instant::now().into_std() + EXPORTS_TIMEOUT * 2;
         let refreshes = futures::stream::iter(hosts).for_each_concurrent(
             MAX_CONCURRENT_REFRESHES,
             |host| async move {

@@ -203,6 +203,13 @@ async fn respond(
             selection.with_target(&selection.plan.first),
         ),
     };
+    if !can_serve(&shown, &listing)
+        && listing.bypassed.iter().all(|it| it.instances.is_empty())
+        && super::rows::listed(&shown.plan, &shown.target, &listing.serving).is_empty()
+        && let Some(refusal) = resolver.limit(&shown)
+    {
+        return Err(Failure::of(refusal.reason(), refusal.to_string()));
+    }
     if !can_serve(&shown, &listing) && listing.serving.reason.is_none() {
         listing.serving.reason = resolver.obstacle(&shown).map(|obstacle| match obstacle {
             Obstacle::Arriving => Reason::Overloaded.as_str(),

@@ -186,7 +186,7 @@ fn identity(row: &ServiceHealth) -> (Option<&str>, Option<&str>) {
 
 /// The instances of a target that belong in the list. The request's own filter is applied to them as
 /// they are rendered.
-fn listed<'a>(plan: &Plan, target: &Target, found: &'a Found) -> Vec<&'a ServiceHealth> {
+pub(super) fn listed<'a>(plan: &Plan, target: &Target, found: &'a Found) -> Vec<&'a ServiceHealth> {
     let all = found.instances.iter().map(|entry| &**entry);
     let named = plan.request.matcher.selector();
     // A list with failing instances is for monitoring, and stays whole.
