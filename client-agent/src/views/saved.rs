@@ -19,10 +19,13 @@ use prost::encoding::{decode_key, decode_varint};
 
 use crate::acl::TokenState;
 
-/// Limits on the number and bytes of saved views. The ones that were current the longest ago are
-/// evicted.
+/// Limits on the number and bytes of saved views. Beyond them, the datacenter that takes the most room
+/// loses the copy that was current the longest ago. The copies of an unreachable datacenter are the oldest
+/// and the most needed, and no others can displace them all.
 const MAX_VIEWS: usize = 32_768;
 const MAX_BYTES: usize = 64 << 20;
+/// The number of the field [`SavedViews::views`].
+const VIEWS_TAG: u32 = 2;
 /// How far the clock may be set back before ages count as unknown, in milliseconds.
 const CLOCK_STEP_MS: u64 = 60_000;
 
@@ -30,8 +33,8 @@ const CLOCK_STEP_MS: u64 = 60_000;
 #[derive(Debug, Default)]
 struct ViewCopies {
     views: BTreeMap<Key, SavedView>,
-    /// Their keys, by the time at which they were last current.
-    by_age: BTreeSet<(u64, Key)>,
+    /// By datacenter. Responses count as one without a name.
+    shares: BTreeMap<String, Share>,
     bytes: usize,
     /// The copies whose content the file lacks, or which it still has after their removal.
     changed: BTreeSet<Key>,
@@ -40,6 +43,26 @@ struct ViewCopies {
     postponed: BTreeSet<Key>,
     /// Whether the file must be replaced, because it is damaged or has data that must go.
     needs_rewrite: bool,
+}
+
+/// The copies of one datacenter.
+#[derive(Debug, Default)]
+struct Share {
+    /// Their keys, by the time at which they were last current.
+    by_age: BTreeSet<(u64, Key)>,
+    bytes: usize,
+}
+
+impl Share {
+    /// The room that it takes under both limits.
+    fn weight(&self) -> usize {
+        self.bytes + self.by_age.len() * (MAX_BYTES / MAX_VIEWS)
+    }
+}
+
+fn datacenter_of((_, name): &Key) -> &str {
+    let before_name = name.split_once('/').map_or("", |(before, _)| before);
+    before_name.rsplit('@').next().unwrap_or_default()
 }
 
 /// The kind of a copy, and its name.
@@ -106,7 +129,7 @@ impl ViewCopies {
         let mut bytes = header.encode_to_vec();
         bytes.reserve(self.bytes + 64 * self.views.len());
         for view in self.views.values() {
-            prost::encoding::message::encode(2, view, &mut bytes);
+            prost::encoding::message::encode(VIEWS_TAG, view, &mut bytes);
         }
         bytes
     }
@@ -124,19 +147,25 @@ impl ViewCopies {
             key: key.clone(),
             ..SavedView::default()
         };
-        let content = |key| self.views.get(key).cloned().unwrap_or_else(|| bare(key));
+        let mut bytes = Vec::new();
+        for key in &changed {
+            match self.views.get(key) {
+                Some(view) => prost::encoding::message::encode(VIEWS_TAG, view, &mut bytes),
+                None => prost::encoding::message::encode(VIEWS_TAG, &bare(key), &mut bytes),
+            }
+        }
         let time = |key| {
             Some(SavedView {
                 heard_unix_ms: self.views.get(key)?.heard_unix_ms,
                 ..bare(key)
             })
         };
-        let changes = SavedViews {
-            token_digest: Vec::new(),
-            views: changed.iter().map(content).collect(),
+        let times = SavedViews {
             confirmed: confirmed.difference(&changed).filter_map(time).collect(),
+            ..SavedViews::default()
         };
-        changes.encode_to_vec()
+        bytes.extend(times.encode_to_vec());
+        bytes
     }
 
     fn insert(&mut self, view: SavedView) {
@@ -153,7 +182,12 @@ impl ViewCopies {
             false => self.changed.insert(key.clone()),
         };
         self.bytes += view.event.len();
-        self.by_age.insert((view.heard_unix_ms, key.clone()));
+        let share = self
+            .shares
+            .entry(datacenter_of(&key).to_owned())
+            .or_default();
+        share.bytes += view.event.len();
+        share.by_age.insert((view.heard_unix_ms, key.clone()));
         self.views.insert(key, view);
         self.evict(0);
     }
@@ -161,10 +195,12 @@ impl ViewCopies {
     /// Records a later time at which the content of a copy was current.
     fn confirm(&mut self, key: Key, heard_unix_ms: u64) {
         let view = self.views.get_mut(&key);
-        if let Some(view) = view.filter(|view| view.heard_unix_ms < heard_unix_ms) {
-            self.by_age.remove(&(view.heard_unix_ms, key.clone()));
+        if let Some(view) = view.filter(|view| view.heard_unix_ms < heard_unix_ms)
+            && let Some(share) = self.shares.get_mut(datacenter_of(&key))
+        {
+            share.by_age.remove(&(view.heard_unix_ms, key.clone()));
             view.heard_unix_ms = heard_unix_ms;
-            self.by_age.insert((heard_unix_ms, key.clone()));
+            share.by_age.insert((heard_unix_ms, key.clone()));
             self.confirmed.insert(key);
         }
     }
@@ -176,12 +212,20 @@ impl ViewCopies {
         self.needs_rewrite = true;
     }
 
-    /// Removes the views that were last current before this time, and the oldest beyond the limits.
+    /// Removes the views that were last current before this time, and those beyond the limits.
     fn evict(&mut self, before_unix_ms: u64) {
-        while let Some((heard_unix_ms, oldest)) = self.by_age.first()
-            && (*heard_unix_ms < before_unix_ms
-                || self.views.len() > MAX_VIEWS
-                || self.bytes > MAX_BYTES)
+        if before_unix_ms > 0 {
+            let old = self.shares.values().flat_map(|share| {
+                let is_old = |(heard_unix_ms, _): &&(u64, Key)| *heard_unix_ms < before_unix_ms;
+                share.by_age.iter().take_while(is_old)
+            });
+            for (_, key) in Vec::from_iter(old.cloned()) {
+                self.remove(&key);
+            }
+        }
+        while (self.views.len() > MAX_VIEWS || self.bytes > MAX_BYTES)
+            && let Some(largest) = self.shares.values().max_by_key(|share| share.weight())
+            && let Some((_, oldest)) = largest.by_age.first()
         {
             self.remove(&oldest.clone());
         }
@@ -193,7 +237,13 @@ impl ViewCopies {
             return false;
         };
         self.bytes -= old.event.len();
-        self.by_age.remove(&(old.heard_unix_ms, key.clone()));
+        if let Some(share) = self.shares.get_mut(datacenter_of(key)) {
+            share.bytes -= old.event.len();
+            share.by_age.remove(&(old.heard_unix_ms, key.clone()));
+            if share.by_age.is_empty() {
+                self.shares.remove(datacenter_of(key));
+            }
+        }
         true
     }
 
@@ -215,15 +265,20 @@ impl ViewCopies {
             return;
         }
         let is_unreadable = |(key, view): &(&Key, &SavedView)| {
-            let Some(name) = key.1.strip_prefix(owner) else {
-                return false;
-            };
-            let datacenter = name.split('/').next().unwrap_or_default();
             let content = || ViewEvent::decode(view.event.as_slice()).ok()?.change;
             (!owner.is_empty() || is_agents(key))
-                && !token.may_read_copy(datacenter, view.permissions, content)
+                && !token.may_read_copy(datacenter_of(key), view.permissions, content)
         };
-        let unreadable = self.views.iter().filter(is_unreadable);
+        let kinds = [
+            TopicKind::ServiceHealth,
+            TopicKind::Node,
+            TopicKind::ServiceNames,
+        ];
+        let owned = kinds.map(i32::from).into_iter().flat_map(|kind| {
+            let from_owner = self.views.range((kind, owner.to_owned())..);
+            from_owner.take_while(move |(key, _)| key.0 == kind && key.1.starts_with(owner))
+        });
+        let unreadable = owned.filter(is_unreadable);
         let unreadable = Vec::from_iter(unreadable.map(|(key, _)| key.clone()));
         // The tokens of clients may end all the time.
         self.needs_rewrite |= owner.is_empty() && !unreadable.is_empty();
@@ -352,6 +407,26 @@ mod tests {
             let read = ViewCopies::decode(&file, b"token").unwrap();
             assert!(read.views == before && read.needs_rewrite, "seed {seed}");
         }
+    }
+
+    #[test]
+    fn the_tokens_of_past_jobs_do_not_displace_the_copies_of_an_unreachable_datacenter() {
+        let mut saved = ViewCopies::default();
+        saved.insert(view("web", 1, 1));
+        for job in 0..MAX_VIEWS {
+            saved.insert(SavedView {
+                key: format!("{job:x}@dc3/web"),
+                ..view("", 1_000, 1)
+            });
+        }
+        assert_eq!(saved.views.len(), MAX_VIEWS);
+        assert!(
+            saved
+                .get(TopicKind::ServiceHealth, "dc2/web", 1_000)
+                .is_some()
+        );
+        saved.evict(1_001);
+        assert!(saved.shares.is_empty() && saved.bytes == 0);
     }
 
     #[test]
