@@ -9,7 +9,7 @@ mod counts;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use parking_lot::Mutex;
 
@@ -30,8 +30,6 @@ struct Shared {
     key: Arc<Key>,
     /// The bits of an `f64` for a gauge.
     value: AtomicU64,
-    /// The number of holders that have not hidden it.
-    showing: AtomicU32,
 }
 
 /// One holder of a series. It is a counter if its name ends in `_total`, and otherwise a gauge.
@@ -39,7 +37,6 @@ struct Shared {
 pub struct Series {
     /// It is `None` only during the drop.
     shared: Option<Arc<Shared>>,
-    is_shown: AtomicBool,
 }
 
 fn is_counter(name: &str) -> bool {
@@ -61,13 +58,10 @@ impl Series {
             Arc::new(Shared {
                 key,
                 value: AtomicU64::new(0),
-                showing: AtomicU32::new(0),
             })
         });
-        shared.showing.fetch_add(1, Relaxed);
         Self {
             shared: Some(Arc::clone(shared)),
-            is_shown: AtomicBool::new(true),
         }
     }
 
@@ -94,23 +88,10 @@ impl Series {
             let _ = shared.value.fetch_update(Relaxed, Relaxed, next);
         }
     }
-
-    /// Says whether this holder wants the series rendered. A hidden series keeps its value.
-    pub fn show(&self, is_shown: bool) {
-        if let Some(shared) = &self.shared
-            && self.is_shown.swap(is_shown, Relaxed) != is_shown
-        {
-            match is_shown {
-                true => shared.showing.fetch_add(1, Relaxed),
-                false => shared.showing.fetch_sub(1, Relaxed),
-            };
-        }
-    }
 }
 
 impl Drop for Series {
     fn drop(&mut self) {
-        self.show(false);
         // Holders come and go only under this lock, so the count is exact.
         let mut all = ALL.lock();
         if let Some(shared) = self.shared.take()
@@ -121,14 +102,11 @@ impl Drop for Series {
     }
 }
 
-/// Appends all series that are shown, in the text format of Prometheus.
+/// Appends all series, in the text format of Prometheus.
 pub fn render(text: &mut String) {
     let mut last = "";
     for (key, shared) in ALL.lock().iter() {
         let Key { name, labels } = &**key;
-        if shared.showing.load(Relaxed) == 0 {
-            continue;
-        }
         if std::mem::replace(&mut last, name) != *name {
             let kind = if is_counter(name) { "counter" } else { "gauge" };
             let _ = writeln!(text, "# TYPE {name} {kind}");
@@ -163,11 +141,6 @@ mod tests {
             r#"shared_total{name="a\"\\\nb"} 3"#,
         ];
         drop(first);
-        assert_eq!(matching("shared_"), expected);
-
-        second.show(false);
-        assert_eq!(matching("shared_"), [""; 0]);
-        second.show(true);
         assert_eq!(matching("shared_"), expected);
 
         drop(second);

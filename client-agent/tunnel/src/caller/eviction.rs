@@ -14,7 +14,7 @@ use super::{MAX_HOSTS, MAX_SELECTIONS, REFRESH_INTERVAL, State};
 use crate::carrier::limits::{FileBudget, FileUse, OutOfFiles};
 use crate::host::Host;
 
-/// How long a name that no longer exists keeps its series, so that alerts see its last connections.
+/// How long a name that no longer exists keeps its series after the last attempt to connect to it.
 const METRICS_LINGER_TIME: Duration = Duration::from_secs(600);
 
 impl State {
@@ -44,13 +44,8 @@ impl State {
     /// Ends their metrics, and drops those whose addresses no program can still expect. `is_listed`: whether the
     /// catalog has a node without services. Returns whether there were any.
     pub(super) fn expire_gone(&mut self, now: Instant, is_listed: impl Fn(&Host) -> bool) -> bool {
-        for remote in self.hosts.values() {
-            if remote
-                .gone_since
-                .is_some_and(|since| now >= since + METRICS_LINGER_TIME)
-            {
-                remote.metrics.show(remote.metrics.read().open > 0);
-            }
+        for remote in self.hosts.values().filter(|it| it.gone_since.is_some()) {
+            remote.metrics.end_if_idle(METRICS_LINGER_TIME);
         }
         let has_expired = |(host, remote): &(&Host, &Name)| {
             let timeout = match remote.life.is_advertised() {

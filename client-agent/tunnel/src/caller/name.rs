@@ -165,8 +165,8 @@ impl Name {
 
     /// Records whether its datacenter has an instance for it.
     pub(super) fn set_exists(&mut self, exists: bool, now: Instant) {
-        if exists && self.gone_since.is_some() {
-            self.metrics.show(true);
+        if exists == self.gone_since.is_some() {
+            self.metrics.show();
         }
         self.gone_since = (!exists).then(|| self.gone_since.unwrap_or(now));
     }

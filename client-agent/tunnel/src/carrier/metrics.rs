@@ -1,10 +1,13 @@
 //! Metrics for the flows of one service, also shown by `reach list`.
+#![allow(clippy::disallowed_methods, reason = "reads the clock")]
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use causeway_util::series::Series;
-use parking_lot::Mutex;
+use parking_lot::{MappedRwLockWriteGuard, Mutex, RwLock, RwLockWriteGuard};
+use tokio::time::Instant;
 
 use super::outcome::Outcome;
 use crate::host::Host;
@@ -28,12 +31,19 @@ pub(crate) struct Metrics {
     received: AtomicU64,
     /// Why the last failed flow was refused or lost.
     error: Mutex<Option<String>>,
-    /// Names that differ only in their selection share these.
-    shown_open: Series,
-    shown_total: Series,
-    shown_sent: Series,
-    shown_received: Series,
-    shown_refused: Mutex<BTreeMap<&'static str, Series>>,
+    /// `None`: they have ended, and begin again at 0 with the next flow.
+    shown: RwLock<Option<Shown>>,
+}
+
+/// The series of [`Metrics`]. Names that differ only in their selection share them.
+struct Shown {
+    open: Series,
+    total: Series,
+    sent: Series,
+    received: Series,
+    refused: BTreeMap<&'static str, Series>,
+    /// When a flow last began, ended or was refused.
+    used_at: Instant,
 }
 
 /// Current values of the metrics.
@@ -66,44 +76,60 @@ impl Metrics {
             ("datacenter", host.datacenter.clone()),
             (host.kind.as_str(), host.name.clone()),
         ];
-        Self {
+        let metrics = Self {
             open: AtomicU64::new(0),
             total: AtomicU64::new(0),
             refused: AtomicU64::new(0),
             sent: AtomicU64::new(0),
             received: AtomicU64::new(0),
             error: Mutex::default(),
-            shown_open: Series::new("causeway_flows_open", &labels),
-            shown_total: Series::new("causeway_flows_total", &labels),
-            shown_sent: Series::new("causeway_flow_sent_bytes_total", &labels),
-            shown_received: Series::new("causeway_flow_received_bytes_total", &labels),
-            shown_refused: Mutex::default(),
+            shown: RwLock::default(),
             labels,
-        }
+        };
+        metrics.show();
+        metrics
     }
 
-    /// Shows or hides the series. The counts are kept, because the service may return.
-    pub(crate) fn show(&self, is_shown: bool) {
-        let refused = self.shown_refused.lock();
-        let all = [
-            &self.shown_open,
-            &self.shown_total,
-            &self.shown_sent,
-            &self.shown_received,
-        ];
-        (all.into_iter().chain(refused.values())).for_each(|series| series.show(is_shown));
+    /// The series, which are in use from now on.
+    fn shown(&self) -> MappedRwLockWriteGuard<'_, Shown> {
+        let (labels, now) = (&self.labels, Instant::now());
+        RwLockWriteGuard::map(self.shown.write(), |shown| {
+            let shown = shown.get_or_insert_with(|| Shown {
+                open: Series::new("causeway_flows_open", labels),
+                total: Series::new("causeway_flows_total", labels),
+                sent: Series::new("causeway_flow_sent_bytes_total", labels),
+                received: Series::new("causeway_flow_received_bytes_total", labels),
+                refused: BTreeMap::new(),
+                used_at: now,
+            });
+            shown.used_at = now;
+            shown
+        })
+    }
+
+    /// Starts the series, if they have ended.
+    pub(crate) fn show(&self) {
+        drop(self.shown());
+    }
+
+    /// Ends the series if nothing has used them for this long. Returns whether they have ended.
+    pub(crate) fn end_if_idle(&self, time: Duration) -> bool {
+        let mut shown = self.shown.write();
+        shown.take_if(|it| it.used_at.elapsed() >= time && self.open.load(Ordering::Relaxed) == 0);
+        shown.is_none()
     }
 
     pub(crate) fn begin(&self) {
+        let shown = self.shown();
         self.open.fetch_add(1, Ordering::Relaxed);
         self.total.fetch_add(1, Ordering::Relaxed);
-        self.shown_open.add(1.0);
-        self.shown_total.increment(1);
+        shown.open.add(1.0);
+        shown.total.increment(1);
     }
 
     pub(crate) fn end(&self, ended: &Outcome) {
+        self.shown().open.add(-1.0);
         self.open.fetch_sub(1, Ordering::Relaxed);
-        self.shown_open.add(-1.0);
         let (reason, text) = match ended {
             Outcome::Regular | Outcome::Reset => return,
             Outcome::Refused(refusal, text) => (refusal.as_str(), text.clone()),
@@ -123,20 +149,24 @@ impl Metrics {
         let [side, datacenter, name] = self.labels.clone();
         let labels = [side, datacenter, name, ("why", reason.to_owned())];
         let new = || Series::new("causeway_flows_refused_total", &labels);
-        (self.shown_refused.lock().entry(reason).or_insert_with(new)).increment(1);
+        (self.shown().refused.entry(reason).or_insert_with(new)).increment(1);
         *self.error.lock() = Some(text);
     }
 
     /// Counts bytes sent by the local program.
     pub(crate) fn sent(&self, bytes: usize) {
         self.sent.fetch_add(bytes as u64, Ordering::Relaxed);
-        self.shown_sent.increment(bytes as u64);
+        if let Some(shown) = &*self.shown.read() {
+            shown.sent.increment(bytes as u64);
+        }
     }
 
     /// Counts bytes received by the local program.
     pub(crate) fn received(&self, bytes: usize) {
         self.received.fetch_add(bytes as u64, Ordering::Relaxed);
-        self.shown_received.increment(bytes as u64);
+        if let Some(shown) = &*self.shown.read() {
+            shown.received.increment(bytes as u64);
+        }
     }
 
     pub(crate) fn read(&self) -> Counts {

@@ -37,7 +37,7 @@ use crate::carrier::flow_task::{
 };
 use crate::carrier::limits::FileBudget;
 use crate::carrier::memory_budget::Budgets;
-use crate::carrier::metrics::{Counts, Metrics, Side};
+use crate::carrier::metrics::{Metrics, Side};
 use crate::carrier::outcome::Outcome;
 use crate::carrier::recency::LastUse;
 use crate::carrier::stream::{Incoming, TunnelStream, outgoing};
@@ -46,7 +46,7 @@ use crate::frame::{FlowId, Frame, Position, Refusal, Target};
 use crate::gateway::registered_agents::FlowAgents;
 use crate::host::{Host, Kind};
 
-/// The metrics of a service end after one to two such times without a connection.
+/// The metrics of a service end after this time without a connection.
 const METRICS_IDLE_TIME: Duration = Duration::from_secs(24 * 3600);
 /// Timeout for the first frame of a stream.
 const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(5);
@@ -571,26 +571,13 @@ impl FlowServer {
         self.flows.lock().values().any(|flows| !flows.is_empty())
     }
 
-    /// Drops the metrics that have counted nothing since `before`, and returns the counts of the others.
-    fn drop_idle_metrics(
-        &self,
-        before: &BTreeMap<(String, String), Counts>,
-    ) -> BTreeMap<(String, String), Counts> {
-        let mut all = self.metrics.lock();
-        all.retain(|key, it| Arc::strong_count(it) > 1 || before.get(key) != Some(&it.read()));
-        all.iter()
-            .map(|(key, it)| (key.clone(), it.read()))
-            .collect()
-    }
-
     /// Ends flows to services that are no longer exported, and metrics that nothing uses.
     async fn enforce_exports(self: Arc<Self>) {
         let mut tick = interval(EXPORTS_MAX_AGE);
-        let (mut totals, mut compared_at) = (BTreeMap::new(), Instant::now());
         while self.stop.run_until_cancelled(tick.tick()).await.is_some() {
-            if compared_at.elapsed() >= METRICS_IDLE_TIME {
-                (totals, compared_at) = (self.drop_idle_metrics(&totals), Instant::now());
-            }
+            self.metrics
+                .lock()
+                .retain(|_, it| Arc::strong_count(it) > 1 || !it.end_if_idle(METRICS_IDLE_TIME));
             // This keeps the view open while the gateway is idle, as a standby's usually is.
             if self.is_gateway.load(Ordering::Relaxed) {
                 self.views.is_isolated();

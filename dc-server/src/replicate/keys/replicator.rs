@@ -18,6 +18,7 @@ use causeway_proto::name::is_reserved_key;
 use causeway_proto::rejection::Reason;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_proto::status::{Replication, ReplicationReply, ReplicationRequest};
+use causeway_util::series::Series;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -53,6 +54,8 @@ struct Report {
     keys: u64,
     written: u64,
     deleted: u64,
+    /// The gauges of its lag and of its index, which end with the replication.
+    series: Option<Arc<[Series; 2]>>,
 }
 
 #[derive(Debug)]
@@ -197,10 +200,16 @@ impl Replicator {
         let lag = report
             .synced
             .map_or(f64::NAN, |at| at.elapsed().as_secs_f64());
-        let label = |name: &'static str, value: &str| metrics::Label::new(name, value.to_owned());
-        let labels = vec![label("from", &prefix.from), label("prefix", &prefix.target)];
-        metrics::gauge!("causeway_replication_lag_seconds", labels.clone()).set(lag);
-        metrics::gauge!("causeway_replication_index", labels).set(report.index as f64);
+        let labels = [("from", &prefix.from), ("prefix", &prefix.target)];
+        let series = report.series.get_or_insert_with(|| {
+            let names = [
+                "causeway_replication_lag_seconds",
+                "causeway_replication_index",
+            ];
+            Arc::new(names.map(|name| Series::new(name, &labels)))
+        });
+        series[0].set(lag);
+        series[1].set(report.index as f64);
     }
 
     async fn follow<F>(

@@ -139,6 +139,24 @@ async fn after_a_month_each_table_has_only_what_still_exists() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_service_without_instances_keeps_its_series_while_programs_try_it() {
+    let host = Host::new("tried", Kind::Service, "db");
+    let metrics =
+        crate::carrier::metrics::Metrics::new(crate::carrier::metrics::Side::Caller, &host);
+    for _ in 0..2 {
+        tokio::time::advance(DAY).await;
+        metrics.refuse("no-instance", String::new());
+        assert!(!metrics.end_if_idle(DAY));
+        // It begins at 0 again, or StatsD would get its past once more.
+        assert!(
+            matches!(&matching(r#"tried",service="db",why"#)[..], [one] if one.ends_with(" 1"))
+        );
+        tokio::time::advance(DAY).await;
+        assert!(metrics.end_if_idle(DAY) && matching("tried").is_empty());
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_cached_address_works_when_its_service_returns() {
     let agent = Agent::start("return");
     let (views, tunnel) = (agent.resolver.views(), &agent.tunnel);
