@@ -63,10 +63,10 @@ fn come_and_go(rounds: usize, at_once: usize) {
         }
         await_views(&|count| count >= at_once as f64);
         put("/v1/catalog/deregister", json!({"Node": node}));
-        // The lists of names and the deployment's own services remain.
-        await_views(&|count| count < 20.0);
         println!("{} services have come and gone", (round + 1) * at_once);
     }
+    // The lists of names and the deployment's own services remain.
+    await_views(&|count| count < 20.0);
     wait("a connection", TEST_TIMEOUT, || {
         caller.connect("web.service.dc2.consul")
     });

@@ -35,7 +35,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use self::absence::{Listings, absent_service};
+use self::absence::absent_service;
 use self::follow::Follower;
 use self::outage::Outages;
 use self::window::Windows;
@@ -121,7 +121,6 @@ struct Inner {
     names: Table<NamesView>,
     failures: Mutex<ExpiringCache<ViewError>>,
     absences: Mutex<ExpiringCache<u64>>,
-    listings: Listings,
     /// Passes new views to the task that runs them.
     opened: mpsc::UnboundedSender<rows::Row>,
     outages: Outages,
@@ -230,7 +229,6 @@ impl Views {
             names: Table::new(max_views.min(1024)),
             failures: Mutex::new(ExpiringCache::new(4096)),
             absences: Mutex::new(ExpiringCache::new(4096)),
-            listings: Listings::default(),
             opened,
             outages: Outages::default(),
             ages: Mutex::default(),
@@ -385,7 +383,7 @@ impl Views {
         let observations = inner.observations_version.version();
         let opening = inner.services.get(&key(dc, name));
         let opening = opening.map(|slot| (slot.view_version.version(), slot));
-        let listing = opening.is_none().then(|| self.listing(dc, name));
+        let listing = opening.is_none().then(|| self.listing(dc, name)).flatten();
         let found = self.cached_service(dc, name);
         match (&found, opening) {
             (Lookup::Warm(live), _) if Arc::ptr_eq(&live.view_version, &inner.absent_version) => {

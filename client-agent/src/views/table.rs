@@ -32,8 +32,8 @@
 //! Evicting or dropping a slot closes it, which ends its row. That row removes only its own slot, so that it
 //! never takes away a newer view with the same key.
 
-use std::collections::HashMap;
-use std::hash::{BuildHasher, RandomState};
+use std::collections::{BTreeMap, HashMap};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::Waker;
@@ -123,6 +123,8 @@ pub(super) struct Reader {
 pub(super) struct Slot<T> {
     pub(super) view_version: Arc<ViewVersion>,
     state: ArcSwap<State<T>>,
+    /// See [`Slot::part`].
+    parts: Mutex<BTreeMap<u8, Arc<ViewVersion>>>,
     failure: Mutex<Option<Box<ViewError>>>,
     is_closed: AtomicBool,
     row: AtomicWaker,
@@ -147,6 +149,7 @@ impl<T> Slot<T> {
                 confirmed_at: None,
                 down: None,
             }),
+            parts: Mutex::default(),
             failure: Mutex::default(),
             is_closed: AtomicBool::new(false),
             row: AtomicWaker::new(),
@@ -211,13 +214,35 @@ impl<T> Slot<T> {
 
     pub(super) fn publish(&self, state: State<T>) {
         self.state.store(Arc::new(state));
+        self.invalidate();
+    }
+
+    /// Publishes a list in which only these names have changed.
+    pub(super) fn publish_names(&self, state: State<T>, changed: &[String]) {
+        self.state.store(Arc::new(state));
         self.view_version.invalidate();
+        let parts = self.parts.lock();
+        let versions = changed.iter().filter_map(|name| parts.get(&part_of(name)));
+        versions.for_each(|version| version.invalidate());
+    }
+
+    /// The version on which it depends whether a list has a name in lower case. Names are hashed to 256 of
+    /// them, so a new service wakes few of those who wait for other names, and no name has an entry.
+    pub(super) fn part(&self, name: &str, started: Instant) -> Arc<ViewVersion> {
+        let new = || Arc::new(ViewVersion::new(started));
+        Arc::clone(self.parts.lock().entry(part_of(name)).or_insert_with(new))
+    }
+
+    /// Invalidates all that was made from the view.
+    pub(super) fn invalidate(&self) {
+        self.view_version.invalidate();
+        (self.parts.lock().values()).for_each(|version| version.invalidate());
     }
 
     /// Ends the view: readers get this error, and cached responses are invalidated.
     pub(super) fn fail(&self, error: ViewError) {
         self.failure.lock().get_or_insert_with(|| Box::new(error));
-        self.view_version.invalidate();
+        self.invalidate();
     }
 
     /// Asks the view's row to end.
@@ -263,6 +288,12 @@ impl<T> Slot<T> {
     pub(super) async fn ready(&self) -> Result<LiveValue<T>, ViewError> {
         self.first(|_| true).await
     }
+}
+
+fn part_of(name: &str) -> u8 {
+    BuildHasherDefault::<DefaultHasher>::new()
+        .hash_one(name)
+        .to_le_bytes()[0]
 }
 
 type Shard<T> = RwLock<HashMap<Box<str>, Arc<Slot<T>>>>;

@@ -1,45 +1,19 @@
 //! Answers for the services that a datacenter's list of names lacks. They have no view.
 
-use std::collections::BTreeMap;
-use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::{Lookup, Views, key};
+use crate::views::table::Slot;
 use crate::views::view::{Content, NamesContent, NamesView, ServiceContent};
-use crate::views::{Inputs, LiveValue, ServiceView, ViewError, ViewVersion};
+use crate::views::{Inputs, LiveValue, ServiceView, ViewError};
 
+/// How long the view of a service stays after its last instance, so that a restart needs no new stream.
+const EMPTY_LINGER_TIME: Duration = Duration::from_secs(10);
 /// The pause before a list of names that has failed is opened again for an empty view.
 const LIST_RETRY_DELAY: Duration = Duration::from_secs(5);
-
-/// The versions on which it depends whether a name is listed. Names are hashed to 256 of them, so a new
-/// service wakes few of those that wait for other names, and no name has an entry of its own.
-#[derive(Default)]
-pub(super) struct Listings {
-    hasher: RandomState,
-    versions: Mutex<BTreeMap<u8, Arc<ViewVersion>>>,
-}
-
-impl Listings {
-    fn bucket(&self, key: &str) -> u8 {
-        self.hasher.hash_one(key).to_le_bytes()[0]
-    }
-
-    /// Call this after a list has gained or lost the name with this key.
-    pub(super) fn invalidate(&self, key: &str) {
-        if let Some(version) = self.versions.lock().get(&self.bucket(key)) {
-            version.invalidate();
-        }
-    }
-
-    /// Call this after any other change of a list.
-    pub(super) fn invalidate_all(&self) {
-        (self.versions.lock().values()).for_each(|version| version.invalidate());
-    }
-}
 
 /// The view of a service that a list lacks.
 pub(super) fn absent_service(names: &LiveValue<NamesView>) -> LiveValue<ServiceView> {
@@ -59,25 +33,31 @@ pub(super) fn absent_service(names: &LiveValue<NamesView>) -> LiveValue<ServiceV
 
 impl Views {
     /// What decides whether a name is listed. It keeps the list open, and the list is read afterwards.
-    pub(super) fn listing(&self, dc: &str, name: &str) -> Inputs {
-        let (listings, mut inputs) = (&self.0.listings, Inputs::default());
-        let new = || Arc::new(ViewVersion::new(self.0.started));
-        let bucket = listings.bucket(&key(dc, name));
-        inputs.add(listings.versions.lock().entry(bucket).or_insert_with(new));
-        if let Some(names) = self.0.names.get(&key(dc, "")) {
-            inputs.hold(&names.view_version);
-        }
+    pub(super) fn listing(&self, dc: &str, name: &str) -> Option<Inputs> {
+        let names = self.0.names.get(&key(dc, ""))?;
+        Some(self.listing_in(&names, name))
+    }
+
+    fn listing_in(&self, names: &Slot<NamesView>, name: &str) -> Inputs {
+        let mut inputs = Inputs::default();
+        inputs.add(&names.part(name, self.0.started));
+        inputs.hold(&names.view_version);
         inputs
     }
 
-    /// Completes when a current list of a datacenter's names lacks a service in this spelling.
+    /// Completes when the view of a service that has just become empty can end, because a current list of
+    /// its datacenter's names lacks it in this spelling.
     pub(super) async fn until_unlisted(&self, dc: &str, spelled: &str) {
+        sleep(EMPTY_LINGER_TIME).await;
         loop {
-            let names = self.open::<NamesContent>(dc, "", "");
-            let listing = self.listing(dc, &spelled.to_lowercase());
-            match async { names?.ready().await }.await {
-                Ok(list) if list.up && !list.behind && !list.value.has(spelled) => return,
-                Ok(_) => listing.changed().await,
+            let wait = async {
+                let names = self.open::<NamesContent>(dc, "", "")?;
+                let listing = self.listing_in(&names, &spelled.to_lowercase());
+                Ok::<_, ViewError>((names.ready().await?, listing))
+            };
+            match wait.await {
+                Ok((list, _)) if list.up && !list.behind && !list.value.has(spelled) => return,
+                Ok((_, listing)) => listing.changed().await,
                 Err(_) => sleep(LIST_RETRY_DELAY).await,
             }
         }
@@ -119,7 +99,7 @@ impl Views {
         if let Lookup::Warm(live) = self.tracked_service(dc, name, inputs) {
             return Some(live);
         }
-        inputs.extend(&self.listing(dc, name));
+        inputs.extend(&self.listing(dc, name)?);
         // A saved copy may be newer than the list.
         if self.0.saved.has(ServiceContent::KIND, &key(dc, name)) {
             return None;

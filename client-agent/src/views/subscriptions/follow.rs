@@ -30,7 +30,7 @@ use super::outage::{MAX_RETRY_INTERVAL, Outage};
 use super::rows::Row;
 use super::saving::{Saving, forget_copy, is_forgotten, save_copy};
 use super::token::recheck;
-use super::{Inner, Topic, Views, fact_key, key};
+use super::{Inner, Topic, Views, fact_key};
 use crate::acl::TokenState;
 
 /// How long the absence of a name is cached.
@@ -83,10 +83,9 @@ impl<C: Topic> Drop for Subject<C> {
         C::table(self.inner()).remove(&self.key, &self.slot);
         // Those who wait for an absent subject still get its empty content.
         match is_answer {
-            true => self.slot.view_version.invalidate(),
+            true => self.slot.invalidate(),
             false => self.slot.fail(ViewError::Stopped),
         }
-        self.announce(None);
     }
 }
 
@@ -97,21 +96,6 @@ impl<C: Topic> Subject<C> {
 
     fn dc(&self) -> &str {
         self.key.split_once('/').map_or("", |(dc, _)| dc)
-    }
-
-    /// `names`: the only names that have changed in a list; `None`: anything may have.
-    fn publish(&self, machine: &Machine<C>, names: Option<Vec<String>>) {
-        self.slot.publish(machine.state());
-        self.announce(names);
-    }
-
-    fn announce(&self, names: Option<Vec<String>>) {
-        let listings = &self.inner().listings;
-        match names {
-            _ if C::KIND != TopicKind::ServiceNames => {}
-            Some(keys) => keys.iter().for_each(|key| listings.invalidate(key)),
-            None => listings.invalidate_all(),
-        }
     }
 
     /// Runs some work, unless the slot is closed or the token changes first.
@@ -199,7 +183,8 @@ impl<C: Topic> Follower<C> {
                 match self.attempt().await {
                     Ok(None) => return,
                     Ok(Some(())) => {}
-                    Err(Interruption::Token) if self.follow_token() => {}
+                    // That has decoded its content, as all other rows are about to.
+                    Err(Interruption::Token) if self.follow_token() => coop::consume_budget().await,
                     Err(Interruption::Token) => return self.subject.slot.fail(ViewError::Denied),
                     Err(Interruption::Closed) => {
                         let Subject { key, slot, .. } = &self.subject;
@@ -360,7 +345,7 @@ impl<C: Topic> Follower<C> {
         }
         if effect == Effect::Publish {
             tracing::debug!(datacenter = dc, topic = &*subject.spelled, %error, "view stream failed; serving its last content");
-            subject.publish(machine, None);
+            subject.slot.publish(machine.state());
         }
 
         let delay = if retries.outage.is_some() {
@@ -475,7 +460,7 @@ async fn timed_event<C: Topic>(
         return Some(event);
     }
     if machine.silent() == Effect::Publish {
-        subject.publish(machine, None);
+        subject.slot.publish(machine.state());
     }
     let left = STREAM_TIMEOUT.saturating_sub(STALE_THRESHOLD.max(silence));
     timeout(left, events.message()).await.ok()
@@ -553,10 +538,7 @@ fn handle<C: Topic>(
     let names = match &event.change {
         Some(Change::Names(names)) if machine.is_steady() && !event.reset => {
             let all = names.upsert.iter().chain(&names.remove);
-            Some(
-                all.map(|name| key(subject.dc(), &name.to_lowercase()))
-                    .collect(),
-            )
+            Some(Vec::from_iter(all.map(|name| name.to_lowercase())))
         }
         _ => None,
     };
@@ -571,7 +553,10 @@ fn handle<C: Topic>(
     // Before the content is published, so that readers take it for current.
     slot.view_version.record_standing(alive_at, pulse);
     if effect == Effect::Publish || shows_saved_copy {
-        subject.publish(machine, names.filter(|_| machine.is_steady()));
+        match names.filter(|_| machine.is_steady()) {
+            Some(names) => slot.publish_names(machine.state(), &names),
+            None => slot.publish(machine.state()),
+        }
     }
     // A listed service may be empty, because the token sees none of its nodes. Only its own view can say
     // so, and when that changes.
