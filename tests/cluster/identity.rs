@@ -161,7 +161,8 @@ fn who_moves_is_found_and_who_is_dead_goes() {
 
     // A running member cannot be forced out; a failed one is removed everywhere.
     let server = federation.node("dc1-server-1");
-    assert_eq!(run(server, "force-leave guest"), (true, String::new()));
+    let (done, output) = run(server, "force-leave guest");
+    assert!(done && output.contains("stays a member"), "{output}");
     sees(server, "guest", Some((guest.serf.into(), 1)));
     let (done, output) = run(server, "force-leave nobody");
     assert!(

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 
 /// The findings whose faults take long to set up, and which other tests pass to [`await_finding`]:
 /// those of `membership`, `health`, `quorum`, `recovery`, `company`, `readiness` and `outcomes`, and the one with an earlier
-/// release below. `rotations` checks `retired` with the command alone.
-const CAUSED_ELSEWHERE: [&str; 14] = [
+/// release below. `rotations` checks `retired` and `rotation` with the command alone.
+const CAUSED_ELSEWHERE: [&str; 15] = [
     "address",
     "agent",
     "clock",
@@ -29,6 +29,7 @@ const CAUSED_ELSEWHERE: [&str; 14] = [
     "restore",
     "release",
     "retired",
+    "rotation",
 ];
 const READ_CATALOG: &str =
     r#"node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
