@@ -19,6 +19,11 @@ impl<S> Prefixed<S> {
     pub fn new(first: Bytes, inner: S) -> Self {
         Self { first, inner }
     }
+
+    /// The rest of `first`, and `inner`.
+    pub fn into_parts(self) -> (Bytes, S) {
+        (self.first, self.inner)
+    }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Prefixed<S> {

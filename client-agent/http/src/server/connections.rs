@@ -4,40 +4,29 @@
     reason = "the sockets, clock and tasks of HTTP connections"
 )]
 
+mod http1;
 mod http2;
 
-use std::convert::Infallible;
-use std::future::poll_fn;
 use std::io;
 use std::net::IpAddr;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use causeway_certs::material::Material;
 use causeway_certs::tls_config::HTTP2_ALPN;
-use causeway_rpc::serve::{OPEN_FILES, Prefixed, dropped_at_limit};
-use causeway_rpc::stream::AnyStream;
+use causeway_rpc::serve::{OPEN_FILES, dropped_at_limit};
 use causeway_util::bound::Bound;
 use causeway_util::quota::{QuotaGuard, Quotas};
 use futures::future::BoxFuture;
-use http::{HeaderValue, Request};
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::task::JoinSet;
-use tokio::time::{Sleep, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use super::first_request;
-use super::slow_client::{Progress, ServingGuard, TrackedIo};
 use super::stream_limits::{PER_CLIENT, StreamLimits};
 use crate::router::api::Api;
 
@@ -139,171 +128,6 @@ fn admit(
     slots.try_reserve(ip, 1, each, limits.max_connections.saturating_add(own))
 }
 
-/// Enforces the timeouts of a connection. Heads must arrive within their timeout. The idle timeout
-/// between requests is longer, so that clients can pool connections.
-struct Timeouts {
-    progress: Arc<Progress>,
-    limits: Arc<Limits>,
-    /// State at the last poll: steps, whether part of a head had arrived, and whether the client
-    /// had unread data.
-    seen: (usize, bool, bool),
-    /// Deadline of the next step; `None`: not set yet.
-    until: Option<Instant>,
-    /// Fires at `until` or earlier. It is reset only if it would fire too late or has fired, and
-    /// not for each request.
-    timer: Pin<Box<Sleep>>,
-}
-
-impl Timeouts {
-    fn new(progress: Arc<Progress>, limits: Arc<Limits>) -> Self {
-        let timer = Box::pin(sleep(limits.header_timeout));
-        Self {
-            progress,
-            limits,
-            seen: (0, true, false),
-            until: None,
-            timer,
-        }
-    }
-
-    /// Completes when the client has exceeded a timeout. Must be polled after each poll of the
-    /// connection.
-    fn poll_timeout(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let full = self.progress.full.load(Ordering::Acquire);
-        if self.progress.serving.load(Ordering::Acquire) && !full {
-            return Poll::Pending;
-        }
-
-        let steps = self.progress.steps.load(Ordering::Acquire);
-        // The timeout for the first head begins with the connection.
-        let head = steps == 0 || self.progress.head.load(Ordering::Acquire);
-        if self.seen != (steps, head, full) {
-            self.seen = (steps, head, full);
-            self.until = None;
-        }
-
-        let limit = match (full, head) {
-            (true, _) => self.limits.answer_timeout,
-            (false, true) => self.limits.header_timeout,
-            (false, false) => self.limits.idle_timeout,
-        };
-        let until = (*self.until.get_or_insert_with(|| Instant::now() + limit)).into();
-        if self.timer.deadline() > until {
-            self.timer.as_mut().reset(until);
-        }
-
-        while self.timer.as_mut().poll(cx).is_ready() {
-            if self.timer.deadline() >= until {
-                return Poll::Ready(());
-            }
-            self.timer.as_mut().reset(until);
-        }
-        Poll::Pending
-    }
-}
-
-/// Serves one connection until it ends or `stop` is cancelled. Buffers are allocated with the first
-/// request: an idle or slow client costs one kilobyte, not twenty.
-async fn connection<I>(mut io: I, api: Api, limits: Arc<Limits>, stop: CancellationToken)
-where
-    I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let max_bytes = limits.head_bytes();
-    let first = tokio::select! {
-        first = timeout(limits.header_timeout, first_request::first(&mut io, max_bytes)) => first,
-        () = stop.cancelled() => return,
-    };
-    match first {
-        Ok(Ok(first)) if first.is_empty() => {}
-        Ok(Ok(first)) => match first_request::refusal(&first, max_bytes) {
-            Some(answer) => refuse(io, answer).await,
-            None => {
-                Box::pin(requests(
-                    Box::new(Prefixed::new(first, io)),
-                    api,
-                    limits,
-                    stop,
-                ))
-                .await
-            }
-        },
-        Ok(Err(error)) => debug!(%error, "connection ended"),
-        Err(_) => debug!("closed a connection: the first request timed out"),
-    }
-}
-
-/// Serves the requests of a connection. When the client disconnects, hyper drops the future of its
-/// request, which ends a blocking query.
-async fn requests(io: AnyStream, api: Api, limits: Arc<Limits>, stop: CancellationToken) {
-    let progress = Arc::new(Progress::default());
-    let mut timeouts = Timeouts::new(Arc::clone(&progress), Arc::clone(&limits));
-    let noted = TrackedIo {
-        io,
-        progress: Arc::clone(&progress),
-    };
-
-    // Borrowed, since clones would contend for the same reference counts on all connections.
-    let api = &api;
-    let stopping = &stop;
-    let service = service_fn(move |mut request: Request<hyper::body::Incoming>| {
-        if request
-            .uri()
-            .query()
-            .is_some_and(|query| query.contains("index="))
-        {
-            copy_head(&mut request);
-        }
-        let under_way = ServingGuard::start(&progress);
-        async move {
-            let answer = api.answer(request).await;
-            Ok::<_, Infallible>(answer.map(|body| body.on_connection(under_way, stopping)))
-        }
-    });
-
-    // `Timeouts` covers heads.
-    let connection = http1::Builder::new()
-        .header_read_timeout(None)
-        // Writes `X-Consul-Index` as Go does, for scripts that grep for it.
-        .title_case_headers(true)
-        .max_buf_size(limits.head_bytes())
-        .serve_connection(TokioIo::new(noted), service);
-    tokio::pin!(connection);
-
-    let ended = tokio::select! {
-        // In this order: what the connection did decides whether the client is late.
-        biased;
-        ended = connection.as_mut() => ended,
-        () = poll_fn(|cx| timeouts.poll_timeout(cx)) => {
-            debug!(head = timeouts.seen.1, "closed a connection: the client is too slow");
-            return;
-        }
-        () = stop.cancelled() => {
-            connection.as_mut().graceful_shutdown();
-            match timeout(limits.drain, connection.as_mut()).await {
-                Ok(ended) => ended,
-                Err(_) => return,
-            }
-        }
-    };
-    if let Err(error) = ended {
-        debug!(%error, "connection ended");
-    }
-}
-
-/// Copies a head out of the connection's read buffer. While it refers to that one, hyper allocates
-/// a second buffer of 8 KiB to watch for the end of the connection, and a blocking query would hold
-/// both.
-fn copy_head<B>(request: &mut Request<B>) {
-    if let Ok(uri) = request.uri().to_string().parse() {
-        *request.uri_mut() = uri;
-    }
-    for value in request.headers_mut().values_mut() {
-        if let Ok(copy) = HeaderValue::from_bytes(value.as_bytes()) {
-            *value = copy;
-        }
-    }
-}
-
 /// Refusal of a client with too many connections.
 const CLIENT_LIMIT: &[u8] =
     b"HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n\
@@ -393,8 +217,12 @@ async fn accept(listener: Listener, api: Api, limits: Arc<Limits>, stop: Cancell
                 (Stream::Unix(stream), None) => refuse(stream, refusal).await,
                 // A response would need a handshake, which costs more than the connection.
                 (Stream::Tls(..), None) => {}
-                (Stream::Tcp(stream), Some(_slot)) => connection(stream, api, limits, stop).await,
-                (Stream::Unix(stream), Some(_slot)) => connection(stream, api, limits, stop).await,
+                (Stream::Tcp(stream), Some(_slot)) => {
+                    http1::serve(Box::new(stream), api, limits, stop).await
+                }
+                (Stream::Unix(stream), Some(_slot)) => {
+                    http1::serve(Box::new(stream), api, limits, stop).await
+                }
                 // Boxed, or the task of every connection would have room for it: 10 kB.
                 (Stream::Tls(stream, tls), Some(_slot)) => {
                     Box::pin(https(stream, tls, ip, api, limits, streams, stop)).await
@@ -438,7 +266,7 @@ async fn https(
                     ))
                     .await;
                 } else {
-                    connection(Box::new(stream), api, limits, stop).await;
+                    http1::serve(Box::new(stream), api, limits, stop).await;
                 }
             };
             tokio::select! {

@@ -78,6 +78,71 @@ async fn a_blocked_read_returns_with_a_change() {
     served.stop.cancel();
 }
 
+/// The next requests may arrive with a blocking query, or while it waits.
+#[tokio::test]
+async fn requests_around_blocked_reads_are_answered_in_order() {
+    let leader = "GET /v1/status/leader HTTP/1.1\r\n\r\n";
+    let watch = "GET /v1/kv/x?index=60&wait=300s HTTP/1.1\r\n\r\n";
+    let last = "GET /v1/kv/x?index=1&raw HTTP/1.1\r\nConnection: close\r\n\r\n";
+    let all = [leader, watch, leader, last].concat();
+    let end_of_watch = leader.len() + watch.len();
+    for cut in [end_of_watch, end_of_watch + 1, all.len() - 9, all.len()] {
+        let served = served(Limits::default()).await;
+        let mut client = TcpStream::connect(served.addr).await.unwrap();
+        let (before, during) = all.as_bytes().split_at(cut);
+        client.write_all(before).await.unwrap();
+        let blocked = Arc::clone(&served.agent.servers.blocked);
+        until("the read blocks", || blocked.load(Ordering::SeqCst) == 1).await;
+        client.write_all(during).await.unwrap();
+        served.agent.request("PUT", "/v1/kv/x", "v").await;
+
+        let text = to_end(&mut client).await;
+        let responses = Vec::from_iter(text.split("HTTP/1.1 200 OK\r\n").skip(1));
+        let has_index = responses.iter().map(|one| one.contains("Index: 61"));
+        assert_eq!(
+            Vec::from_iter(has_index),
+            [false, true, false, true],
+            "{text}"
+        );
+        assert!(text.ends_with("\r\n\r\nv"), "{text}");
+        served.stop.cancel();
+    }
+}
+
+#[tokio::test]
+async fn a_blocking_query_of_http_1_0_keeps_its_connection_only_if_it_asks() {
+    let served = served(Limits::default()).await;
+    served.agent.request("PUT", "/v1/kv/x", "v").await;
+    let mut client = TcpStream::connect(served.addr).await.unwrap();
+    let line = "GET /v1/kv/x?index=1 HTTP/1.0\r\n";
+    let three = format!("{line}Connection: keep-alive\r\n\r\n{line}\r\n{line}\r\n");
+    client.write_all(three.as_bytes()).await.unwrap();
+    let text = to_end(&mut client).await;
+    assert_eq!(text.matches("HTTP/1.0 200 OK").count(), 2, "{text}");
+    served.stop.cancel();
+}
+
+#[tokio::test]
+async fn a_read_that_returns_while_the_agent_stops_is_answered() {
+    let served = served(Limits {
+        drain: TEST_TIMEOUT,
+        ..Limits::default()
+    })
+    .await;
+    let mut client = TcpStream::connect(served.addr).await.unwrap();
+    let watch = b"GET /v1/kv/x?index=60&wait=300s HTTP/1.1\r\n\r\n";
+    client.write_all(watch).await.unwrap();
+    let blocked = Arc::clone(&served.agent.servers.blocked);
+    until("the read blocks", || blocked.load(Ordering::SeqCst) == 1).await;
+    served.stop.cancel();
+    served.agent.request("PUT", "/v1/kv/x", "v").await;
+    let text = to_end(&mut client).await;
+    assert!(
+        text.contains("Index: 61") && text.contains("Connection: close"),
+        "{text}"
+    );
+}
+
 #[tokio::test]
 async fn stopping_ends_blocked_reads() {
     let served = served(Limits {
