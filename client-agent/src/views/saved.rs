@@ -11,8 +11,10 @@
 pub(super) mod file;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::{Buf, Bytes};
 use causeway_proto::view::{SavedView, SavedViews, TopicKind, ViewEvent};
 use prost::Message;
 use prost::encoding::{decode_key, decode_varint};
@@ -32,7 +34,7 @@ const CLOCK_STEP_MS: u64 = 60_000;
 /// Copies of views, by kind and key.
 #[derive(Debug, Default)]
 struct ViewCopies {
-    views: BTreeMap<Key, SavedView>,
+    views: BTreeMap<Key, ViewCopy>,
     /// By datacenter. Responses count as one without a name.
     shares: BTreeMap<String, Share>,
     bytes: usize,
@@ -43,6 +45,53 @@ struct ViewCopies {
     postponed: BTreeSet<Key>,
     /// Whether the file must be replaced, because it is damaged or has data that must go.
     needs_rewrite: bool,
+}
+
+/// A [`SavedView`] in memory.
+#[derive(Debug, Clone, PartialEq)]
+struct ViewCopy {
+    heard_unix_ms: u64,
+    permissions: u64,
+    /// The encoded event is `head` and then `content`. The latter is shared with the open view, and
+    /// with the copies of other tokens that have the same list.
+    head: Bytes,
+    content: Bytes,
+}
+
+impl ViewCopy {
+    fn len(&self) -> usize {
+        self.head.len() + self.content.len()
+    }
+
+    fn to_vec(&self) -> Vec<u8> {
+        [&*self.head, &*self.content].concat()
+    }
+
+    fn event(&self) -> Option<ViewEvent> {
+        ViewEvent::decode(Buf::chain(&*self.head, &*self.content)).ok()
+    }
+
+    fn has_event_of(&self, other: &Self) -> bool {
+        self.len() == other.len() && self.to_vec() == other.to_vec()
+    }
+
+    fn encode(&self, key: &Key, file: &mut Vec<u8>) {
+        let view = SavedView {
+            heard_unix_ms: self.heard_unix_ms,
+            event: self.to_vec(),
+            permissions: self.permissions,
+            ..without_content(key)
+        };
+        prost::encoding::message::encode(VIEWS_TAG, &view, file);
+    }
+}
+
+fn without_content((kind, key): &Key) -> SavedView {
+    SavedView {
+        kind: *kind,
+        key: key.to_string(),
+        ..SavedView::default()
+    }
 }
 
 /// The copies of one datacenter.
@@ -66,7 +115,7 @@ fn datacenter_of((_, name): &Key) -> &str {
 }
 
 /// The kind of a copy, and its name.
-type Key = (i32, String);
+type Key = (i32, Arc<str>);
 
 /// Whether a copy was read with the agent's own token.
 fn is_agents((kind, name): &Key) -> bool {
@@ -99,12 +148,12 @@ impl ViewCopies {
         let mut saved = Self::default();
         for view in file.views {
             match view.event.is_empty() {
-                true => saved.remove(&(view.kind, view.key)),
+                true => saved.remove(&(view.kind, view.key.into())),
                 false => saved.insert(view),
             }
         }
         for view in file.confirmed {
-            saved.confirm((view.kind, view.key), view.heard_unix_ms);
+            saved.confirm((view.kind, view.key.into()), view.heard_unix_ms);
         }
         if file.token_digest != token_digest {
             saved.discard_agents();
@@ -128,8 +177,8 @@ impl ViewCopies {
         };
         let mut bytes = header.encode_to_vec();
         bytes.reserve(self.bytes + 64 * self.views.len());
-        for view in self.views.values() {
-            prost::encoding::message::encode(VIEWS_TAG, view, &mut bytes);
+        for (key, view) in &self.views {
+            view.encode(key, &mut bytes);
         }
         bytes
     }
@@ -142,22 +191,19 @@ impl ViewCopies {
             changed.append(&mut self.postponed);
             confirmed.append(&mut self.confirmed);
         }
-        let bare = |(kind, key): &Key| SavedView {
-            kind: *kind,
-            key: key.clone(),
-            ..SavedView::default()
-        };
         let mut bytes = Vec::new();
         for key in &changed {
             match self.views.get(key) {
-                Some(view) => prost::encoding::message::encode(VIEWS_TAG, view, &mut bytes),
-                None => prost::encoding::message::encode(VIEWS_TAG, &bare(key), &mut bytes),
+                Some(view) => view.encode(key, &mut bytes),
+                None => {
+                    prost::encoding::message::encode(VIEWS_TAG, &without_content(key), &mut bytes)
+                }
             }
         }
         let time = |key| {
             Some(SavedView {
                 heard_unix_ms: self.views.get(key)?.heard_unix_ms,
-                ..bare(key)
+                ..without_content(key)
             })
         };
         let times = SavedViews {
@@ -169,24 +215,33 @@ impl ViewCopies {
     }
 
     fn insert(&mut self, view: SavedView) {
-        let key = (view.kind, view.key.clone());
+        let copy = ViewCopy {
+            heard_unix_ms: view.heard_unix_ms,
+            permissions: view.permissions,
+            head: Bytes::new(),
+            content: view.event.into(),
+        };
+        self.insert_copy((view.kind, view.key.into()), copy);
+    }
+
+    fn insert_copy(&mut self, key: Key, view: ViewCopy) {
         let old = self.views.get(&key);
-        if old.is_some_and(|old| old.event == view.event && old.permissions == view.permissions) {
+        if old.is_some_and(|old| old.permissions == view.permissions && old.has_event_of(&view)) {
             return self.confirm(key, view.heard_unix_ms);
         }
         // A response may be large, and change all the time.
-        let can_wait = old.is_some() && view.kind == i32::from(TopicKind::Unspecified);
+        let can_wait = old.is_some() && key.0 == i32::from(TopicKind::Unspecified);
         self.unlist(&key);
         match can_wait {
             true => self.postponed.insert(key.clone()),
             false => self.changed.insert(key.clone()),
         };
-        self.bytes += view.event.len();
+        self.bytes += view.len();
         let share = self
             .shares
             .entry(datacenter_of(&key).to_owned())
             .or_default();
-        share.bytes += view.event.len();
+        share.bytes += view.len();
         share.by_age.insert((view.heard_unix_ms, key.clone()));
         self.views.insert(key, view);
         self.evict(0);
@@ -236,9 +291,9 @@ impl ViewCopies {
         let Some(old) = self.views.remove(key) else {
             return false;
         };
-        self.bytes -= old.event.len();
+        self.bytes -= old.len();
         if let Some(share) = self.shares.get_mut(datacenter_of(key)) {
-            share.bytes -= old.event.len();
+            share.bytes -= old.len();
             share.by_age.remove(&(old.heard_unix_ms, key.clone()));
             if share.by_age.is_empty() {
                 self.shares.remove(datacenter_of(key));
@@ -255,7 +310,7 @@ impl ViewCopies {
 
     /// Removes a view whose subject no longer exists.
     fn forget(&mut self, kind: TopicKind, key: &str) {
-        self.remove(&(kind.into(), key.to_owned()));
+        self.remove(&(kind.into(), key.into()));
     }
 
     /// Removes the views that a token may no longer read. `owner`: the prefix of their keys.
@@ -264,8 +319,8 @@ impl ViewCopies {
         if matches!(token, TokenState::Pending | TokenState::Unconfirmed) {
             return;
         }
-        let is_unreadable = |(key, view): &(&Key, &SavedView)| {
-            let content = || ViewEvent::decode(view.event.as_slice()).ok()?.change;
+        let is_unreadable = |(key, view): &(&Key, &ViewCopy)| {
+            let content = || view.event()?.change;
             (!owner.is_empty() || is_agents(key))
                 && !token.may_read_copy(datacenter_of(key), view.permissions, content)
         };
@@ -275,7 +330,7 @@ impl ViewCopies {
             TopicKind::ServiceNames,
         ];
         let owned = kinds.map(i32::from).into_iter().flat_map(|kind| {
-            let from_owner = self.views.range((kind, owner.to_owned())..);
+            let from_owner = self.views.range((kind, owner.into())..);
             from_owner.take_while(move |(key, _)| key.0 == kind && key.1.starts_with(owner))
         });
         let unreadable = owned.filter(is_unreadable);
@@ -288,7 +343,7 @@ impl ViewCopies {
     /// The version of the permissions that allow the content of a view; 0: unknown.
     fn permissions(&self, kind: TopicKind, key: &str) -> u64 {
         self.views
-            .get(&(kind.into(), key.to_owned()))
+            .get(&(kind.into(), key.into()))
             .map_or(0, |view| view.permissions)
     }
 
@@ -301,13 +356,13 @@ impl ViewCopies {
         max_age: Duration,
     ) -> Option<(ViewEvent, Duration)> {
         let (view, age) = self.get(kind, key, now_unix_ms)?;
-        let event = ViewEvent::decode(view.event.as_slice()).ok()?;
+        let event = view.event()?;
         (age <= max_age).then_some((event, age))
     }
 
     /// A copy and its age.
-    fn get(&self, kind: TopicKind, key: &str, now_unix_ms: u64) -> Option<(&SavedView, Duration)> {
-        let view = self.views.get(&(kind.into(), key.to_owned()))?;
+    fn get(&self, kind: TopicKind, key: &str, now_unix_ms: u64) -> Option<(&ViewCopy, Duration)> {
+        let view = self.views.get(&(kind.into(), key.into()))?;
         // A time in the future means that the clock was set back or is not set yet: the age is
         // unknown.
         if view.heard_unix_ms > now_unix_ms.saturating_add(CLOCK_STEP_MS) {

@@ -297,6 +297,12 @@ impl Views {
         self.0.services.len() + self.0.nodes.len() + self.0.names.len()
     }
 
+    /// The number of changes of all views of this process. While it stays the same, a scan of views of
+    /// other datacenters would find nothing new.
+    pub fn changes() -> u64 {
+        super::table::CHANGES.load(Ordering::Acquire)
+    }
+
     /// Whether no view is open.
     pub fn is_empty(&self) -> bool {
         self.len() == 0

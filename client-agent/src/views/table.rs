@@ -50,6 +50,9 @@ use super::{ViewError, ViewValue};
 
 const SHARD_COUNT: usize = 16;
 
+/// Counts the changes of all slots. It rises after their versions.
+pub(super) static CHANGES: AtomicU64 = AtomicU64::new(0);
+
 /// The current content of a view.
 #[derive(Debug)]
 pub struct LiveValue<T> {
@@ -224,6 +227,7 @@ impl<T> Slot<T> {
         let parts = self.parts.lock();
         let versions = changed.iter().filter_map(|name| parts.get(&part_of(name)));
         versions.for_each(|version| version.invalidate());
+        CHANGES.fetch_add(1, Ordering::AcqRel);
     }
 
     /// The version on which it depends whether a list has a name in lower case. Names are hashed to 256 of
@@ -237,6 +241,7 @@ impl<T> Slot<T> {
     pub(super) fn invalidate(&self) {
         self.view_version.invalidate();
         (self.parts.lock().values()).for_each(|version| version.invalidate());
+        CHANGES.fetch_add(1, Ordering::AcqRel);
     }
 
     /// Ends the view: readers get this error, and cached responses are invalidated.

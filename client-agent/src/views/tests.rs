@@ -615,7 +615,7 @@ async fn an_agent_that_restarts_while_a_datacenter_is_cut_off_takes_the_newer_co
             "dc2/web",
             7,
             minutes(60),
-            &content,
+            &content.into(),
             Reader {
                 token_version: before.token_version(),
                 permissions: 0,

@@ -24,8 +24,6 @@ const NO_STREAM: u64 = u64::MAX;
 /// In place of a version in [`Inputs`]: its changes do not matter.
 const ANY_VERSION: u64 = u64::MAX;
 
-static ALL_CHANGES: AtomicU64 = AtomicU64::new(0);
-
 /// Version of a view. Caches compare it, without a lock, to see whether a response made from the
 /// view is still current.
 #[derive(Debug)]
@@ -123,13 +121,7 @@ impl ViewVersion {
     /// Invalidates everything cached from the view, and wakes the tasks that wait for its change.
     pub fn invalidate(&self) {
         self.version.fetch_add(1, Ordering::AcqRel);
-        ALL_CHANGES.fetch_add(1, Ordering::AcqRel);
         self.changed.notify_waiters();
-    }
-
-    /// The number of changes of all versions. While it stays the same, a scan would find none.
-    pub fn all_changes() -> u64 {
-        ALL_CHANGES.load(Ordering::Acquire)
     }
 
     /// Time since the last use, to the second.

@@ -11,13 +11,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
+use bytes::Bytes;
 use causeway_proto::view::{SavedView, TopicKind, ViewEvent};
 use causeway_util::files::SaveRetries;
 use causeway_util::{boot_clock, files};
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 
-use super::{MAX_BYTES, ViewCopies};
+use super::{MAX_BYTES, ViewCopies, ViewCopy};
 use crate::acl::TokenState;
 use crate::views::table::Reader;
 
@@ -115,8 +116,8 @@ impl SavedFile {
         let token_digest = digest(token);
         let (mut saved, file_bytes) = load(&path, &token_digest);
         let (responses, _) = load(&path.with_file_name(OLD_RESPONSES), &digest(None));
-        for response in responses.views.into_values() {
-            saved.insert(response);
+        for (key, response) in responses.views {
+            saved.insert_copy(key, response);
             saved.needs_rewrite = true;
         }
         *self.lock() = State {
@@ -186,7 +187,7 @@ impl SavedFile {
     pub(in crate::views) fn response(&self, key: &str) -> Option<(Vec<u8>, Duration, u64)> {
         let state = self.lock();
         let (saved, age) = state.saved.get(TopicKind::Unspecified, key, unix_ms())?;
-        Some((saved.event.clone(), age, saved.permissions))
+        Some((saved.to_vec(), age, saved.permissions))
     }
 
     /// Discards the copies that are too old to be served.
@@ -213,7 +214,7 @@ impl SavedFile {
         key: &str,
         index: u64,
         age: Duration,
-        content: &[u8],
+        content: &Bytes,
         Reader {
             token_version,
             permissions,
@@ -226,24 +227,22 @@ impl SavedFile {
             complete: true,
             change: None,
         };
-        let event = [&head.encode_to_vec(), content].concat();
-        let heard_unix_ms = unix_ms_before(age);
+        let copy = ViewCopy {
+            heard_unix_ms: unix_ms_before(age),
+            permissions,
+            head: head.encode_to_vec().into(),
+            content: content.clone(),
+        };
         let mut state = self.lock();
         // Compared under the lock, under which the version changes.
         if token_version == self.token_version() {
-            state.saved.insert(SavedView {
-                kind: kind.into(),
-                key: self.key(key),
-                heard_unix_ms,
-                event,
-                permissions,
-            });
+            (state.saved).insert_copy((kind.into(), self.key(key).into()), copy);
         }
     }
 
     /// Records that the saved content of a view was still current this long ago.
     pub(in crate::views) fn confirm(&self, kind: TopicKind, key: &str, age: Duration) {
-        let key = (kind.into(), self.key(key));
+        let key = (kind.into(), self.key(key).into());
         self.lock().saved.confirm(key, unix_ms_before(age));
     }
 

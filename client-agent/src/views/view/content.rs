@@ -6,9 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use causeway_proto::catalog::{Node, ServiceHealth};
 use causeway_proto::view::view_event::Change;
-use causeway_proto::view::{NodeChange, ServiceHealthChange, TopicKind};
+use causeway_proto::view::{NodeChange, ServiceHealthChange, TopicKind, ViewEvent};
 use prost::Message;
-use prost::encoding::message;
+use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len, message};
 
 use super::stored::{Pack, Stored};
 
@@ -35,9 +35,14 @@ impl Pack for ServiceView {
         self.instances.len()
     }
 
+    /// The field of a snapshot, so that a saved copy needs no bytes of its own.
     fn pack(&self) -> Bytes {
         let length = |one: &Arc<ServiceHealth>| message::encoded_len(UPSERT_TAG, &**one);
-        let mut bytes = Vec::with_capacity(self.instances.iter().map(length).sum());
+        let length: usize = self.instances.iter().map(length).sum();
+        let prefix = key_len(SERVICE_HEALTH_TAG) + encoded_len_varint(length as u64);
+        let mut bytes = Vec::with_capacity(prefix + length);
+        encode_key(SERVICE_HEALTH_TAG, WireType::LengthDelimited, &mut bytes);
+        encode_varint(length as u64, &mut bytes);
         for instance in &self.instances {
             message::encode(UPSERT_TAG, &**instance, &mut bytes);
         }
@@ -45,7 +50,9 @@ impl Pack for ServiceView {
     }
 
     fn unpack(bytes: &[u8]) -> Option<Self> {
-        let all = ServiceHealthChange::decode(bytes).ok()?;
+        let Change::ServiceHealth(all) = ViewEvent::decode(bytes).ok()?.change? else {
+            return None;
+        };
         Some(Self {
             instances: all.upsert.into_iter().map(shared).collect(),
         })
@@ -75,11 +82,16 @@ pub trait Content: Default + Clone + Send + 'static {
     fn to_snapshot(value: &Self::Value) -> Change;
 
     /// That change as the encoded field of an event.
-    fn encode_snapshot(stored: &Stored<Self::Value>) -> Option<Vec<u8>> {
-        let mut field = Vec::new();
-        Self::to_snapshot(&*stored.get()?).encode(&mut field);
-        Some(field)
+    fn encode_snapshot(stored: &Stored<Self::Value>) -> Option<Bytes> {
+        Some(encoded(&Self::to_snapshot(&*stored.get()?)))
     }
+}
+
+/// A change as the field of an event.
+pub(super) fn encoded(change: &Change) -> Bytes {
+    let mut field = Vec::with_capacity(change.encoded_len());
+    change.encode(&mut field);
+    field.into()
 }
 
 /// Content of a service's view; `None`: it has no instances.
@@ -136,14 +148,8 @@ impl Content for ServiceContent {
         self.0.is_none()
     }
 
-    fn encode_snapshot(stored: &Stored<ServiceView>) -> Option<Vec<u8>> {
-        let packed = stored
-            .packed()
-            .cloned()
-            .or_else(|| Some(stored.get()?.pack()))?;
-        let mut field = Vec::new();
-        prost::encoding::bytes::encode(SERVICE_HEALTH_TAG, &packed, &mut field);
-        Some(field)
+    fn encode_snapshot(stored: &Stored<ServiceView>) -> Option<Bytes> {
+        stored.packed().or_else(|| Some(stored.get()?.pack()))
     }
 
     fn to_snapshot(value: &ServiceView) -> Change {

@@ -5,14 +5,15 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::{Arc, LazyLock, Weak};
+use std::sync::{Arc, LazyLock, OnceLock, Weak};
 
+use bytes::Bytes;
 use causeway_proto::view::view_event::Change;
 use causeway_proto::view::{NamesChange, TopicKind};
 use imbl::OrdMap;
 use parking_lot::Mutex;
 
-use super::content::Content;
+use super::content::{Content, encoded};
 use super::stored::Stored;
 
 /// The names of all services of a datacenter.
@@ -21,6 +22,8 @@ pub struct NamesView {
     by_lower: OrdMap<Arc<str>, Arc<str>>,
     /// The exclusive or of the [`hash`] of each name, which equal lists have in common.
     fingerprint: u128,
+    /// What the saved copies of all tokens with this list hold.
+    encoded: OnceLock<Bytes>,
 }
 
 /// Its key is secret, so nobody can choose names that let two different lists seem equal.
@@ -57,6 +60,7 @@ impl NamesView {
     }
 
     fn apply(&mut self, change: NamesChange) {
+        self.encoded.take();
         for gone in change.remove {
             if self.has(&gone) {
                 self.by_lower.remove(gone.to_lowercase().as_str());
@@ -122,6 +126,12 @@ impl Content for NamesContent {
         false
     }
 
+    fn encode_snapshot(stored: &Stored<NamesView>) -> Option<Bytes> {
+        let list = stored.get()?;
+        let encode = || encoded(&Self::to_snapshot(&list));
+        Some(list.encoded.get_or_init(encode).clone())
+    }
+
     fn to_snapshot(value: &NamesView) -> Change {
         Change::Names(NamesChange {
             upsert: value.iter().map(|name| name.to_string()).collect(),
@@ -141,6 +151,8 @@ mod tests {
         let mut content = NamesContent::default();
         for (remove, upsert) in changes.iter().cloned() {
             assert!(content.apply(Change::Names(NamesChange { upsert, remove })));
+            let saved = NamesContent::encode_snapshot(&content.value());
+            assert_eq!(saved, Some(encoded(&NamesContent::to_snapshot(&content.0))));
         }
         content.0
     }

@@ -32,7 +32,7 @@ enum Form<T> {
 
 trait Source<T>: Send + Sync {
     fn get(self: Arc<Self>) -> Option<Arc<T>>;
-    fn packed(&self) -> Option<&Bytes>;
+    fn packed(&self) -> Option<Bytes>;
 }
 
 impl<T> Stored<T> {
@@ -45,8 +45,8 @@ impl<T> Stored<T> {
         }
     }
 
-    /// The compact form, if it has been made.
-    pub(super) fn packed(&self) -> Option<&Bytes> {
+    /// The compact form, if the value is light enough to have one.
+    pub(super) fn packed(&self) -> Option<Bytes> {
         match &self.0 {
             Form::Plain(_) => None,
             Form::Packable(cell) => cell.packed(),
@@ -114,7 +114,7 @@ impl<T: Pack> Source<T> for Cell<T> {
             Hold::Strong(value) => return Some(Arc::clone(value)),
             Hold::Weak(held) => held
                 .upgrade()
-                .or_else(|| T::unpack(self.packed()?).map(Arc::new))?,
+                .or_else(|| T::unpack(self.packed.get()?).map(Arc::new))?,
         };
         *hold = Hold::Strong(Arc::clone(&value));
         drop(hold);
@@ -122,8 +122,11 @@ impl<T: Pack> Source<T> for Cell<T> {
         Some(value)
     }
 
-    fn packed(&self) -> Option<&Bytes> {
-        self.packed.get()
+    fn packed(&self) -> Option<Bytes> {
+        if let Hold::Strong(value) = &*self.value.lock() {
+            self.packed.get_or_init(|| value.pack());
+        }
+        self.packed.get().cloned()
     }
 }
 
@@ -209,10 +212,12 @@ mod tests {
     #[test]
     fn both_forms_are_saved_alike() {
         let all = Vec::from_iter((0..1000).map(|port| Stored::packable(service(port))));
-        assert!(all[0].packed().is_some());
+        let saved = || ServiceContent::encode_snapshot(&all[999]).unwrap();
+        let (first, second) = (saved(), saved());
+        assert_eq!(first.as_ptr(), second.as_ptr(), "copies share the bytes");
         for stored in [&all[0], &service(0).into()] {
             let bytes = ServiceContent::encode_snapshot(stored).unwrap();
-            let event = ViewEvent::decode(bytes.as_slice()).unwrap();
+            let event = ViewEvent::decode(bytes).unwrap();
             assert_eq!(event.change, Some(ServiceContent::to_snapshot(&service(0))));
         }
     }

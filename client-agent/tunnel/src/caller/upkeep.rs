@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use arc_swap::ArcSwap;
-use causeway_agent::views::ViewVersion;
+use causeway_agent::views::{ViewVersion, Views};
 use causeway_util::files::SavedContent;
 use causeway_util::tasks::Tasks;
 use futures::StreamExt;
@@ -28,8 +28,9 @@ const MAX_CONCURRENT_REFRESHES: usize = 16;
 /// same for any number of them. Those that no longer exist may return, and have their own share.
 const NODES_PER_REFRESH: usize = 32;
 const GONE_NODES_PER_REFRESH: usize = 2;
-/// While nothing changes, only time can affect a name, so a scan may pause this long for each.
-const REST_PER_NAME: std::time::Duration = std::time::Duration::from_millis(1);
+/// While nothing changes, only time can affect a name, so a scan may pause this long for each. With
+/// the most names, that is still shorter than the gap after which a name no longer counts as watched.
+const REST_PER_NAME: std::time::Duration = std::time::Duration::from_millis(2);
 
 /// Interval at which the uses of names are checked for their end.
 const USES_INTERVAL: std::time::Duration = std::time::Duration::from_secs(60);
@@ -116,7 +117,7 @@ impl Inner {
                 observe_at = now + LOCAL_SERVICES_INTERVAL;
                 self.update_shared_ports(&mut shared_ports).await;
             }
-            let changes = ViewVersion::all_changes();
+            let changes = (Views::changes(), self.view_version.version());
             let is_resting =
                 is_same && rest.is_some_and(|(seen, until)| seen == changes && now < until);
             let hosts: Vec<_> = if is_resting {
