@@ -3,8 +3,8 @@
 
 use std::process::ExitCode;
 
-/// musl's allocator has one lock for all threads.
-#[cfg(target_env = "musl")]
+/// musl's allocator has one lock for all threads, and glibc's makes a drain take half as long again.
+/// Remove this to see the allocations in heaptrack.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -80,7 +80,8 @@ impl<'a> Meter<'a> {
         };
         let served = || self.readers.served_by(datacenter);
         let (before, mut change) = (link_bytes(), Some(change));
-        let cpu = usage::cpu(&self.pids[..1]);
+        let cpu = || [self.pids[0], std::process::id()].map(|pid| usage::cpu(&[pid]));
+        let [agent_before, clients_before] = cpu();
         let seconds = seconds_until(|| {
             if let Some(change) = change.take() {
                 change();
@@ -97,9 +98,11 @@ impl<'a> Meter<'a> {
             self.watches,
             wrong.len()
         );
+        let [agent, clients] = cpu();
         println!(
-            "the agent took {:.1} CPU-seconds for that",
-            usage::cpu(&self.pids[..1]) - cpu
+            "the agent took {:.1} CPU-seconds for that, and the clients {:.1}",
+            agent - agent_before,
+            clients - clients_before
         );
         if let Some(one) = wrong.first().cloned().or(self.readers.error()) {
             println!("such as: {one}");

@@ -14,7 +14,12 @@ pub(super) struct Labels<'a> {
 
 /// Whether no program would prefer one row to the other.
 pub(super) fn are_alike(a: &ServiceHealth, b: &ServiceHealth) -> bool {
-    Labels::of(a) == Labels::of(b)
+    // Most rows are plainly equal, which shows without building their sets.
+    fn plain(row: &ServiceHealth) -> impl PartialEq {
+        let service = row.service.as_ref().map(|it| (&it.tags, &it.meta));
+        (service, row.node.as_ref().map(|node| &node.meta))
+    }
+    plain(a) == plain(b) || Labels::of(a) == Labels::of(b)
 }
 
 impl<'a> Labels<'a> {
