@@ -7,8 +7,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The limit for each datacenter, so that a silent one delays no other.
-const MAX_UNANSWERED: usize = 64;
+/// The limit for each datacenter, so that a silent one delays no other. A larger burst of new names takes
+/// one more round trip for each such number of them.
+const MAX_UNANSWERED: usize = 256;
 
 #[derive(Default)]
 pub(super) struct Windows(Mutex<HashMap<String, Arc<Semaphore>>>);

@@ -18,6 +18,11 @@ const INITIAL_LIMIT: usize = 8;
 const MAX_LIMIT: usize = 256;
 /// A response is slow if it takes this much longer than the quickest one.
 const MAX_QUEUE_DELAY: Duration = Duration::from_millis(250);
+/// A response within this time of the quickest one met no queue, so the line has room for many more.
+const NO_QUEUE_DELAY: Duration = Duration::from_millis(50);
+/// What such a response adds to the limit, which then grows eightfold in a round trip. Doubling would
+/// make a burst of 200 names wait for five round trips.
+const FAST_INCREASE: usize = 7;
 /// Stands for the quickest response while all have waited in a queue.
 const MAX_ROUND_TRIP: Duration = Duration::from_millis(750);
 
@@ -127,7 +132,9 @@ impl Turn<'_> {
                 state.limit -= 1;
             }
         } else if !state.waiting.is_empty() {
-            state.limit = MAX_LIMIT.min(state.limit + 1);
+            let met_queue = time > state.quickest + NO_QUEUE_DELAY;
+            let increase = if met_queue { 1 } else { FAST_INCREASE };
+            state.limit = MAX_LIMIT.min(state.limit + increase);
         }
     }
 }
@@ -150,9 +157,22 @@ mod tests {
 
     use super::*;
 
+    const ROUND_TRIP: Duration = Duration::from_millis(80);
+
+    #[tokio::test(start_paused = true)]
+    async fn the_limit_rises_quickly_on_a_line_without_a_queue() {
+        let (lane, began) = (Lanes::default().of("dc2"), Instant::now());
+        let subscribe = async || {
+            let turn = lane.enter().await;
+            sleep(ROUND_TRIP).await;
+            turn.finish(ROUND_TRIP);
+        };
+        join_all((0..200).map(|_| subscribe())).await;
+        assert_eq!(began.elapsed(), 3 * ROUND_TRIP);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_burst_fills_any_line_and_a_later_lookup_passes_it() {
-        const ROUND_TRIP: Duration = Duration::from_millis(80);
         // The time that the line needs for one response.
         for cost in [2, 60].map(Duration::from_millis) {
             let lane = Lanes::default().of("dc2");
