@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Mutation tests: breaks the promises of SECURITY.md and of the Raft log, one at a time. Each test that a patch names (`found by: target
+# Mutation tests: breaks the promises of tests/promises.md and of the Raft log, one at a time. Each test that a patch names (`found by: target
 # test VARIABLE=...`) must fail and, where an overloaded machine could make it fail too, print the expected message (`it says: pattern`).
 # The same test must pass in a control run without the bug.
 #

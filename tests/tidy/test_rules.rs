@@ -122,7 +122,7 @@ fn tests_use_every_named_block_and_every_step_of_a_runbook() {
     );
 }
 
-/// SECURITY.md lists tests for each promise, as `file.rs::test`: each of them must exist, and a
+/// `tests/promises.md` lists tests for each promise, as `file.rs::test`: each of them must exist, and a
 /// mutation must break at least one per promise.
 #[test]
 fn every_promise_of_security_has_its_test() {
@@ -152,11 +152,7 @@ fn every_promise_of_security_has_its_test() {
             "a mutation names no test executable: {line}"
         );
     }
-    let text = fs::read_to_string(root().join("SECURITY.md")).unwrap();
-    let promises = text
-        .split("## Promises")
-        .nth(1)
-        .expect("the section of promises");
+    let promises = fs::read_to_string(root().join("tests/promises.md")).unwrap();
     let rows: Vec<&str> = promises
         .lines()
         .filter(|l| l.starts_with("| ") && !l.starts_with("| promise"))
