@@ -18,7 +18,7 @@
 //! connection, and a configuration never expires. Only the DNS listener resumes sessions; elsewhere
 //! that would skip the verification of the peer.
 //!
-//! The options that select the files are read in `src/config/src/plan/tls.rs`, and the
+//! The options that select the files are read in `app/config/src/plan/tls.rs`, and the
 //! `causeway tls` command is [`crate::tls_command`].
 
 pub mod join;

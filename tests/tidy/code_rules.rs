@@ -9,7 +9,7 @@ const EXEMPTION: &str = "allow(clippy::disallowed_methods";
 
 /// The state machines that simulations run in virtual time.
 const STATE_MACHINES: &[&str] = &[
-    "client-agent/gossip/src/machine",
+    "common/gossip/src/machine",
     "client-agent/src/resolver/machine",
     "client-agent/src/views/table",
     "client-agent/src/views/view",
@@ -29,7 +29,7 @@ const STATE_MACHINES: &[&str] = &[
 fn only_modules_that_say_so_do_io() {
     for (path, text) in whole_product()
         .into_iter()
-        .filter(|(path, _)| !path.starts_with("src"))
+        .filter(|(path, _)| !path.starts_with("app"))
     {
         let code = code(&text);
         let is_crate_root = path.ends_with("lib.rs");
@@ -132,8 +132,8 @@ fn texts_begin_with_their_subject() {
         )
     };
     let tables = [
-        "src/config/src/options/table.rs",
-        "src/cli/src",
+        "app/config/src/options/table.rs",
+        "app/cli/src",
         "client-agent/http/src/router/endpoints.rs",
     ];
     let mut wrong = Vec::new();
@@ -165,9 +165,9 @@ fn formats_are_known_in_one_place_each() {
             &[
                 "client-agent/api/src",
                 "client-agent/http/src",
-                "src",
-                "proto/util/src/filter.rs",
-                "proto/util/src/hcl.rs",
+                "app",
+                "common/util/src/filter.rs",
+                "common/util/src/hcl.rs",
                 "dc-server/src/access/login",
                 "dc-server/src/consensus/recovery",
             ][..],

@@ -8,13 +8,13 @@ use crate::sources::{code, dependencies, product_crates, whole_product};
 /// Each crate of the product, and the crates that it may depend on besides `causeway-util`. The
 /// three roles never depend on each other.
 const CRATES: &[(&str, &[&str])] = &[
-    ("proto/util", &[]),
+    ("common/util", &[]),
     ("proto", &[]),
     ("certs", &["proto"]),
-    ("certs/rpc", &["proto", "certs"]),
+    ("common/rpc", &["proto", "certs"]),
     ("dc-server", &["proto", "certs", "rpc"]),
     ("wan-gateway", &["proto", "certs", "rpc"]),
-    ("client-agent/gossip", &["proto", "certs", "rpc"]),
+    ("common/gossip", &["proto", "certs", "rpc"]),
     ("client-agent/api", &["proto"]),
     ("client-agent", &["proto", "certs", "rpc", "gossip", "api"]),
     ("client-agent/tunnel", &["proto", "rpc", "api", "agent"]),
@@ -26,13 +26,13 @@ const CRATES: &[(&str, &[&str])] = &[
         "client-agent/http",
         &["proto", "certs", "rpc", "api", "agent", "tunnel"],
     ),
-    ("src/consul", &["proto", "certs", "rpc", "api", "agent"]),
-    ("src/kubernetes", &["proto", "api"]),
+    ("app/consul", &["proto", "certs", "rpc", "api", "agent"]),
+    ("app/kubernetes", &["proto", "api"]),
 ];
 
 /// The crates above the roles, in order: each may depend on all of [`CRATES`], and on those before
 /// it.
-const TOP_CRATES: [&str; 3] = ["src/config", "src/node", "src/cli"];
+const TOP_CRATES: [&str; 3] = ["app/config", "app/node", "app/cli"];
 
 #[test]
 fn crates_depend_only_on_those_below_them() {
@@ -65,14 +65,14 @@ fn crates_depend_only_on_those_below_them() {
 fn only_the_node_connects_the_roles() {
     for (path, text) in whole_product()
         .into_iter()
-        .filter(|(path, _)| !path.starts_with("src/node"))
+        .filter(|(path, _)| !path.starts_with("app/node"))
     {
         let code = code(&text);
         let roles = ["causeway_server", "causeway_agent", "causeway_gateway"];
         let named = roles.iter().filter(|role| code.contains(*role)).count();
         assert!(
             named <= 1,
-            "{} names {named} roles; src/node alone connects them",
+            "{} names {named} roles; app/node alone connects them",
             path.display()
         );
     }
@@ -329,7 +329,7 @@ const LAYERS: &[(&str, &str, &[&str])] = &[
     ),
     ("client-agent/tunnel", "carrier", &["flow", "frame", "host"]),
     ("client-agent/tunnel", "flow", &["frame"]),
-    ("src/config", "options", &["version"]),
+    ("app/config", "options", &["version"]),
 ];
 
 #[test]

@@ -128,6 +128,8 @@ pub(crate) fn whole_product() -> Vec<(PathBuf, String)> {
 pub(crate) fn all_sources() -> Vec<(PathBuf, String)> {
     let directories = [
         "src",
+        "app",
+        "common",
         "proto",
         "certs",
         "dc-server",

@@ -215,7 +215,7 @@ fn fuzzed_calls_are_of_the_methods_that_they_were_made_for() {
 fn the_line_that_an_agent_writes_after_a_panic_fails_a_test() {
     let dir = causeway_testkit::harness::Dir::new("panic");
     let path = dir.0.clone();
-    std::fs::copy(root().join("src/node/src/telemetry.rs"), path.join("log.1")).unwrap();
+    std::fs::copy(root().join("app/node/src/telemetry.rs"), path.join("log.1")).unwrap();
     assert!(std::thread::spawn(move || drop(dir)).join().is_err());
     std::fs::remove_dir_all(path).unwrap();
 }

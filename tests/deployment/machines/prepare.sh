@@ -12,7 +12,7 @@ echo "127.0.0.1 localhost $name" >etc/hosts
 install -d -g 60123 -m 0770 etc/causeway
 install -d -o 60123 -g 60123 -m 0750 lib/causeway
 install -m 0644 "$repository/packaging/causeway.hcl" etc/causeway/
-cp "$repository/src/cli/causeway.service" lib/
+cp "$repository/packaging/causeway.service" lib/
 touch lib/bin/causeway lib/starts log
 mkfifo lib/stdin
 

@@ -11,8 +11,10 @@ use causeway_proto::access::needs::{Need, TABLE};
 use regex::Regex;
 
 /// The directories that hold the product's crates.
-const PRODUCT_DIRECTORIES: [&str; 6] = [
+const PRODUCT_DIRECTORIES: [&str; 8] = [
     "src",
+    "app",
+    "common",
     "proto",
     "certs",
     "dc-server",
@@ -21,7 +23,7 @@ const PRODUCT_DIRECTORIES: [&str; 6] = [
 ];
 /// Modules that bind a socket without serving anybody: they probe ports, or run the sample services
 /// of `causeway dev`.
-const NON_LISTENERS: [&str; 2] = ["src/node/src/ports", "src/cli/src/dev"];
+const NON_LISTENERS: [&str; 2] = ["app/node/src/ports", "app/cli/src/dev"];
 
 fn root() -> &'static Path {
     causeway_testkit::repository()

@@ -1,5 +1,5 @@
 //! Interfaces to the agent's other parts, as small traits, so that the HTTP API can be tested
-//! alone. `src/node/src` implements them.
+//! alone. `app/node/src` implements them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -215,7 +215,7 @@ fn tags(plan: &Plan, node_id: &str) -> BTreeMap<String, String> {
 mod tests {
     use super::*;
 
-    /// The effect of each key is tested in `client-agent/gossip/src/simulation/keys.rs`.
+    /// The effect of each key is tested in `common/gossip/src/simulation/keys.rs`.
     #[test]
     fn keys_of_gossip_lan_reach_gossip() {
         let text = r#"{"data_dir": "/d", "bind_addr": "127.0.0.1", "reconnect_timeout": "9h", "gossip_lan": {

@@ -317,7 +317,7 @@ impl Datacenter {
     /// The packaged service unit, adapted to this directory. `None`: its path cannot be written in
     /// a unit.
     pub(super) fn unit(&self) -> Option<String> {
-        let unit = include_str!("../../causeway.service");
+        let unit = include_str!("../../../../packaging/causeway.service");
         let dir = if self.dir.is_empty() {
             "/etc/causeway/"
         } else {
