@@ -13,6 +13,7 @@ mod identity;
 pub mod listeners;
 mod network;
 pub mod ports;
+mod reader;
 pub mod sockaddr;
 pub mod sources;
 pub(crate) mod tls;

@@ -17,6 +17,7 @@ pub use self::registration::{
     BAD_CHECK_STATUS, BAD_OUTPUT_SIZE, BAD_SERVICE_CHECK_STATUS, BAD_SERVICE_CHECK_TTL,
     CHECK_FIELDS, SERVICE_FIELDS, catalog_check, catalog_node, catalog_service, check, service,
 };
+use crate::definition::fields::DefinitionFields;
 
 /// Maximum nesting depth that `serde_json` accepts.
 const MAX_DEPTH: usize = 127;
@@ -336,6 +337,38 @@ impl<'a> Fields<'a> {
         self.object("Weights")?
             .map(|w| Ok((w.int("Passing")?, w.int("Warning")?)))
             .transpose()
+    }
+}
+
+impl DefinitionFields for Fields<'_> {
+    type Error = DecodeError;
+
+    fn has(&self, name: &str) -> bool {
+        self.get(name).is_some()
+    }
+
+    fn text(&self, name: &str) -> Result<String, DecodeError> {
+        self.text(name)
+    }
+
+    fn texts(&self, name: &str) -> Result<Vec<String>, DecodeError> {
+        self.texts(name)
+    }
+
+    fn text_map(&self, name: &str) -> Result<BTreeMap<String, String>, DecodeError> {
+        self.text_map(name)
+    }
+
+    fn flag(&self, name: &str) -> Result<bool, DecodeError> {
+        self.flag(name)
+    }
+
+    fn count(&self, name: &str) -> Result<u32, DecodeError> {
+        Ok(u32::try_from(self.int(name)?).unwrap_or(0))
+    }
+
+    fn duration(&self, name: &str) -> Result<Duration, DecodeError> {
+        self.duration(name)
     }
 
     fn header(&self) -> Result<BTreeMap<String, Vec<String>>, DecodeError> {

@@ -1,6 +1,8 @@
 //! Definitions of services and checks, from the HTTP API and configuration files. The agent's
 //! registry validates them.
 
+pub mod fields;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;

@@ -4,16 +4,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use causeway_api::definition::fields::{self, DefinitionFields};
 use causeway_api::definition::{
-    CheckDefinition, CheckKind, CheckTls, HttpCheck, Locality, ScriptCheck, Secret, ServiceAddress,
-    ServiceDefinition, ServicePort, Status, Weights,
+    CheckDefinition, CheckKind, Locality, ServiceAddress, ServiceDefinition, ServicePort, Status,
+    Weights,
 };
 use causeway_api::service_ports;
 use causeway_proto::config::Entry;
 use causeway_proto::kinds::WITHOUT_EFFECT;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
-use crate::options::{ConfigError, Settings, closest_match, table, value};
+use super::reader::{Reader, for_each_object, is_same_key};
+use crate::options::{ConfigError, Kind, Settings, table};
 
 /// Services and separate checks, in the order of reading.
 #[derive(Debug, Default, Clone, PartialEq)]
@@ -101,46 +103,6 @@ pub fn config_entries(settings: &Settings) -> Result<(Vec<Entry>, Vec<String>), 
     Ok((out, warnings))
 }
 
-/// Callback for an object.
-pub(crate) type Visit<'a> = dyn FnMut(&Map<String, Value>) -> Result<(), ConfigError> + 'a;
-
-/// Calls `f` for an object, or for each object of a list.
-pub(crate) fn for_each_object(
-    v: &Value,
-    origin: &str,
-    key: &str,
-    f: &mut Visit<'_>,
-) -> Result<(), ConfigError> {
-    match v {
-        Value::Object(object) => f(object),
-        Value::Array(items) => items
-            .iter()
-            .try_for_each(|item| for_each_object(item, origin, key, f)),
-        Value::Null => Ok(()),
-        _ => Err(ConfigError::new(
-            origin,
-            format!("key {key:?} must be an object {{ ... }} or a list of them"),
-        )),
-    }
-}
-
-/// Reads the keys of an object, with errors that name its file and path.
-pub(crate) struct Reader<'a> {
-    origin: &'a str,
-    path: String,
-    object: &'a Map<String, Value>,
-}
-
-fn is_same_key(a: &str, b: &str) -> bool {
-    let plain = |text: &'_ str| {
-        text.bytes()
-            .filter(|b| *b != b'_')
-            .map(|b| b.to_ascii_lowercase())
-            .collect::<Vec<u8>>()
-    };
-    a == b || plain(a) == plain(b)
-}
-
 /// Keys of a service without effect, and the reason; accepted for compatibility with Consul.
 const WITHOUT_EFFECT_IN_SERVICES: [(&str, &str); 4] = [
     ("connect", "Causeway has no service mesh."),
@@ -214,151 +176,7 @@ const CHECK_KEYS: &[&str] = &[
     "output_max_size",
 ];
 
-impl<'a> Reader<'a> {
-    pub(crate) fn new(origin: &'a str, path: &str, object: &'a Map<String, Value>) -> Self {
-        Self {
-            origin,
-            path: path.to_owned(),
-            object,
-        }
-    }
-
-    pub(crate) fn error(&self, key: &str, what: impl std::fmt::Display) -> ConfigError {
-        ConfigError::new(self.origin, format!("key \"{}.{key}\" {what}", self.path))
-    }
-
-    pub(crate) fn reject_unknown_keys(&self, known: &[&str]) -> Result<(), ConfigError> {
-        for key in self.object.keys() {
-            if !known.iter().any(|k| is_same_key(k, key)) {
-                let hint = closest_match(key, known.iter().copied())
-                    .map(|k| format!("; did you mean {k:?}?"))
-                    .unwrap_or_else(|| "; remove it".to_owned());
-                return Err(ConfigError::new(
-                    self.origin,
-                    format!("invalid config key \"{}.{key}\"{hint}", self.path),
-                ));
-            }
-        }
-        Ok(())
-    }
-
-    /// Keys are case-insensitive, and underscores are optional, as in Consul.
-    pub(crate) fn get(&self, key: &str) -> Option<&'a Value> {
-        self.object
-            .get(key)
-            .or_else(|| {
-                self.object
-                    .iter()
-                    .find(|(k, _)| is_same_key(k, key))
-                    .map(|(_, v)| v)
-            })
-            .filter(|v| !v.is_null())
-    }
-
-    fn typed(&self, key: &str, kind: crate::options::Kind) -> Result<Option<Value>, ConfigError> {
-        self.get(key)
-            .map(|v| value::check(kind, v).map_err(|e| self.error(key, e)))
-            .transpose()
-    }
-
-    pub(crate) fn string(&self, key: &str) -> Result<String, ConfigError> {
-        Ok(self
-            .typed(key, crate::options::Kind::Text)?
-            .and_then(|v| v.as_str().map(str::to_owned))
-            .unwrap_or_default())
-    }
-
-    pub(crate) fn list(&self, key: &str) -> Result<Vec<String>, ConfigError> {
-        let v = self.typed(key, crate::options::Kind::List)?;
-        Ok(v.and_then(|v| {
-            Some(
-                v.as_array()?
-                    .iter()
-                    .filter_map(|t| t.as_str().map(str::to_owned))
-                    .collect(),
-            )
-        })
-        .unwrap_or_default())
-    }
-
-    fn map(&self, key: &str) -> Result<BTreeMap<String, String>, ConfigError> {
-        let v = self.typed(key, crate::options::Kind::Map)?;
-        Ok(v.and_then(|v| {
-            Some(
-                v.as_object()?
-                    .iter()
-                    .filter_map(|(k, v)| Some((k.clone(), v.as_str()?.to_owned())))
-                    .collect(),
-            )
-        })
-        .unwrap_or_default())
-    }
-
-    pub(crate) fn integer(
-        &self,
-        key: &str,
-        range: std::ops::RangeInclusive<i64>,
-    ) -> Result<i64, ConfigError> {
-        let n = self
-            .typed(key, crate::options::Kind::Number)?
-            .and_then(|v| v.as_i64())
-            .unwrap_or(0);
-        if n != 0 && !range.contains(&n) {
-            return Err(self.error(
-                key,
-                format!(
-                    "is {n}; it must be from {} to {}",
-                    range.start(),
-                    range.end()
-                ),
-            ));
-        }
-        Ok(n)
-    }
-
-    /// A list of numbers, or a single one.
-    pub(crate) fn integers(
-        &self,
-        key: &str,
-        range: std::ops::RangeInclusive<i64>,
-    ) -> Result<Vec<i64>, ConfigError> {
-        let values = match self.get(key) {
-            None => return Ok(Vec::new()),
-            Some(Value::Array(all)) => all.as_slice(),
-            Some(one) => std::slice::from_ref(one),
-        };
-        let number = |v: &Value| {
-            let n =
-                value::check(crate::options::Kind::Number, v).map_err(|e| self.error(key, e))?;
-            let n = n.as_i64().filter(|n| range.contains(n));
-            n.ok_or_else(|| {
-                self.error(
-                    key,
-                    format!(
-                        "holds {v}; it must be from {} to {}",
-                        range.start(),
-                        range.end()
-                    ),
-                )
-            })
-        };
-        values.iter().map(number).collect()
-    }
-
-    pub(crate) fn bool(&self, key: &str) -> Result<bool, ConfigError> {
-        Ok(self
-            .typed(key, crate::options::Kind::Flag)?
-            .and_then(|v| v.as_bool())
-            .unwrap_or(false))
-    }
-
-    fn duration(&self, key: &str) -> Result<Duration, ConfigError> {
-        let v = self.typed(key, crate::options::Kind::Duration)?;
-        Ok(Duration::from_nanos(
-            v.and_then(|v| v.as_u64()).unwrap_or(0),
-        ))
-    }
-
+impl Reader<'_> {
     /// Rejects the syntax of Nomad and Terraform: `service "web" { ... }`.
     fn refuse_label(&self) -> Result<(), ConfigError> {
         let mut members = self.object.iter();
@@ -381,159 +199,93 @@ impl<'a> Reader<'a> {
         self.refuse_label()?;
         self.reject_unknown_keys(SERVICE_KEYS)?;
 
-        let mut checks = Vec::new();
-        for key in ["check", "checks"] {
-            if let Some(v) = self.get(key) {
-                let path = format!("{}.{key}", self.path);
-                for_each_object(v, self.origin, &path, &mut |object| {
-                    checks.push(Reader::new(self.origin, &path, object).check(true)?);
+        let mut checks = self.blocks("check", |check| check.check(true))?;
+        checks.extend(self.blocks("checks", |check| check.check(true))?);
+
+        let tagged = self.blocks("tagged_addresses", |all| {
+            let mut tagged = Vec::new();
+            for (name, value) in all.object {
+                for_each_object(value, self.origin, &all.path, &mut |object| {
+                    let inner = Reader::new(self.origin, &format!("{}.{name}", all.path), object);
+                    inner.reject_unknown_keys(&["address", "port"])?;
+                    let port = inner.sixteen_bits("port", 0)?;
+                    let address = inner.string("address")?;
+                    tagged.push((name.clone(), ServiceAddress { address, port }));
                     Ok(())
                 })?;
             }
-        }
+            Ok(tagged)
+        })?;
 
-        let mut tagged = BTreeMap::new();
-        if let Some(v) = self.get("tagged_addresses") {
-            let path = format!("{}.tagged_addresses", self.path);
-            for_each_object(v, self.origin, &path, &mut |object| {
-                for (name, v) in object {
-                    for_each_object(v, self.origin, &path, &mut |inner| {
-                        let inner = Reader::new(self.origin, &format!("{path}.{name}"), inner);
-                        inner.reject_unknown_keys(&["address", "port"])?;
-                        let port = i32::try_from(inner.integer("port", 0..=65535)?).unwrap_or(0);
-                        tagged.insert(
-                            name.clone(),
-                            ServiceAddress {
-                                address: inner.string("address")?,
-                                port,
-                            },
-                        );
-                        Ok(())
-                    })?;
-                }
-                Ok(())
-            })?;
-        }
-
-        let mut ports = Vec::new();
-        if let Some(v) = self.get("ports") {
-            let path = format!("{}.ports", self.path);
-            for_each_object(v, self.origin, &path, &mut |object| {
-                let inner = Reader::new(self.origin, &path, object);
-                inner.reject_unknown_keys(&["name", "port", "default"])?;
-                let port = i32::try_from(inner.integer("port", 1..=65535)?).unwrap_or(0);
-                ports.push(ServicePort {
-                    name: inner.string("name")?,
-                    port,
-                    default: inner.bool("default")?,
-                });
-                Ok(())
-            })?;
-        }
-        let port = i32::try_from(self.integer("port", 0..=65535)?).unwrap_or(0);
+        let ports = self.blocks("ports", |inner| {
+            inner.reject_unknown_keys(&["name", "port", "default"])?;
+            Ok(ServicePort {
+                port: inner.sixteen_bits("port", 1)?,
+                name: inner.string("name")?,
+                default: inner.bool("default")?,
+            })
+        })?;
+        let port = self.sixteen_bits("port", 0)?;
         service_ports::default_port(port, &ports)
             .map_err(|text| self.error("ports", format!("cannot be: {text}")))?;
 
-        let mut weights = None;
-        if let Some(v) = self.get("weights") {
-            let path = format!("{}.weights", self.path);
-            for_each_object(v, self.origin, &path, &mut |object| {
-                let inner = Reader::new(self.origin, &path, object);
-                inner.reject_unknown_keys(&["passing", "warning"])?;
-                let read = |key: &str| match inner.get(key) {
-                    Some(_) => Ok(i32::try_from(inner.integer(key, 0..=65535)?).unwrap_or(1)),
-                    None => Ok(1),
-                };
-                weights = Some(Weights {
-                    passing: read("passing")?,
-                    warning: read("warning")?,
-                });
-                Ok(())
-            })?;
-        }
+        let mut weights = self.blocks("weights", |inner| {
+            inner.reject_unknown_keys(&["passing", "warning"])?;
+            let weight = |key| inner.get(key).map_or(Ok(1), |_| inner.sixteen_bits(key, 0));
+            Ok(Weights {
+                passing: weight("passing")?,
+                warning: weight("warning")?,
+            })
+        })?;
+        let mut locality = self.blocks("locality", |inner| {
+            inner.reject_unknown_keys(&["region", "zone"])?;
+            Ok(Locality {
+                region: inner.string("region")?,
+                zone: inner.string("zone")?,
+            })
+        })?;
 
-        let mut locality = None;
-        if let Some(v) = self.get("locality") {
-            let path = format!("{}.locality", self.path);
-            for_each_object(v, self.origin, &path, &mut |object| {
-                let inner = Reader::new(self.origin, &path, object);
-                inner.reject_unknown_keys(&["region", "zone"])?;
-                let read = Locality {
-                    region: inner.string("region")?,
-                    zone: inner.string("zone")?,
-                };
-                locality = Some(read).filter(|read| *read != Locality::default());
-                Ok(())
-            })?;
-        }
-
-        let name = self.string("name")?;
-        if name.is_empty() {
+        if self.string("name")?.is_empty() {
             return Err(self.error("name", "is missing: a service needs a name"));
         }
-
         Ok(ServiceDefinition {
-            id: self.string("id")?,
-            name,
-            tags: self.list("tags")?,
-            address: self.string("address")?,
             port,
             ports,
-            tagged_addresses: tagged,
-            meta: self.map("meta")?,
-            weights,
-            enable_tag_override: self.bool("enable_tag_override")?,
-            kind: self.string("kind")?,
-            socket_path: self.string("socket_path")?,
-            locality,
-            token: Secret(self.string("token")?),
+            tagged_addresses: tagged.into_iter().flatten().collect(),
+            weights: weights.pop(),
+            locality: locality.pop().filter(|read| *read != Locality::default()),
             checks,
+            ..fields::service(self)?
         })
+    }
+
+    /// A port or a weight, which have the same upper limit.
+    fn sixteen_bits(&self, key: &str, least: i64) -> Result<i32, ConfigError> {
+        Ok(i32::try_from(self.integer(key, least..=65535)?).unwrap_or(0))
     }
 
     fn check(&self, of_service: bool) -> Result<CheckDefinition, ConfigError> {
         self.reject_unknown_keys(CHECK_KEYS)?;
-        let status = self.string("status")?;
-        let status = match status.as_str() {
+        let status = match self.string("status")?.as_str() {
             "" => None,
-            s => Some(Status::parse(s).ok_or_else(|| {
-                self.error(
-                    "status",
-                    format!("is {s:?}; it must be passing, warning or critical"),
-                )
+            text => Some(Status::parse(text).ok_or_else(|| {
+                let why = format!("is {text:?}; it must be passing, warning or critical");
+                self.error("status", why)
             })?),
         };
-        let small = |key: &str| {
-            Ok::<u32, ConfigError>(u32::try_from(self.integer(key, 0..=1_000_000)?).unwrap_or(0))
-        };
-        let id = match self.string("id")? {
-            id if id.is_empty() => self.string("check_id")?,
-            id => id,
-        };
-
-        let check = CheckDefinition {
-            // For a check of the node the ID suffices.
-            name: match self.string("name")? {
-                name if name.is_empty() && !of_service => id.clone(),
-                name => name,
+        let mut check = CheckDefinition {
+            id: match self.string("id")? {
+                id if id.is_empty() => self.string("check_id")?,
+                id => id,
             },
-            id,
-            notes: self.string("notes")?,
-            service_id: self.string("service_id")?,
-            kind: self.kind()?,
-            interval: self.duration("interval")?,
-            timeout: self.duration("timeout")?,
-            ttl: self.duration("ttl")?,
             status,
-            success_before_passing: small("success_before_passing")?,
-            failures_before_warning: small("failures_before_warning")?,
-            failures_before_critical: small("failures_before_critical")?,
-            deregister_critical_service_after: self
-                .duration("deregister_critical_service_after")?,
-            output_max_size: small("output_max_size")? as usize,
-            token: Secret(self.string("token")?),
+            output_max_size: self.count("OutputMaxSize")? as usize,
+            ..fields::check(self)?
         };
-
+        // For a check of the node the ID suffices.
+        if !of_service && check.name.is_empty() {
+            check.name.clone_from(&check.id);
+        }
         if !of_service && check.name.is_empty() {
             return Err(self.error("name", "is missing: a check needs a name"));
         }
@@ -555,107 +307,73 @@ impl<'a> Reader<'a> {
             _ => Ok(check),
         }
     }
+}
 
-    fn kind(&self) -> Result<CheckKind, ConfigError> {
-        let args = match self.list("args")? {
-            args if args.is_empty() => self.list("scriptargs")?,
-            args => args,
+/// The spelling in files of a field of the API, for errors.
+fn key_of(name: &str) -> &str {
+    let mut keys = CHECK_KEYS.iter().chain(SERVICE_KEYS);
+    keys.find(|key| is_same_key(key, name)).unwrap_or(&name)
+}
+
+impl DefinitionFields for Reader<'_> {
+    type Error = ConfigError;
+
+    fn has(&self, name: &str) -> bool {
+        self.get(name).is_some()
+    }
+
+    fn text(&self, name: &str) -> Result<String, ConfigError> {
+        self.string(key_of(name))
+    }
+
+    fn texts(&self, name: &str) -> Result<Vec<String>, ConfigError> {
+        self.list(key_of(name))
+    }
+
+    fn text_map(&self, name: &str) -> Result<BTreeMap<String, String>, ConfigError> {
+        let map = self.typed(key_of(name), Kind::Map)?.unwrap_or_default();
+        let entries = map.as_object().into_iter().flatten();
+        Ok(entries
+            .filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())))
+            .collect())
+    }
+
+    fn flag(&self, name: &str) -> Result<bool, ConfigError> {
+        self.bool(key_of(name))
+    }
+
+    fn count(&self, name: &str) -> Result<u32, ConfigError> {
+        Ok(u32::try_from(self.integer(key_of(name), 0..=1_000_000)?).unwrap_or(0))
+    }
+
+    fn duration(&self, name: &str) -> Result<Duration, ConfigError> {
+        let nanos = self.typed(key_of(name), Kind::Duration)?;
+        Ok(Duration::from_nanos(
+            nanos.and_then(|v| v.as_u64()).unwrap_or(0),
+        ))
+    }
+
+    fn header(&self) -> Result<BTreeMap<String, Vec<String>>, ConfigError> {
+        let Some(value) = self.get("header") else {
+            return Ok(BTreeMap::new());
         };
-
-        let script = self.string("script")?;
-        let http = self.string("http")?;
-        let tcp = self.string("tcp")?;
-        let udp = self.string("udp")?;
-        let grpc = self.string("grpc")?;
-        let alias_node = self.string("alias_node")?;
-        let alias_service = self.string("alias_service")?;
-        let h2ping = self.string("h2ping")?;
-        let unit = self.string("os_service")?;
-
-        let tls = |on| {
-            let skip_verify = self.bool("tls_skip_verify")?;
-            let server_name = self.string("tls_server_name")?;
-            Ok::<_, ConfigError>(CheckTls {
-                enabled: on,
-                skip_verify,
-                server_name,
-            })
+        let object = value
+            .as_object()
+            .ok_or_else(|| self.error("header", "must be an object of lists"))?;
+        let inner = Reader::new(self.origin, &format!("{}.header", self.path), object);
+        let values = |name: &String| match inner.get(name) {
+            // A single value may contain commas.
+            Some(Value::String(value)) => Ok((name.clone(), vec![value.clone()])),
+            _ => Ok((name.clone(), inner.list(name)?)),
         };
-
-        let script = match (args.is_empty(), script.is_empty()) {
-            (false, _) => Some(ScriptCheck::Args(args)),
-            (true, false) => Some(ScriptCheck::Shell(script)),
-            (true, true) => None,
-        };
-
-        Ok(if let Some(script) = script {
-            match self.string("docker_container_id")? {
-                container if container.is_empty() => CheckKind::Script(script),
-                container => CheckKind::Docker {
-                    container,
-                    shell: self.string("shell")?,
-                    script,
-                },
-            }
-        } else if !http.is_empty() {
-            let mut header = BTreeMap::new();
-            if let Some(v) = self.get("header") {
-                let object = v
-                    .as_object()
-                    .ok_or_else(|| self.error("header", "must be an object of lists"))?;
-                let inner = Reader::new(self.origin, &format!("{}.header", self.path), object);
-                for name in object.keys() {
-                    // Values may contain commas.
-                    let values = match inner.get(name) {
-                        Some(Value::String(value)) => vec![value.clone()],
-                        _ => inner.list(name)?,
-                    };
-                    header.insert(name.clone(), values);
-                }
-            }
-            CheckKind::Http(HttpCheck {
-                url: http,
-                method: self.string("method")?,
-                header,
-                body: self.string("body")?,
-                tls_skip_verify: self.bool("tls_skip_verify")?,
-                tls_server_name: self.string("tls_server_name")?,
-                disable_redirects: self.bool("disable_redirects")?,
-            })
-        } else if !tcp.is_empty() {
-            CheckKind::Tcp {
-                address: tcp,
-                tls: tls(self.bool("tcp_use_tls")?)?,
-            }
-        } else if !udp.is_empty() {
-            CheckKind::Udp { address: udp }
-        } else if !grpc.is_empty() {
-            CheckKind::Grpc {
-                address: grpc,
-                tls: tls(self.bool("grpc_use_tls")?)?,
-            }
-        } else if !h2ping.is_empty() {
-            // Unlike the others, it uses TLS by default.
-            let on = self.get("h2ping_use_tls").is_none() || self.bool("h2ping_use_tls")?;
-            CheckKind::H2Ping {
-                address: h2ping,
-                tls: tls(on)?,
-            }
-        } else if !unit.is_empty() {
-            CheckKind::OsService { unit }
-        } else if !alias_node.is_empty() || !alias_service.is_empty() {
-            CheckKind::Alias {
-                node: alias_node,
-                service: alias_service,
-            }
-        } else {
-            CheckKind::Ttl
-        })
+        object.keys().map(values).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use causeway_api::definition::ScriptCheck;
+
     use super::*;
 
     fn read_json(text: &str) -> Result<Definitions, ConfigError> {

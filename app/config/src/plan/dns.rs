@@ -7,7 +7,7 @@ use causeway_certs::material::Files;
 
 use super::Plan;
 use super::address::Checker;
-use super::definitions::{Reader, for_each_object};
+use super::reader::{Reader, for_each_object};
 use crate::options::{ConfigError, Def, table as t};
 
 /// Listeners of encrypted DNS.

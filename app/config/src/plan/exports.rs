@@ -9,7 +9,7 @@ pub use causeway_server::replicate::keys::ReplicatedPrefix;
 use causeway_server::replicate::keys::loops::overlap;
 use causeway_util::network;
 
-use super::definitions::{Reader, for_each_object};
+use super::reader::{Reader, for_each_object};
 use crate::options::{ConfigError, Def, Settings, closest_match, table as t};
 
 /// Keys of a block in `exports`.

@@ -6,7 +6,7 @@ use causeway_proto::name;
 use causeway_util::network::{self, Network};
 
 use super::address::expand;
-use super::definitions::{Reader, for_each_object};
+use super::reader::{Reader, for_each_object};
 use crate::options::{ConfigError, Settings, table as t};
 
 /// Maximum number of blocks. Each DNS query of another machine is compared with them.

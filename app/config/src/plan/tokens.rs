@@ -6,7 +6,7 @@ pub use causeway_server::access::acl::InitialToken;
 use causeway_server::access::names::is_name;
 use causeway_util::uuid;
 
-use super::definitions::{Reader, for_each_object};
+use super::reader::{Reader, for_each_object};
 use crate::options::{ConfigError, Settings, table as t};
 
 const KEYS: &[&str] = &["name", "secret", "rules", "datacenters"];

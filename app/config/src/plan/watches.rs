@@ -4,7 +4,7 @@ use causeway_api::watch::{Plan, PlanError};
 use causeway_util::redact;
 use serde_json::Value;
 
-use super::definitions::for_each_object;
+use super::reader::for_each_object;
 use crate::options::{ConfigError, Settings, table as t};
 
 /// The watches in the files.

@@ -1,14 +1,11 @@
 //! Decodes services, checks and nodes of registrations with the agent and the catalog.
 
-use std::time::Duration;
-
 use causeway_proto::catalog::{self, Node, Service, StringList, Weights};
 use serde_json::Value;
 
 use super::{DecodeError, Fields};
-use crate::definition::{
-    CheckDefinition, CheckKind, CheckTls, HttpCheck, ScriptCheck, Secret, ServiceDefinition,
-};
+use crate::definition::fields::DefinitionFields as _;
+use crate::definition::{CheckDefinition, ServiceDefinition, fields};
 use crate::{definition, service_ports};
 
 /// Accepted values of a field that Causeway ignores.
@@ -160,98 +157,18 @@ pub const BAD_OUTPUT_SIZE: &str = "Invalid check: MaxOutputMaxSize must be posit
 pub fn check(value: &Value, refused_status: &str) -> Result<CheckDefinition, DecodeError> {
     let f = Fields::of(value, true)?;
     f.understood(CHECK_FIELDS)?;
-    let number = |name| f.int(name).map(|n| u32::try_from(n).unwrap_or(0));
-    let first = |a: String, b: String| if a.is_empty() { b } else { a };
+    // As in Go, these must have their types even if the check's kind does not use them.
+    f.text("DockerContainerID")?;
+    f.flag("TLSSkipVerify")?;
+    f.text("TLSServerName")?;
 
-    let mut args = f.texts("Args")?;
-    if args.is_empty() {
-        args = f.texts("ScriptArgs")?;
-    }
-
-    let http = f.text("HTTP")?;
-    let tcp = f.text("TCP")?;
-    let udp = f.text("UDP")?;
-    let grpc = f.text("GRPC")?;
-    let alias_node = f.text("AliasNode")?;
-    let alias_service = f.text("AliasService")?;
-    let h2ping = f.text("H2PING")?;
-    let unit = f.text("OSService")?;
-    let container = f.text("DockerContainerID")?;
-
-    let tls_skip_verify = f.flag("TLSSkipVerify")?;
-    let tls_server_name = f.text("TLSServerName")?;
-    let tls = |on| CheckTls {
-        enabled: on,
-        skip_verify: tls_skip_verify,
-        server_name: tls_server_name.clone(),
-    };
-
-    let kind = if !args.is_empty() && !container.is_empty() {
-        CheckKind::Docker {
-            container,
-            shell: f.text("Shell")?,
-            script: ScriptCheck::Args(args),
-        }
-    } else if !args.is_empty() {
-        CheckKind::Script(ScriptCheck::Args(args))
-    } else if !http.is_empty() {
-        CheckKind::Http(HttpCheck {
-            url: http,
-            method: f.text("Method")?,
-            header: f.header()?,
-            body: f.text("Body")?,
-            tls_skip_verify,
-            tls_server_name,
-            disable_redirects: f.flag("DisableRedirects")?,
-        })
-    } else if !tcp.is_empty() {
-        CheckKind::Tcp {
-            address: tcp,
-            tls: tls(f.flag("TCPUseTLS")?),
-        }
-    } else if !udp.is_empty() {
-        CheckKind::Udp { address: udp }
-    } else if !grpc.is_empty() {
-        CheckKind::Grpc {
-            address: grpc,
-            tls: tls(f.flag("GRPCUseTLS")?),
-        }
-    } else if !h2ping.is_empty() {
-        // Unlike other checks, it uses TLS by default.
-        let on = f.get("H2PingUseTLS").is_none() || f.flag("H2PingUseTLS")?;
-        CheckKind::H2Ping {
-            address: h2ping,
-            tls: tls(on),
-        }
-    } else if !unit.is_empty() {
-        CheckKind::OsService { unit }
-    } else if !alias_node.is_empty() || !alias_service.is_empty() {
-        CheckKind::Alias {
-            node: alias_node,
-            service: alias_service,
-        }
-    } else {
-        CheckKind::Ttl
-    };
-
-    Ok(CheckDefinition {
-        id: first(f.text("CheckID")?, f.text("ID")?),
-        name: f.text("Name")?,
-        notes: f.text("Notes")?,
-        service_id: f.text("ServiceID")?,
-        kind,
-        interval: f.duration("Interval")?,
-        timeout: f.duration("Timeout")?,
-        ttl: f.duration("TTL")?,
-        status: status(&f, refused_status)?,
-        success_before_passing: number("SuccessBeforePassing")?,
-        failures_before_warning: number("FailuresBeforeWarning")?,
-        failures_before_critical: number("FailuresBeforeCritical")?,
-        deregister_critical_service_after: f.duration("DeregisterCriticalServiceAfter")?,
-        output_max_size: usize::try_from(f.int("OutputMaxSize")?)
-            .map_err(|_| DecodeError(BAD_OUTPUT_SIZE.to_owned()))?,
-        token: Secret(f.text("Token")?),
-    })
+    let mut check = fields::check(&f)?;
+    let (check_id, id) = (f.text("CheckID")?, f.text("ID")?);
+    check.id = if check_id.is_empty() { id } else { check_id };
+    check.status = status(&f, refused_status)?;
+    check.output_max_size = usize::try_from(f.int("OutputMaxSize")?)
+        .map_err(|_| DecodeError(BAD_OUTPUT_SIZE.to_owned()))?;
+    Ok(check)
 }
 
 /// A check in a service; `None`: it is empty. One that sets only a negative time is invalid.
@@ -290,23 +207,15 @@ pub fn service(value: &Value) -> Result<ServiceDefinition, DecodeError> {
         .collect::<Result<Vec<_>, _>>()?;
 
     Ok(ServiceDefinition {
-        id: f.text("ID")?,
-        name: f.text("Name")?,
-        tags: f.texts("Tags")?,
-        address: f.text("Address")?,
         port: f.int("Port")?,
         ports: f.ports()?,
         tagged_addresses: f.addresses()?,
-        meta: f.text_map("Meta")?,
         weights: f
             .weights()?
             .map(|(passing, warning)| definition::Weights { passing, warning }),
-        enable_tag_override: f.flag("EnableTagOverride")?,
-        kind: f.text("Kind")?,
-        socket_path: f.text("SocketPath")?,
         locality: f.locality()?,
-        token: Secret(f.text("Token")?),
         checks,
+        ..fields::service(&f)?
     })
 }
 
