@@ -10,7 +10,6 @@ pub mod receiver;
 pub mod ring;
 
 #[cfg(any(test, fuzzing, feature = "testing"))]
-#[allow(missing_docs, reason = "test code")]
 pub mod fake;
 #[cfg(test)]
 mod tests;

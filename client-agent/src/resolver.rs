@@ -57,7 +57,6 @@ const STANDBY_TARGETS: usize = 3;
 /// A datacenter as known to the gateways.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KnownDatacenter {
-    /// Name.
     pub datacenter: Arc<str>,
     /// Round trip time in microseconds; `None`: not measured.
     pub rtt_us: Option<u64>,
@@ -83,7 +82,6 @@ pub struct Request {
     pub service: Arc<str>,
     /// The name of a subset, [`UNRESOLVED`], or empty for the default subset.
     pub subset: Arc<str>,
-    /// The datacenter.
     pub place: Place,
     /// The lookup's own conditions.
     pub matcher: Matcher,

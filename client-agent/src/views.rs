@@ -72,7 +72,6 @@ mod version;
 pub mod view;
 
 #[cfg(any(test, fuzzing, feature = "testing"))]
-#[allow(missing_docs, reason = "test code")]
 pub mod fake;
 #[cfg(test)]
 mod outage_tests;
@@ -109,12 +108,7 @@ pub enum ViewError {
         "datacenter {dc} cannot be reached, and what is known of it is {} s old, more than stale_if_unreachable allows",
         age.as_secs()
     )]
-    TooOld {
-        /// The datacenter.
-        dc: String,
-        /// Age of the content.
-        age: Duration,
-    },
+    TooOld { dc: String, age: Duration },
     /// The agent's token does not allow the read.
     #[error("permission denied: give the agent's token service:read and node:read")]
     Denied,
@@ -126,12 +120,7 @@ pub enum ViewError {
     Stopped,
     /// Any other refusal by a server.
     #[error("{text}")]
-    Other {
-        /// Reason of the refusal.
-        reason: Reason,
-        /// Text of the refusal.
-        text: String,
-    },
+    Other { reason: Reason, text: String },
 }
 
 impl ViewError {
@@ -180,7 +169,6 @@ impl ViewError {
 /// The content of a view, with its age.
 #[derive(Debug)]
 pub struct ViewValue<T> {
-    /// The value.
     pub value: Arc<T>,
     /// The topic's index at the server that answered.
     pub index: u64,

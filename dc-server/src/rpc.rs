@@ -59,6 +59,7 @@ use causeway_proto::services::Services;
 use causeway_proto::session::sessions_server::SessionsServer;
 use causeway_proto::snapshot::snapshots_server::SnapshotsServer;
 use causeway_proto::txn::txn_server::TxnServer;
+use causeway_util::clock::millis;
 use http::HeaderMap;
 pub use publishers::ViewPublishers;
 use tokio_util::sync::CancellationToken;
@@ -79,7 +80,6 @@ use crate::store::{self, KeyedWrite, State, Store, Topic};
 pub struct Contact {
     /// Whether this server is the leader.
     pub is_leader: bool,
-    /// Whether it knows a leader.
     pub known_leader: bool,
     /// Staleness of this server's data: zero on the leader, [`Duration::MAX`] if unknown.
     pub last_contact: Duration,
@@ -138,7 +138,6 @@ pub trait Log: Send + Sync + 'static {
     fn health(&self) -> HealthReply {
         HealthReply::default()
     }
-    /// Raises the datacenter's feature level.
     fn raise_feature_level(&self, _level: u32) -> impl Future<Output = Result<(), Status>> + Send {
         async { Err(Reason::NoLeader.status(NO_LEADER)) }
     }
@@ -197,9 +196,7 @@ pub type Random = Arc<dyn Fn() -> u128 + Send + Sync>;
 /// that the router has authorised its call and has made the store as current as the call asks. It
 /// validates against one state, so the store checks again whatever a concurrent write could change.
 pub struct Handlers<L> {
-    /// This server's store.
     pub store: Arc<Store>,
-    /// The replicated log.
     pub log: Arc<L>,
     /// Own datacenter.
     pub datacenter: String,
@@ -376,7 +373,7 @@ impl<L: Log> Handlers<L> {
         };
         let call = call.map(|call| command::Call {
             id: call.id.to_be_bytes().to_vec(),
-            age_ms: u64::try_from(call.age.as_millis()).unwrap_or(u64::MAX),
+            age_ms: millis(call.age),
             elapsed_ms: 0,
             asked: call
                 .digest

@@ -72,10 +72,8 @@ pub enum StartError {
     Snapshot(#[from] StartupSnapshotError),
 }
 
-/// Status of a server.
 #[derive(Debug, Clone)]
 pub struct ServerStatus {
-    /// Whether it is the leader.
     pub is_leader: bool,
     /// The leader's RPC address.
     pub leader: Option<SocketAddr>,
@@ -414,12 +412,10 @@ impl Server {
         self.node.consensus.broken().await
     }
 
-    /// Its Raft ID, for gossip.
     pub fn raft_id(&self) -> u64 {
         self.node.consensus.id()
     }
 
-    /// Its current status.
     pub fn status(&self) -> ServerStatus {
         let consensus = &self.node.consensus;
         let raft = self::status::stats(consensus).into_iter().collect();

@@ -67,7 +67,6 @@ type LaterFindings = BoxFuture<'static, Vec<Finding>>;
 
 /// The process in which the server runs.
 pub struct Process {
-    /// Returns the findings on it.
     pub findings: Box<dyn Fn() -> LaterFindings + Send + Sync>,
     /// Adds to the leader's findings what the agent's resolver knows of failovers.
     pub failovers: Box<dyn Fn(Vec<Finding>, ReportRequest) -> LaterFindings + Send + Sync>,

@@ -119,7 +119,6 @@ impl Token {
         }
     }
 
-    /// Its secret.
     pub fn secret(&self) -> &[u8] {
         &self.secret
     }

@@ -53,7 +53,7 @@ pub use call::{
 macro_rules! package {
     ($name:ident, $path:literal, $doc:literal) => {
         #[doc = $doc]
-        #[allow(missing_docs, clippy::all, clippy::pedantic, unreachable_pub)]
+        #[allow(clippy::all, clippy::pedantic, unreachable_pub)]
         pub mod $name {
             pub mod v1 {
                 tonic::include_proto!($path);

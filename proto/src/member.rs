@@ -4,12 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-/// Status of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum MemberStatus {
     /// Answers probes (a suspected member still counts as alive).
     Alive,
-    /// Is about to leave.
     Leaving,
     /// Left gracefully, or was removed by force.
     Left,
@@ -43,7 +41,6 @@ impl MemberStatus {
 pub mod tag {
     /// `consul` for a server, `node` for a client agent.
     pub const ROLE: &str = "role";
-    /// Datacenter.
     pub const DC: &str = "dc";
     /// Node UUID.
     pub const ID: &str = "id";
@@ -87,7 +84,6 @@ pub mod tag {
     pub const MACHINE: &str = "machine";
 }
 
-/// One member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     /// Node name, unique in the datacenter.
@@ -96,7 +92,6 @@ pub struct Member {
     pub addr: SocketAddr,
     /// Tags; see [`tag`].
     pub tags: BTreeMap<String, String>,
-    /// Status.
     pub status: MemberStatus,
 }
 
@@ -121,7 +116,6 @@ impl Member {
         self.tag(tag::ROLE) == "consul"
     }
 
-    /// Whether it is alive.
     pub fn is_alive(&self) -> bool {
         self.status == MemberStatus::Alive
     }

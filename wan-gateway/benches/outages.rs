@@ -9,7 +9,6 @@
 #![allow(
     clippy::disallowed_methods,
     dead_code,
-    missing_docs,
     reason = "a benchmark touches the world"
 )]
 #![allow(clippy::large_futures, reason = "one after the other, and once")]

@@ -47,7 +47,6 @@ use crate::options::{ConfigError, Def, Settings, table as t};
 /// A listener of the HTTP API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Listen {
-    /// TCP.
     Tcp(SocketAddr),
     /// A UNIX socket.
     Unix(PathBuf),
@@ -62,7 +61,6 @@ impl std::fmt::Display for Listen {
     }
 }
 
-/// Settings of HTTPS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpsPlan {
     /// Certificate, key and authorities.
@@ -78,7 +76,6 @@ pub struct UnixPlan {
     pub user: String,
     /// Group name or number; empty: the group of this process.
     pub group: String,
-    /// Mode.
     pub mode: Option<u32>,
 }
 
@@ -94,19 +91,16 @@ pub struct Plan {
     pub definitions: Definitions,
     /// Watches in the files.
     pub watches: WatchPlans,
-    /// Datacenter.
     pub datacenter: String,
     /// Datacenter that owns tokens, policies and config entries.
     pub primary_datacenter: Option<String>,
     /// Config entries in the files.
     pub config_entries: Vec<Entry>,
-    /// Node name.
     pub node_name: String,
     /// The configured node UUID.
     pub node_id: Option<String>,
     /// Whether to derive the node's ID from the host's if none is configured.
     pub host_node_id: bool,
-    /// Node metadata.
     pub node_meta: BTreeMap<String, String>,
     /// Location of this node.
     pub locality: Option<Locality>,
@@ -124,7 +118,6 @@ pub struct Plan {
     pub alt_domain: Option<String>,
     /// Address for RPC.
     pub bind: IpAddr,
-    /// Address for gossip.
     pub gossip_bind: SocketAddr,
     /// Address advertised to the datacenter.
     pub advertise: IpAddr,
@@ -146,11 +139,9 @@ pub struct Plan {
     pub https: Vec<SocketAddr>,
     /// RPC port of a server.
     pub rpc_port: u16,
-    /// Members to join.
     pub join: Vec<String>,
     /// Gossip keys; the first one encrypts.
     pub gossip_keys: Vec<Vec<u8>>,
-    /// Timing of gossip.
     pub gossip: causeway_gossip::Timing,
     /// Certificates of RPC; `None`: not encrypted.
     pub tls: Option<Files>,

@@ -15,6 +15,7 @@ use causeway_proto::view::view_event::Change;
 use causeway_proto::view::{
     Heartbeat, NamesChange, NodeChange, ServiceHealthChange, SubscribeRequest, TopicKind, ViewEvent,
 };
+use causeway_util::clock::millis;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
@@ -27,7 +28,6 @@ use super::client::{Consul, ConsulResponse, Found, Reserved};
 use super::read::Read;
 use super::watch::{Detector, Watch, Watches};
 
-/// Interval of heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of an event in bytes, unless a single instance is larger.
 const MAX_EVENT_BYTES: usize = 512 << 10;
@@ -180,7 +180,7 @@ impl Follower {
                 (answer, watch) = &mut self.pending => self.accept(answer?, watch)?,
                 _ = self.heartbeat.tick() => {
                     let last_contact = self.staleness(Instant::now());
-                    let last_contact_ms = u64::try_from(last_contact.as_millis()).unwrap_or(u64::MAX);
+                    let last_contact_ms = millis(last_contact);
                     let change = Some(Change::Heartbeat(Heartbeat { last_contact_ms, ..Default::default() }));
                     return Ok(ViewEvent { filtered: false, index: self.index, reset: false, complete: false, change });
                 }

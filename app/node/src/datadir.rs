@@ -24,7 +24,6 @@ pub enum DataDirError {
         path: PathBuf,
         /// The failed operation.
         what: &'static str,
-        /// Error of the system.
         source: std::io::Error,
     },
     /// It belongs to another node.
@@ -35,7 +34,6 @@ pub enum DataDirError {
          rotated-secrets; to rename the node for good, remove {path}/identity"
     )]
     Foreign {
-        /// The directory.
         path: PathBuf,
         /// The node it belongs to.
         has: String,
@@ -52,7 +50,6 @@ pub enum DataDirError {
          set another data_dir or correct node_id"
     )]
     OtherId {
-        /// The directory.
         path: PathBuf,
         /// Its ID.
         has: String,
@@ -64,27 +61,20 @@ pub enum DataDirError {
         "data_dir {path} holds the Raft store of HashiCorp Consul (raft/raft.db), which Causeway \
          cannot read: set another data_dir"
     )]
-    Consul {
-        /// The directory.
-        path: PathBuf,
-    },
+    Consul { path: PathBuf },
     /// Damaged.
     #[error(
         "{path} is damaged ({what}): restore it from a backup, or move everything but \
          rotated-secrets out of the data directory to start as a new node"
     )]
     Damaged {
-        /// The file.
         path: PathBuf,
         /// Description of the damage.
         what: String,
     },
     /// Another process uses it.
     #[error("data_dir {path} is in use by another process: stop it, or set another data_dir")]
-    InUse {
-        /// The directory.
-        path: PathBuf,
-    },
+    InUse { path: PathBuf },
 }
 
 /// A data directory that passed the checks, or none.

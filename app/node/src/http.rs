@@ -75,7 +75,6 @@ pub(super) fn access(plan: &Plan) -> Result<Access, ConfigError> {
     })
 }
 
-/// Settings of reads.
 pub(super) fn reads(plan: &Plan) -> Reads {
     let s = &plan.settings;
     Reads {

@@ -352,7 +352,6 @@ fn log_start(shared: &Shared, warnings: &[String]) {
     }
 }
 
-/// Addresses for the log.
 fn listed(addresses: &[impl ToString]) -> String {
     if addresses.is_empty() {
         return "none".to_owned();

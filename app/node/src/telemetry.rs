@@ -5,7 +5,7 @@ pub(crate) mod sinks;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use causeway_agent::metrics::names::MetricNames;
 use causeway_agent::metrics::{INTERVAL_SECONDS, Metrics};
@@ -16,6 +16,7 @@ use causeway_proto::member::{MemberStatus, Members};
 use causeway_proto::meta::Meta;
 use causeway_proto::status::StatsRequest;
 use causeway_proto::status::status_client::StatusClient;
+use causeway_util::clock::since_epoch;
 use causeway_util::series::{self, Counts};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::sync::watch;
@@ -32,10 +33,7 @@ const STATS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Seconds since 1970.
 pub fn now() -> u64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_secs()
+    since_epoch(SystemTime::now()).as_secs()
 }
 
 /// The gauge of the names that another datacenter answers for. `source` tells its two writers apart.
@@ -102,7 +100,6 @@ pub(super) fn start(
     metrics
 }
 
-/// Naming and filters of metrics.
 pub fn naming(plan: &Plan) -> Result<MetricNames, ConfigError> {
     let s = &plan.settings;
     let rule = |text: String| {

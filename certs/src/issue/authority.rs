@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwap;
+use causeway_util::clock::since_epoch;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, GeneralSubtree, IsCa, Issuer,
     KeyPair, KeyUsagePurpose, NameConstraints,
@@ -318,12 +319,7 @@ pub(crate) fn set_validity(params: &mut CertificateParams, lifetime: Duration, n
 /// Whole seconds since 1970, the resolution of certificates. Capped at the year 2100, to stay
 /// within the range of dates if the clock is wrong.
 pub(crate) fn seconds(time: SystemTime) -> Duration {
-    Duration::from_secs(
-        time.duration_since(SystemTime::UNIX_EPOCH)
-            .unwrap_or_default()
-            .as_secs()
-            .min(4_102_444_800),
-    )
+    Duration::from_secs(since_epoch(time).as_secs().min(4_102_444_800))
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, SystemTime};
 
+use causeway_util::clock::since_epoch;
 use rcgen::{
     CertificateParams, CustomExtension, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
     KeyPair, KeyUsagePurpose, SanType,
@@ -16,7 +17,6 @@ use crate::{issue_time, verify};
 /// Purpose of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Kind {
-    /// A server of a datacenter.
     Server,
     /// An agent; `client` in its file's name and its first DNS name, as in Consul.
     Client,
@@ -41,11 +41,8 @@ impl Kind {
 /// Names and addresses of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subject {
-    /// Purpose.
     pub kind: Kind,
-    /// Datacenter.
     pub datacenter: String,
-    /// The federation's domain.
     pub domain: String,
     /// A server also gets the name `<node>.server.<datacenter>.<domain>`, and a client the [`node_mark`].
     pub node: Option<String>,
@@ -222,9 +219,7 @@ impl Authority {
         .build()
         .map_err(|e| unusable(&e))?;
 
-        let now = now
-            .duration_since(SystemTime::UNIX_EPOCH)
-            .unwrap_or(Duration::ZERO);
+        let now = since_epoch(now);
         rustls::server::danger::ClientCertVerifier::verify_client_cert(
             &*verifier,
             der,

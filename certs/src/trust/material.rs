@@ -11,6 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
 use causeway_proto::peer::{Identity, Role};
+use causeway_util::clock::since_epoch;
 pub use loader::{read_authorities, save_or_keep, system_bundles};
 pub(crate) use parse::Current;
 use rustls_pki_types::{CertificateDer, TrustAnchor, UnixTime};
@@ -309,10 +310,7 @@ impl Material {
     /// Whether handshakes accept this client certificate: issued by a trusted authority, valid, not
     /// revoked, and not older than a readmission of its datacenter.
     pub fn accepts(&self, certificate: &CertificateDer<'_>, now: SystemTime) -> bool {
-        let now = UnixTime::since_unix_epoch(
-            now.duration_since(SystemTime::UNIX_EPOCH)
-                .unwrap_or_default(),
-        );
+        let now = UnixTime::since_unix_epoch(since_epoch(now));
         self.current
             .load()
             .verify_client(certificate, &[], now)
@@ -320,7 +318,6 @@ impl Material {
             && self.verify_issue_time(certificate).is_ok()
     }
 
-    /// Whether this authority is trusted.
     pub fn trusts(&self, authority: &CertificateDer<'_>) -> bool {
         let Ok(anchor) = webpki::anchor_from_trusted_cert(authority) else {
             return false;

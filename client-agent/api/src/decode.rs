@@ -27,7 +27,6 @@ const MAX_DEPTH: usize = 127;
 #[error("{0}")]
 pub struct DecodeError(pub String);
 
-/// Parses JSON.
 pub fn parse(body: &[u8]) -> Result<Value, DecodeError> {
     if body.iter().all(u8::is_ascii_whitespace) {
         return Err(DecodeError("EOF".to_owned()));
@@ -91,7 +90,6 @@ fn mismatch(value: &Value, field: &str, go_type: &str) -> DecodeError {
     ))
 }
 
-/// A floating-point number.
 pub fn float(value: &Value, field: &str) -> Result<f64, DecodeError> {
     value
         .as_f64()
@@ -280,7 +278,6 @@ impl<'a> Fields<'a> {
         })
     }
 
-    /// A nested object.
     pub fn object(&self, name: &str) -> Result<Option<Fields<'a>>, DecodeError> {
         self.get(name)
             .map(|value| Fields::of(value, self.snake))

@@ -14,7 +14,6 @@ use crate::service_ports;
 /// Default limit of a check's output in bytes, as Consul's `check_output_max_size`.
 pub const DEFAULT_OUTPUT_MAX_SIZE: usize = 4096;
 
-/// Status of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub enum Status {
     /// Healthy.
@@ -158,7 +157,6 @@ pub struct CheckDefinition {
     pub id: String,
     /// Name for people. The default for a service's own checks is `Service '<name>' check`.
     pub name: String,
-    /// Notes for people.
     pub notes: String,
     /// Service that it belongs to; empty: the node.
     pub service_id: String,
@@ -261,14 +259,10 @@ pub enum CheckKind {
         container: String,
         /// Shell for a command line; empty: `/bin/sh`.
         shell: String,
-        /// The program.
         script: ScriptCheck,
     },
     /// Asks systemd for the state of a unit.
-    OsService {
-        /// Name of the unit.
-        unit: String,
-    },
+    OsService { unit: String },
     /// Mirrors the checks of another service or node.
     Alias {
         /// Node name; empty: this node.

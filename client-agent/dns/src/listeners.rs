@@ -67,13 +67,11 @@ pub enum StartError {
         causeway_util::listen::advice(source, key, "addresses.dns")
     )]
     Listen {
-        /// The address.
         addr: SocketAddr,
         /// UDP or TCP.
         transport: &'static str,
         /// Option that sets the port.
         key: &'static str,
-        /// The system's error.
         source: io::Error,
     },
 }

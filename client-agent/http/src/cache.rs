@@ -4,80 +4,21 @@
 
 mod refresh;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_proto::catalog::ServicesReply;
 use causeway_proto::meta::ResponseMeta;
 use http::{HeaderMap, HeaderName, header};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use self::refresh::{Fetch, Refreshed};
 use super::message::failure::Failure;
 use super::message::reply::Reply;
 
-/// How long a cached response is valid.
+/// How long the list of datacenters is valid.
 const RESPONSE_TTL: Duration = Duration::from_secs(3);
-/// Maximum number of cached responses for each endpoint.
-const MAX_RESPONSES: usize = 64;
 const CACHE: HeaderName = HeaderName::from_static("x-cache");
-
-/// Responses of one endpoint, by request.
-struct Entries<T>(Mutex<BTreeMap<String, (Instant, Arc<T>)>>);
-
-impl<T> Default for Entries<T> {
-    fn default() -> Self {
-        Self(Mutex::default())
-    }
-}
-
-impl<T> Entries<T> {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, (Instant, Arc<T>)>> {
-        self.0.lock()
-    }
-
-    /// The cached response and its age, if it is younger than `max_age`.
-    fn get(&self, key: &str, now: Instant, max_age: Duration) -> Option<(Arc<T>, Duration)> {
-        let entries = self.lock();
-        let (at, value) = entries.get(key)?;
-        let age = now.saturating_duration_since(*at);
-        (age < max_age).then(|| (Arc::clone(value), age))
-    }
-
-    fn put(&self, key: String, now: Instant, value: T) -> Arc<T> {
-        let value = Arc::new(value);
-        let mut entries = self.lock();
-        if entries.len() >= MAX_RESPONSES {
-            entries.retain(|_, (at, _)| now.saturating_duration_since(*at) < RESPONSE_TTL);
-        }
-        if entries.len() < MAX_RESPONSES {
-            entries.insert(key, (now, Arc::clone(&value)));
-        }
-        value
-    }
-
-    /// The cached response with its age, else the servers' response.
-    async fn get_or_fetch<F>(
-        &self,
-        key: String,
-        now: Instant,
-        headers: &HeaderMap,
-        fetch: F,
-    ) -> Result<(Arc<T>, Option<Duration>), Failure>
-    where
-        F: Future<Output = Result<T, Failure>>,
-    {
-        if let Some((value, age)) = self.get(
-            &key,
-            now,
-            max_age(headers).map_or(RESPONSE_TTL, |limit| RESPONSE_TTL.min(limit)),
-        ) {
-            return Ok((value, Some(age)));
-        }
-        Ok((self.put(key, now, fetch.await?), None))
-    }
-}
 
 /// `Cache-Control: max-age=N` of the request.
 fn max_age(headers: &HeaderMap) -> Option<Duration> {
@@ -91,14 +32,13 @@ fn max_age(headers: &HeaderMap) -> Option<Duration> {
     named.map(Duration::from_secs)
 }
 
-/// Caches of all endpoints.
 #[derive(Default, Clone)]
 pub struct ResponseCache(Arc<Caches>);
 
 #[derive(Default)]
 struct Caches {
     services: Refreshed<ServicesReply>,
-    datacenters: Entries<Vec<String>>,
+    datacenters: Mutex<Option<(Instant, Arc<Vec<String>>)>>,
 }
 
 impl ResponseCache {
@@ -124,10 +64,16 @@ impl ResponseCache {
     where
         F: Future<Output = Result<Vec<String>, Failure>>,
     {
-        self.0
-            .datacenters
-            .get_or_fetch(String::new(), now, headers, fetch)
-            .await
+        let max_age = max_age(headers).unwrap_or(RESPONSE_TTL).min(RESPONSE_TTL);
+        if let Some((at, list)) = self.0.datacenters.lock().clone()
+            && let age = now.saturating_duration_since(at)
+            && age < max_age
+        {
+            return Ok((list, Some(age)));
+        }
+        let list = Arc::new(fetch.await?);
+        *self.0.datacenters.lock() = Some((now, Arc::clone(&list)));
+        Ok((list, None))
     }
 }
 
@@ -145,34 +91,21 @@ pub(super) fn headed(reply: Reply, age: Option<Duration>) -> Reply {
 mod tests {
     use super::*;
 
-    #[test]
+    #[tokio::test]
     #[allow(clippy::disallowed_methods, reason = "any instant will do")]
-    fn answers_are_kept_for_a_moment_and_not_without_end() {
-        let entries = Entries::default();
-        let now = Instant::now();
-        entries.put("a".into(), now, 1);
-        let later = now + Duration::from_secs(2);
-        assert_eq!(
-            entries
-                .get("a", later, RESPONSE_TTL)
-                .map(|(v, age)| (*v, age)),
-            Some((1, Duration::from_secs(2)))
-        );
-        assert_eq!(entries.get("a", later, Duration::from_secs(1)), None);
-        assert_eq!(entries.get("a", now + RESPONSE_TTL, RESPONSE_TTL), None);
-        for n in 0..2 * MAX_RESPONSES {
-            entries.put(n.to_string(), now, 1);
-        }
-        assert_eq!(entries.lock().len(), MAX_RESPONSES);
-        entries.put("b".into(), now + RESPONSE_TTL, 2);
-        assert_eq!(entries.lock().len(), 1);
-        let headers = HeaderMap::from_iter([(
-            header::CACHE_CONTROL,
-            http::HeaderValue::from_static("x, max-age=1"),
-        )]);
-        assert_eq!(
-            (max_age(&headers), max_age(&HeaderMap::new())),
-            (Some(Duration::from_secs(1)), None)
-        );
+    async fn datacenters_are_kept_for_a_moment() {
+        let (cache, began) = (ResponseCache::default(), Instant::now());
+        let age_at = async |seconds, control| {
+            let control = http::HeaderValue::from_static(control);
+            let headers = HeaderMap::from_iter([(header::CACHE_CONTROL, control)]);
+            let now = began + Duration::from_secs(seconds);
+            let read = cache.datacenters(now, &headers, async { Ok(Vec::new()) });
+            read.await.ok().unwrap().1.map(|age| age.as_secs())
+        };
+        assert_eq!(age_at(0, "").await, None);
+        assert_eq!(age_at(2, "").await, Some(2));
+        assert_eq!(age_at(2, "x, max-age=1").await, None);
+        assert_eq!(age_at(4, "max-age=60").await, Some(2));
+        assert_eq!(age_at(5, "max-age=60").await, None);
     }
 }

@@ -896,7 +896,6 @@ impl LocalMembers for FakeMembers {
     }
 }
 
-/// A context with fakes.
 pub(crate) fn context(servers: &Servers) -> (Context, Arc<FakeRegistry>) {
     let registry = Arc::new(FakeRegistry::new());
     let info = Info {

@@ -11,7 +11,6 @@ use causeway_proto::view::view_event::Change;
 /// The permissions of a token in this datacenter and in the others.
 #[derive(Debug, Clone)]
 pub struct Permissions {
-    /// The token itself.
     pub here: Arc<ResolvedToken>,
     /// The anonymous token if the token is a local one, else the token itself.
     pub elsewhere: Arc<ResolvedToken>,
@@ -114,7 +113,6 @@ pub enum TokenState {
     /// Access control is off, or no server has answered since the start and `acl.down_policy`
     /// extends what was valid.
     Unchecked,
-    /// The token exists.
     Valid(Arc<Authorizers>),
     /// The token does not exist here.
     Unknown,

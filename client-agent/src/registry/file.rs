@@ -10,6 +10,7 @@ use causeway_api::definition::{
     Status, Weights,
 };
 use causeway_proto::catalog;
+use causeway_util::clock::millis;
 use prost::Message;
 use ring::digest;
 
@@ -27,7 +28,6 @@ pub(super) enum DecodeError {
     /// Incomplete or modified.
     #[error("its content does not match its checksum")]
     Checksum,
-    /// The content is invalid.
     #[error("invalid content: {0}")]
     Content(String),
 }
@@ -205,10 +205,6 @@ pub(super) fn decode_service(bytes: &[u8]) -> Result<ServiceDefinition, DecodeEr
         token: Secret(record.token),
         checks: Vec::new(),
     })
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 pub(super) fn encode_check(check: &LocalCheck) -> Vec<u8> {

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::{ArcSwap, Guard};
 use causeway_api::definition::{CheckDefinition, Secret, ServiceDefinition, Source, Status};
+use causeway_util::clock::since_epoch;
 use causeway_util::files;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -36,12 +37,7 @@ const MAX_FILE_BYTES: u64 = 4 << 20;
 pub enum OpenError {
     /// A directory of the data directory cannot be made or read.
     #[error("cannot use {path}: {source}; check that the data directory is there and belongs to this user", path = .path.display())]
-    Directory {
-        /// The directory.
-        path: PathBuf,
-        /// The system's error.
-        source: io::Error,
-    },
+    Directory { path: PathBuf, source: io::Error },
     /// The thread that writes files could not be started.
     #[error("cannot start a thread to write the registry: {0}")]
     Thread(io::Error),
@@ -110,7 +106,6 @@ pub fn check_definitions(
 pub enum Registration {
     /// A service, without its checks.
     Service(Box<ServiceDefinition>),
-    /// A check.
     Check(Box<CheckDefinition>),
     /// The last result of a check.
     State(SavedState),
@@ -197,7 +192,6 @@ struct Inner {
 /// A request to run a check before it is due.
 #[derive(Debug)]
 pub struct RunRequest {
-    /// ID of the check.
     pub id: String,
     /// Receives status and output of the run. Dropped if the check is not run by the agent.
     pub done: oneshot::Sender<(Status, String)>,
@@ -234,9 +228,7 @@ fn now() -> Instant {
 }
 
 fn unix() -> Duration {
-    SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default()
+    since_epoch(SystemTime::now())
 }
 
 impl Registry {

@@ -38,7 +38,6 @@ pub enum Availability {
 /// What an agent knows of a target.
 #[derive(Debug, Clone)]
 pub struct Snapshot {
-    /// The instances.
     pub view: Arc<ServiceView>,
     /// Whether they are recent enough to rely on; see [`trusted_age`].
     pub is_current: bool,
@@ -70,7 +69,6 @@ pub fn trusted_age(follows_a_failure: bool) -> Duration {
 /// The state of one target.
 #[derive(Debug, Clone)]
 pub struct Assessment {
-    /// The target.
     pub target: Arc<Target>,
     /// `None`: its view has no content yet.
     pub availability: Option<Availability>,

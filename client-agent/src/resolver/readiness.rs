@@ -138,7 +138,6 @@ fn targets(plan: &Plan, datacenters: &[KnownDatacenter]) -> (Vec<Arc<Target>>, V
 /// Connections that fail, as some agents report them.
 #[derive(Debug, Default)]
 pub struct Witnesses {
-    /// Their nodes.
     pub nodes: Vec<String>,
     /// Whether the lookups of one of them have no other target.
     pub is_stranded: bool,
@@ -161,9 +160,7 @@ struct Flaw<'a> {
 pub struct Survey {
     /// That datacenter.
     pub own: Arc<str>,
-    /// Its rules.
     pub rules: Arc<Rules>,
-    /// The other datacenters.
     pub datacenters: Vec<KnownDatacenter>,
     /// The datacenters that have answered, including this one.
     pub catalogs: BTreeMap<Arc<str>, Arc<Catalog>>,

@@ -43,20 +43,12 @@ pub enum RuleError {
     #[error(
         "service {service:?} has no subset {subset:?}; add it to Subsets in its service-resolver"
     )]
-    UnknownSubset {
-        /// The service.
-        service: Arc<str>,
-        /// The subset.
-        subset: Arc<str>,
-    },
+    UnknownSubset { service: Arc<str>, subset: Arc<str> },
     /// The subset's filter cannot be compiled. Another release has accepted it.
     #[error("correct the subset {subset:?} in the service-resolver {entry:?}: {reason}")]
     InvalidSubset {
-        /// The name of the entry.
         entry: String,
-        /// The subset.
         subset: Arc<str>,
-        /// The error of its filter.
         reason: Box<FilterError>,
     },
     /// The redirects from this service do not end.
@@ -75,12 +67,7 @@ pub enum RuleError {
     TooManyTargets,
     /// A later release wrote the entry.
     #[error("this agent cannot read the service-resolver {entry:?}; upgrade the agent: {reason}")]
-    Unreadable {
-        /// The name of the entry.
-        entry: String,
-        /// The error of the parser.
-        reason: String,
-    },
+    Unreadable { entry: String, reason: String },
 }
 
 /// One entry.
@@ -165,7 +152,6 @@ pub struct Rules {
 /// A target that takes over from the first one.
 #[derive(Debug, Clone)]
 pub struct Fallback {
-    /// The target.
     pub target: Arc<Target>,
     /// Its place in the list, or the round-trip time in microseconds. Lower is preferred.
     pub cost: u64,
@@ -174,7 +160,6 @@ pub struct Fallback {
 /// The meaning that the rules give a request.
 #[derive(Debug)]
 pub struct Plan {
-    /// The request.
     pub request: Request,
     /// The target that answers while it has a healthy instance.
     pub first: Arc<Target>,

@@ -62,7 +62,6 @@ mod clients;
 mod datacenters;
 mod failures;
 #[cfg(any(test, fuzzing, feature = "testing"))]
-#[allow(missing_docs, reason = "test code")]
 pub mod fake;
 mod follower;
 mod history;
@@ -143,7 +142,6 @@ struct Inner {
     links_version: Arc<ViewVersion>,
     /// The highest turn that any choice has reached.
     last_turn: Arc<AtomicU64>,
-    /// Whether the datacenters are needed.
     needs_datacenters: Arc<AtomicBool>,
     wake: Arc<Notify>,
     /// The agent's `dns_config.only_passing`.
@@ -254,7 +252,6 @@ impl Resolver {
         &self.0.views
     }
 
-    /// The current rules.
     pub fn rules(&self) -> Arc<Rules> {
         self.0.rules.load_full()
     }

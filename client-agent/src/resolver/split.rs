@@ -40,7 +40,6 @@ impl Split {
         Self(parts)
     }
 
-    /// The targets with their parts.
     pub fn parts(&self) -> &[(Arc<Target>, f64)] {
         &self.0
     }

@@ -18,6 +18,7 @@ use causeway_proto::method::{self, Kind};
 use causeway_proto::peer::Role;
 use causeway_proto::rejection::{Reason, limit_reached};
 use causeway_rpc::dial::{CONNECT_TIMEOUT, Dialer};
+use causeway_util::clock::millis;
 use causeway_util::quota::{QuotaGuard, RequestBytes};
 use causeway_util::rate::{Bucket, Rate};
 use futures::future::BoxFuture;
@@ -495,7 +496,7 @@ impl Template {
         let waited = self.start.elapsed();
         if waited >= CONNECT_TIMEOUT && request.headers().contains_key(meta::INDEX) {
             let wait = meta::Meta::read(request.headers()).wait_time(0.0);
-            let rest = u64::try_from(wait.saturating_sub(waited).as_millis()).unwrap_or(u64::MAX);
+            let rest = millis(wait.saturating_sub(waited));
             request.headers_mut().insert(meta::WAIT, rest.max(1).into());
         }
         request

@@ -12,7 +12,6 @@ pub(super) use reader::{Catalog, Reverse};
 /// Nodes and services with a given address. Failed ones are left out if a live one has it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Owners {
-    /// Names of nodes.
     pub nodes: Vec<String>,
     /// Names of services; empty if a node has the address.
     pub services: Vec<String>,

@@ -360,7 +360,6 @@ impl ViewCopies {
         (age <= max_age).then_some((event, age))
     }
 
-    /// A copy and its age.
     fn get(&self, kind: TopicKind, key: &str, now_unix_ms: u64) -> Option<(&ViewCopy, Duration)> {
         let view = self.views.get(&(kind.into(), key.into()))?;
         // A time in the future means that the clock was set back or is not set yet: the age is

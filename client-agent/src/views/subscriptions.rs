@@ -28,6 +28,7 @@ use causeway_proto::meta::{Consistency, Meta};
 use causeway_proto::rejection::Reason;
 use causeway_proto::trace::Trace;
 use causeway_util::boot_clock;
+use causeway_util::clock::millis;
 use causeway_util::tasks::Tasks;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -88,7 +89,6 @@ impl Default for Limits {
 /// Result of a lookup in memory.
 #[derive(Debug)]
 pub enum Lookup<T> {
-    /// The value.
     Warm(LiveValue<T>),
     /// A recent attempt failed, and the failure is still cached.
     Failed(ViewError),
@@ -796,10 +796,6 @@ async fn with_deadline<T>(
     timeout_at(deadline.into(), work)
         .await
         .unwrap_or(Err(ViewError::Deadline))
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl Views {

@@ -56,13 +56,11 @@ pub(super) static CHANGES: AtomicU64 = AtomicU64::new(0);
 /// The current content of a view.
 #[derive(Debug)]
 pub struct LiveValue<T> {
-    /// The content.
     pub value: Arc<T>,
     /// The topic's index at the server of the stream.
     pub index: u64,
     /// Whether ACLs have hidden a part of the content.
     pub filtered: bool,
-    /// Whether the stream is up.
     pub up: bool,
     /// Whether the stream is up but silent.
     pub behind: bool,
@@ -101,7 +99,6 @@ impl<T> LiveValue<T> {
         ))
     }
 
-    /// The value with its age.
     pub fn with_age(self, now: Instant) -> ViewValue<T> {
         let age = self.age(now);
         ViewValue {

@@ -112,7 +112,6 @@ pub struct State<T> {
     pub index: u64,
     /// Whether ACLs have hidden a part of the content.
     pub filtered: bool,
-    /// Whether the stream is up.
     pub up: bool,
     /// Whether the stream is up but silent.
     pub behind: bool,
@@ -445,7 +444,6 @@ impl<C: Content> Machine<C> {
             .checked_sub(STALE_THRESHOLD)
     }
 
-    /// The state to publish.
     pub fn state(&self) -> State<C::Value> {
         State {
             value: self.content.as_ref().map(C::value),

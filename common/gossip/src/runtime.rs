@@ -21,10 +21,11 @@ use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use causeway_proto::coordinate::Coordinate;
 use causeway_proto::member::{MemberStatus, Members, tag};
+use causeway_util::clock::since_epoch;
 use causeway_util::files::SavedContent;
 use causeway_util::network::Network;
 use causeway_util::quota::Quotas;
@@ -53,7 +54,6 @@ const MAX_CONNECTIONS_PER_ADDRESS: usize = 8;
 const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Capacity of the event channel. A subscriber that lags further behind misses the oldest events.
 const EVENT_QUEUE_CAPACITY: usize = 1024;
-/// Timeout for leaving.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between gossip rounds while leaving.
 const LEAVE_GOSSIP_INTERVAL: Duration = Duration::from_millis(50);
@@ -210,10 +210,7 @@ impl Gossip {
         }
 
         let known = load(config.snapshot.clone()).await;
-        let unix_ms = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default()
-            .as_millis();
+        let unix_ms = since_epoch(SystemTime::now()).as_millis();
         let generation = u64::try_from(unix_ms)
             .unwrap_or(0)
             .max(known.generation.saturating_add(1));

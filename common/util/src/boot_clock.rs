@@ -9,6 +9,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 #[cfg(target_os = "linux")]
+use crate::clock::millis;
 use rustix::time::{ClockId, clock_gettime};
 
 /// The time by a clock that goes on while the machine is suspended. It is ahead of [`Instant::now`]
@@ -27,7 +28,7 @@ pub fn suspended_ms() -> u64 {
     let suspended = since_boot()
         .zip(awake())
         .map(|(all, awake)| all.saturating_sub(awake));
-    u64::try_from(suspended.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
+    millis(suspended.unwrap_or_default())
 }
 
 #[cfg(target_os = "linux")]

@@ -38,7 +38,6 @@ pub enum Shape {
 
 /// Reason of a rejected expression. The text does not repeat the expression; the caller adds it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs, reason = "the texts say it")]
 pub enum FilterError {
     #[error("1:{} ({offset}): no match found, expected: {expected}", offset + 1)]
     Syntax {

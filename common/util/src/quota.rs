@@ -82,7 +82,6 @@ impl<K: Eq + Hash + Clone> Quotas<K> {
 }
 
 impl<K: Eq + Hash + Clone> QuotaGuard<K> {
-    /// The reserved amount.
     pub fn amount(&self) -> usize {
         self.amount
     }

@@ -72,12 +72,10 @@ impl Series {
         }
     }
 
-    /// Sets a gauge.
     pub fn set(&self, value: f64) {
         self.update(|_| value);
     }
 
-    /// Adds to a gauge.
     pub fn add(&self, by: f64) {
         self.update(|value| value + by);
     }

@@ -35,7 +35,6 @@ const MAX_META_BYTES: usize = 4 * 1024;
 
 /// Why a login failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs, reason = "the texts say it")]
 pub enum LoginError {
     /// Consul's text if the auth method does not exist.
     #[error("{NOT_FOUND}")]

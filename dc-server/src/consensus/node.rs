@@ -18,6 +18,7 @@ use std::time::Duration;
 use causeway_proto::command;
 use causeway_proto::rejection::{Interruption, NO_LEADER, Reason};
 use causeway_util::boot_clock::suspended_ms;
+use causeway_util::clock::{millis, since_epoch};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, Fatal, RaftError};
 use openraft::metrics::RaftServerMetrics;
@@ -67,7 +68,6 @@ const MIN_LEADER_EXPIRY: Duration = Duration::from_secs(2);
 /// Largest `raft_multiplier`, as in Consul.
 const MAX_MULTIPLIER: u32 = 10;
 
-/// Settings of Raft.
 #[derive(Debug, Clone)]
 pub struct Settings {
     /// The node's UUID.
@@ -82,7 +82,6 @@ pub struct Settings {
     pub snapshot_interval: Duration,
     /// Entries kept in the log after a snapshot, for followers that lag behind.
     pub trailing_logs: u64,
-    /// Settings of the log.
     pub log: Options,
 }
 
@@ -361,7 +360,7 @@ impl Consensus {
             });
             // Read before the applied index: that may rise meanwhile, but must not be lower than at
             // this time.
-            let ms = now.now().saturating_sub(as_ms(silence)) + 1;
+            let ms = now.now().saturating_sub(millis(silence)) + 1;
             Moment {
                 ms,
                 applied: acknowledged.index(),
@@ -741,7 +740,7 @@ impl Consensus {
     pub(super) fn pretend_suspension(&self) {
         self.clock
             .suspension
-            .resumed(u64::MAX / 2, as_ms(self.clock.started.elapsed()));
+            .resumed(u64::MAX / 2, millis(self.clock.started.elapsed()));
     }
 
     /// Milliseconds since this leader's last call of this function, for the time that the log
@@ -749,7 +748,7 @@ impl Consensus {
     pub fn elapsed_ms(&self) -> u64 {
         let term = self.term();
         let mut time = self.log_time.lock();
-        time.advance(term, as_ms(self.started.elapsed()))
+        time.advance(term, millis(self.started.elapsed()))
     }
 
     /// The feature levels that the servers support, to be kept up to date.
@@ -833,13 +832,11 @@ impl Consensus {
             return Err(Reason::Draining.status("this server is shutting down"));
         }
         let began = std::time::Instant::now();
-        let unix = std::time::SystemTime::now()
-            .duration_since(std::time::UNIX_EPOCH)
-            .unwrap_or_default();
+        let unix = since_epoch(std::time::SystemTime::now());
         let author = audit::current_author();
         let pending = audit::begin(command.command.as_ref(), &author, &self.store);
         let stamp = command::Stamp {
-            time_ms: as_ms(unix),
+            time_ms: millis(unix),
             author: Some(author),
         };
         let written = self.raft.client_write(Command::new(command, &stamp)).await;
@@ -924,10 +921,6 @@ fn leader_expiry(lease: Duration) -> Duration {
     MIN_LEADER_EXPIRY.max(2 * lease)
 }
 
-fn as_ms(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
 /// Measures times that may include suspensions of the machine.
 struct SuspendedClock {
     started: Instant,
@@ -949,9 +942,9 @@ impl SuspendedClock {
     fn since(&self, elapsed: impl FnOnce() -> Duration) -> (Duration, bool) {
         // Read before the clock that stops, so that a pause in between counts.
         let total = (self.suspended_ms)();
-        let now = as_ms(self.started.elapsed());
+        let now = millis(self.started.elapsed());
         let ago = elapsed();
-        let at = as_ms(self.started.elapsed().saturating_sub(ago));
+        let at = millis(self.started.elapsed().saturating_sub(ago));
         let hidden = self.suspension.hidden_since(at, total, now);
         (
             ago.saturating_add(Duration::from_millis(hidden.unwrap_or_default())),

@@ -31,7 +31,6 @@ pub const MAX_FILE_BYTES: u64 = 1 << 20;
 #[derive(Debug, thiserror::Error)]
 #[error("{path} is not used, and nothing was changed: {reason}")]
 pub struct RecoveryError {
-    /// The file.
     pub path: PathBuf,
     /// What is wrong with it, and the remedy.
     #[source]
@@ -83,7 +82,6 @@ pub struct PeerEntry {
     pub id: Option<String>,
     /// Address of its RPC.
     pub address: SocketAddr,
-    /// Whether it votes.
     pub votes: bool,
 }
 

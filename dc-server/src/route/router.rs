@@ -42,6 +42,7 @@ use causeway_proto::peer::Peer;
 use causeway_proto::rejection::{NO_LEADER, Reason};
 use causeway_proto::trace;
 use causeway_rpc::view::{Digests, HAVE};
+use causeway_util::clock::millis;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
@@ -111,7 +112,6 @@ pub struct Router {
     acls: Option<Acls>,
 }
 
-/// Outcome of an in-process write.
 pub(crate) enum WriteOutcome<T> {
     /// Applied, or refused for good.
     Done(Result<T, Status>),
@@ -163,7 +163,6 @@ impl Router {
         }
     }
 
-    /// The router as a channel.
     pub fn channel(self: Arc<Self>) -> Channel {
         self.retry_channel(None)
     }
@@ -288,7 +287,7 @@ impl Router {
             }
             Err(status) => Some(status.clone()),
         };
-        let ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let ms = millis(start.elapsed());
         span.in_scope(|| match refused {
             None => tracing::debug!(ms, "call answered"),
             Some(status) => {

@@ -21,6 +21,7 @@ use causeway_proto::moving::{self, End, Forward, MoveStatus, Phase, Transition};
 use causeway_proto::rejection::{NO_LEADER, Reason};
 use causeway_proto::session::{Session, SessionsReply};
 use causeway_proto::txn::{Op, TxnRequest, op};
+use causeway_util::clock::millis;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
@@ -30,7 +31,6 @@ use crate::moving::copies::Basis;
 use crate::moving::{NO_MOVE, some_of, unmirror_checks};
 use crate::store::{KeyedWrite, Topic};
 
-/// A client for Consul.
 pub(super) type Consul = Arc<dyn ConsulServers>;
 
 const UNCONFIRMED: &str =
@@ -40,10 +40,6 @@ fn command(change: Change) -> Command {
     Command::Moving(moving::Change {
         change: Some(change),
     })
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Shortens the wait time and the timeout of a blocking query by the time that it has waited.

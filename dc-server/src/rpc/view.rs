@@ -11,6 +11,7 @@ use causeway_proto::view::{
     Heartbeat, InstanceKey, NamesChange, NodeChange, ServiceHealthChange, SubscribeRequest,
     TopicKind, ViewEvent,
 };
+use causeway_util::clock::millis;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use prost::Message;
@@ -22,7 +23,6 @@ use crate::store::{Instance, State, Topic, fold};
 /// larger.
 const MAX_CHUNK_BYTES: usize = 512 << 10;
 
-/// The subject of a view.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
     /// The health of a service, by folded name.
@@ -343,7 +343,7 @@ fn name_chunks(upsert: impl IntoIterator<Item = String>, remove: Vec<String>) ->
 }
 
 pub fn heartbeat(index: u64, last_contact: std::time::Duration) -> ViewEvent {
-    let last_contact_ms = u64::try_from(last_contact.as_millis()).unwrap_or(u64::MAX);
+    let last_contact_ms = millis(last_contact);
     ViewEvent {
         filtered: false,
         index,

@@ -12,6 +12,7 @@ use causeway_proto::status::{
     RaftConfigurationReply, RaftConfigurationRequest, RaftServer, Reader, ReplicationReply,
     ReplicationRequest, StatsReply, StatsRequest,
 };
+use causeway_util::clock::{micros, millis};
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tonic::{Request, Response, Status};
@@ -138,10 +139,7 @@ pub(crate) fn stats(consensus: &Consensus) -> BTreeMap<String, String> {
         Leadership::Here(_) => "0".to_owned(),
         _ => match consensus.last_contact(leadership) {
             Duration::MAX => "never".to_owned(),
-            contact => format!(
-                "{:?}",
-                Duration::from_millis(u64::try_from(contact.as_millis()).unwrap_or(u64::MAX))
-            ),
+            contact => format!("{:?}", Duration::from_millis(millis(contact))),
         },
     };
 
@@ -289,7 +287,7 @@ impl Service for StatusService {
             is_behind: self.consensus.standing() != Standing::Current,
             raft,
             store: store.into_iter().collect(),
-            last_contact_us: u64::try_from(last_contact.as_micros()).unwrap_or(u64::MAX),
+            last_contact_us: micros(last_contact),
         }))
     }
 }

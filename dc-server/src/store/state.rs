@@ -60,13 +60,7 @@ pub enum Refusal {
     MissingService,
     /// A check of a registration was refused.
     #[error("failed inserting check: {cause} on node {node:?}")]
-    Check {
-        /// The cause.
-        cause: Box<Refusal>,
-        /// The node.
-        node: String,
-    },
-    /// A check without an ID.
+    Check { cause: Box<Refusal>, node: String },
     #[error("failed inserting check: object missing primary index")]
     CheckWithoutId,
     /// A check belongs to another node than the registration.
@@ -74,10 +68,8 @@ pub enum Refusal {
     CheckOfOtherNode {
         /// The check's node.
         check: String,
-        /// The registration's node.
         node: String,
     },
-    /// A node without a name.
     #[error("Must provide node")]
     NodeWithoutName,
     /// A service ID without a service name.
@@ -96,7 +88,6 @@ pub enum Refusal {
     /// A session that does not exist.
     #[error("invalid session {0:?}")]
     InvalidSession(String),
-    /// An invalid session ID.
     #[error("failed session lookup: index error: UUID must be 36 characters")]
     SessionId,
     /// A session without an ID, which the leader generates before it writes the command.
@@ -167,7 +158,6 @@ pub enum Refusal {
     UnknownVerb {
         /// "KV", "Node", ...
         family: &'static str,
-        /// The verb.
         verb: String,
     },
     /// The condition of an operation in a transaction did not hold.
@@ -187,13 +177,10 @@ pub struct NameConflict {
     /// Its address, in parentheses after a blank, if this ID is already registered under another
     /// name.
     pub address: String,
-    /// The requested name.
     pub name: String,
-    /// ID of the owner.
     pub owner: String,
     /// The name as the owner spells it.
     pub owner_name: String,
-    /// Address of the owner.
     pub owner_address: String,
 }
 
@@ -210,7 +197,6 @@ pub struct NodeRow {
 }
 
 impl NodeRow {
-    /// The node itself.
     pub fn node(&self) -> &Arc<Node> {
         &self.node
     }
@@ -277,16 +263,13 @@ impl NodeRow {
 /// A service instance joined with its node and checks, which it shares with the tables.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Instance {
-    /// Its node.
     pub node: Arc<Node>,
-    /// Its registration.
     pub service: Arc<Service>,
     /// The checks of the node, then those of the service.
     pub checks: Box<[Arc<Check>]>,
 }
 
 impl Instance {
-    /// Converts it to a message.
     pub fn to_message(&self) -> ServiceHealth {
         ServiceHealth {
             node: Some(Node::clone(&self.node)),

@@ -201,7 +201,6 @@ impl Authorizer {
             .map_or_else(|| self.allows_by_default(), |access| access.grants(needed))
     }
 
-    /// The agent on this node.
     pub fn agent(&self, node: &str, needed: Access) -> bool {
         self.allows_name(Kind::Agent, node, needed)
     }
@@ -211,7 +210,6 @@ impl Authorizer {
         self.allows_name(Kind::Event, name, needed)
     }
 
-    /// A key.
     pub fn key(&self, key: &str, needed: Access) -> bool {
         self.allows_name(Kind::Key, key, needed)
     }
@@ -246,7 +244,6 @@ impl Authorizer {
         }
     }
 
-    /// A node.
     pub fn node(&self, name: &str, needed: Access) -> bool {
         self.allows_name(Kind::Node, name, needed)
     }
@@ -256,7 +253,6 @@ impl Authorizer {
         self.allows_name(Kind::Query, name, needed)
     }
 
-    /// A service.
     pub fn service(&self, name: &str, needed: Access) -> bool {
         self.allows_name(Kind::Service, name, needed)
     }

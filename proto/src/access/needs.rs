@@ -67,7 +67,6 @@ pub enum Need {
 
 /// How a response is filtered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs, reason = "named after the replies")]
 pub enum ReplyFilter {
     Nodes,
     Services,

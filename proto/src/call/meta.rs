@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use causeway_util::clock::millis;
 use causeway_util::percent;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
@@ -150,7 +151,6 @@ impl IdempotencyKey {
         }
     }
 
-    /// Value in the header.
     pub fn header_value(self) -> HeaderValue {
         let text = format!("{:032x}.{}", self.id, self.age.as_millis());
         HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static(""))
@@ -213,7 +213,6 @@ pub struct Meta {
     pub datacenter: Option<String>,
     /// ACL token; `None`: anonymous.
     pub token: Option<String>,
-    /// Consistency mode.
     pub consistency: Consistency,
     /// Blocking query: the index that the caller has; 0: respond at once.
     pub min_index: u64,
@@ -237,7 +236,6 @@ pub struct Meta {
     pub from: Option<String>,
     /// Origin of the call. Boxed, since most reads have none.
     pub source: Option<Box<Source>>,
-    /// Trace context.
     pub trace: Option<Trace>,
     /// Idempotency key of a write; `None`: it is not retried.
     pub idempotency_key: Option<IdempotencyKey>,
@@ -383,7 +381,6 @@ pub struct ResponseMeta {
 }
 
 impl ResponseMeta {
-    /// Writes the headers.
     pub fn write(&self, headers: &mut HeaderMap) {
         headers.insert(INDEX, HeaderValue::from(self.index));
         if self.filtered {
@@ -393,13 +390,9 @@ impl ResponseMeta {
             KNOWN_LEADER,
             HeaderValue::from_static(if self.known_leader { "true" } else { "false" }),
         );
-        headers.insert(
-            LAST_CONTACT,
-            HeaderValue::from(u64::try_from(self.last_contact.as_millis()).unwrap_or(u64::MAX)),
-        );
+        headers.insert(LAST_CONTACT, HeaderValue::from(millis(self.last_contact)));
     }
 
-    /// Parses the headers.
     pub fn read(headers: &HeaderMap) -> Self {
         let text = |name: &HeaderName| headers.get(name).and_then(|v| v.to_str().ok());
         Self {

@@ -19,7 +19,6 @@ pub enum Kind {
     Gateways,
 }
 
-/// A method.
 #[derive(Debug, Clone, Copy)]
 pub struct Method {
     /// `/package.Service/Method`.

@@ -37,7 +37,6 @@ pub enum Outcome {
 /// A service in another datacenter that an agent's programs do not reach.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Blocked {
-    /// Its datacenter.
     pub datacenter: String,
     /// Its name.
     pub service: String,

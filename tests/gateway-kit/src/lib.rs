@@ -7,7 +7,6 @@
 //! * `world` simulates gateways in virtual time.
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
 #![allow(
-    missing_docs,
     clippy::new_without_default,
     reason = "test code, which is documented where the name does not suffice"
 )]

@@ -15,7 +15,6 @@
 //!   a fuzz target.
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
 #![allow(
-    missing_docs,
     clippy::new_without_default,
     reason = "test code, which is documented where the name does not suffice"
 )]

@@ -22,6 +22,7 @@ use causeway_proto::method::Kind;
 use causeway_proto::rejection::{self, Reason};
 use causeway_proto::trace;
 use causeway_rpc::transfer::{MAX_SILENCE, MAX_TRANSFER_TIME, PROGRESS_INTERVAL, is_stalled};
+use causeway_util::clock::millis;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http::HeaderMap;
@@ -126,7 +127,7 @@ pub(crate) async fn call(
     let result = attempt_all(routes, own, request_limit, request)
         .instrument(span.clone())
         .await;
-    let ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
+    let ms = millis(start.elapsed());
     span.in_scope(|| match &result {
         Ok(_) => tracing::debug!(ms, "forwarded call answered"),
         Err(status) => tracing::debug!(ms, code = ?status.code(), why = status.message(), "cannot forward a call"),
@@ -279,7 +280,6 @@ struct OutboundCall<'a> {
     urgency: Urgency,
     /// Whether a late response is normal: for a blocking query, and for [`OneOfMany`].
     is_patient: bool,
-    /// Whether a response has begun.
     response_begun: Arc<AtomicBool>,
 }
 

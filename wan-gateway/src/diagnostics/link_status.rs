@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use causeway_proto::federation::v1::{LinkStatus, LinkTraffic};
+use causeway_util::clock::{micros, millis};
 
 use crate::link::State;
 use crate::transport::TransportKind;
@@ -19,7 +20,6 @@ const MIN_FALLBACK_TIME: Duration = Duration::from_millis(500);
 /// Gateways remembered; beyond that, those without a link are forgotten.
 const MAX_GATEWAYS: usize = 4096;
 
-/// Metrics of a link.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LinkMetrics {
     /// Peer address, `ip:port`.
@@ -47,11 +47,9 @@ pub struct LinkMetrics {
 /// Packet statistics of a QUIC path.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Packets {
-    /// Packets sent.
     pub sent: u64,
     /// Packets given up as lost.
     pub lost: u64,
-    /// Number of congestion events.
     pub congestion_events: u64,
     /// Number of MTU black holes detected.
     pub black_holes: u64,
@@ -64,7 +62,6 @@ pub struct Packets {
 /// Data of a link from the control loop.
 #[derive(Debug, Clone)]
 pub struct LinkSnapshot<'a> {
-    /// Its number.
     pub id: u64,
     /// Gateway at the other end; empty: not known yet.
     pub gateway: &'a str,
@@ -74,7 +71,6 @@ pub struct LinkSnapshot<'a> {
     pub via: Option<&'a str>,
     /// Whether this end dialled it.
     pub ours: bool,
-    /// Its state.
     pub state: State,
     /// Since when it is in that state.
     pub since: Instant,
@@ -90,14 +86,6 @@ pub struct LinkSnapshot<'a> {
     pub metrics: &'a LinkMetrics,
 }
 
-fn us(time: Duration) -> u64 {
-    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
-}
-
-fn ms(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
 /// Calls to a gateway changed to a worse transport.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fallback {
@@ -105,7 +93,6 @@ pub struct Fallback {
     pub from: TransportKind,
     /// Current transport.
     pub to: TransportKind,
-    /// Cause.
     pub reason: String,
     /// Time of the change.
     pub at: Instant,
@@ -268,7 +255,6 @@ impl TransportHistory {
             .map_or(origin, |f| f.reason.as_str())
     }
 
-    /// Status of a link.
     pub fn status(&self, now: Instant, datacenter: &str, link: LinkSnapshot<'_>) -> LinkStatus {
         let history = self
             .gateways
@@ -295,9 +281,9 @@ impl TransportHistory {
             state: link.state.as_str().to_owned(),
             chosen,
             standing,
-            since_ms: ms(now.saturating_duration_since(link.since)),
-            age_ms: ms(now.saturating_duration_since(link.opened_at)),
-            rtt_us: metrics.rtt.map(us),
+            since_ms: millis(now.saturating_duration_since(link.since)),
+            age_ms: millis(now.saturating_duration_since(link.opened_at)),
+            rtt_us: metrics.rtt.map(micros),
             sent_packets: packets.map(|p| p.sent),
             lost_packets: packets.map(|p| p.lost),
             loss_percent: metrics.loss_percent,
@@ -313,7 +299,7 @@ impl TransportHistory {
             calls: metrics.calls,
             fallbacks: history.map_or(0, |t| t.fallbacks),
             fallback_reason: last.map(|f| f.reason.clone()).unwrap_or_default(),
-            fallback_ms: last.map(|f| ms(now.saturating_duration_since(f.at))),
+            fallback_ms: last.map(|f| millis(now.saturating_duration_since(f.at))),
             last_error: link.last_error.to_owned(),
         }
     }

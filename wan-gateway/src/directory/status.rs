@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use causeway_proto::federation::v1::{
     Candidate, GatewayRecord, GatewayState, GatewayStatus, LinkStatus,
 };
+use causeway_util::clock::{micros, millis};
 
 use super::{Directory, NameStatus};
 
@@ -24,11 +25,9 @@ pub struct LinkView {
     pub path: String,
     /// All paths that were considered.
     pub candidates: Vec<Candidate>,
-    /// Last error.
     pub last_error: String,
     /// All links; the one that takes calls first.
     pub links: Vec<LinkStatus>,
-    /// Warnings for operators.
     pub warnings: Vec<String>,
     /// Conflict with another datacenter of the same name.
     pub name_taken: String,
@@ -90,11 +89,7 @@ impl Status {
                 }),
                 state: state.into(),
                 local,
-                rtt_us: if local {
-                    0
-                } else {
-                    u64::try_from(link.rtt.as_micros()).unwrap_or(u64::MAX)
-                },
+                rtt_us: if local { 0 } else { micros(link.rtt) },
                 clock_skew_ms: link.skew_ms,
                 path: link.path,
                 last_error: link.last_error,
@@ -124,8 +119,7 @@ impl Status {
                 .remove(&name)
                 .filter(|(state, _)| *state == status.state())
                 .map_or(now, |(_, at)| at);
-            status.since_ms =
-                u64::try_from(now.saturating_duration_since(since).as_millis()).unwrap_or(u64::MAX);
+            status.since_ms = millis(now.saturating_duration_since(since));
             self.since.insert(name, (status.state(), since));
         }
 

@@ -467,7 +467,6 @@ impl Gateway {
         self.advertised.load().to_vec()
     }
 
-    /// Node name.
     pub fn node_name(&self) -> &str {
         &self.config.node_name
     }

@@ -1,8 +1,4 @@
-#![allow(
-    clippy::disallowed_methods,
-    missing_docs,
-    reason = "tests touch the world"
-)]
+#![allow(clippy::disallowed_methods, reason = "tests touch the world")]
 //! Gateways on real sockets, in one process and over the WAN emulator. A single target links once,
 //! and its tests, which mostly wait, run in parallel.
 

@@ -30,7 +30,6 @@ const REMOVED_KEYS: [(&str, &str); 14] = [
     ("telemetry.statsite_prefix", "telemetry.metrics_prefix"),
 ];
 
-/// Hint for an unknown key.
 fn unknown_key_hint(key: &str) -> String {
     match REMOVED_KEYS
         .iter()
@@ -52,7 +51,6 @@ fn unknown_key_hint(key: &str) -> String {
 pub struct ConfigError {
     /// The file or flag.
     pub origin: String,
-    /// The error and the remedy.
     pub what: String,
 }
 
@@ -66,10 +64,8 @@ impl ConfigError {
     }
 }
 
-/// Format of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
-    /// JSON.
     Json,
     /// HCL 1.
     Hcl,
@@ -508,7 +504,6 @@ impl Settings {
             .unwrap_or(defs[0])
     }
 
-    /// A boolean.
     pub fn bool(&self, def: &Def) -> bool {
         self.get(def).as_bool().unwrap_or(false)
     }
@@ -518,7 +513,6 @@ impl Settings {
         self.is_set(def).then(|| self.bool(def))
     }
 
-    /// An integer.
     pub fn integer(&self, def: &Def) -> i64 {
         self.get(def).as_i64().unwrap_or(0)
     }
@@ -543,12 +537,10 @@ impl Settings {
         ))
     }
 
-    /// A duration.
     pub fn duration(&self, def: &Def) -> Duration {
         Duration::from_nanos(self.get(def).as_u64().unwrap_or(0))
     }
 
-    /// A list of strings.
     pub fn list(&self, def: &Def) -> Vec<String> {
         match self.get(def) {
             Value::Array(items) => items
@@ -569,7 +561,6 @@ impl Settings {
         self.list(def).into_iter().map(read).collect()
     }
 
-    /// A map of strings.
     pub fn map(&self, def: &Def) -> BTreeMap<String, String> {
         match self.get(def) {
             Value::Object(map) => map

@@ -9,7 +9,6 @@ use super::def::Kind;
 
 /// Reason why a value does not fit its option. The text continues the name of the key or flag.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs, reason = "the texts describe the cases")]
 pub enum ValueError {
     #[error("must be {}, not {found}", expected.as_str())]
     Type { expected: Kind, found: String },

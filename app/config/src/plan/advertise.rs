@@ -60,7 +60,6 @@ impl Basis {
 /// An address to advertise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Choice {
-    /// The address.
     pub ip: IpAddr,
     /// The evidence for it.
     pub basis: Basis,

@@ -72,9 +72,7 @@ pub(super) fn encrypted(
 /// A block of `dns_config.zones`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ZoneFile {
-    /// Name of the zone.
     pub name: String,
-    /// Path of the zone file.
     pub file: PathBuf,
     /// The configuration file that has the block.
     pub origin: String,

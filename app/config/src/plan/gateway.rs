@@ -15,7 +15,6 @@ use causeway_util::network::Network;
 
 use crate::options::{ConfigError, Settings, table as t};
 
-/// Settings of a gateway.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GatewayPlan {
     /// Listener for links, UDP and TCP; `None`: this datacenter only dials out.

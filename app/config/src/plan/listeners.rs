@@ -15,7 +15,6 @@ const MAX_LISTENERS: usize = 256;
 /// One block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listener {
-    /// The datacenter of the service.
     pub datacenter: String,
     /// The service, in lower case.
     pub service: String,

@@ -14,7 +14,6 @@ use crate::options::{ConfigError, Def, Settings, table as t};
 /// How the advertised address was found.
 #[derive(Debug, Clone)]
 pub struct Detection {
-    /// The result.
     pub choice: Choice,
     /// The evidence that was available.
     pub sources: HintSources,
@@ -99,7 +98,6 @@ impl Plan {
 pub(super) struct Network {
     /// Address for RPC.
     pub(super) bind: IpAddr,
-    /// Address for gossip.
     pub(super) gossip_bind: SocketAddr,
     /// Advertised to the datacenter.
     pub(super) advertise: IpAddr,

@@ -7,9 +7,7 @@ use super::{Listen, Plan};
 /// Transport protocol of a listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protocol {
-    /// TCP.
     Tcp,
-    /// UDP.
     Udp,
 }
 
@@ -18,9 +16,7 @@ pub enum Protocol {
 pub struct Socket {
     /// The configuration key that sets its port.
     pub key: &'static str,
-    /// Its address.
     pub addr: SocketAddr,
-    /// Its protocol.
     pub protocol: Protocol,
 }
 

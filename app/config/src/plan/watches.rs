@@ -10,7 +10,6 @@ use crate::options::{ConfigError, Settings, table as t};
 /// The watches in the files.
 #[derive(Debug, Default, Clone, PartialEq)]
 pub struct WatchPlans {
-    /// Valid watches.
     pub plans: Vec<Plan>,
     /// Warnings for skipped watches and old spellings.
     pub warnings: Vec<String>,

@@ -10,6 +10,7 @@ use causeway_proto::kv::Entry;
 use causeway_proto::rejection::Reason;
 use causeway_proto::session::Session;
 use causeway_proto::txn::{self, OpError, TxnReply, TxnRequest, op, result};
+use causeway_util::clock::millis;
 use causeway_util::duration;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -153,7 +154,6 @@ impl TryFrom<TxnReplyJson> for TxnReply {
     }
 }
 
-/// A session.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct SessionJson {
@@ -197,7 +197,7 @@ pub(super) fn sessions(found: Vec<SessionJson>) -> Result<Vec<Session>, Status> 
             node: it.node,
             lock_delay_ms: it.lock_delay.div_ceil(1_000_000),
             behavior: it.behavior,
-            ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
+            ttl_ms: millis(ttl),
             node_checks: it.node_checks,
             service_checks: it.service_checks.into_iter().map(|it| it.id).collect(),
             create_index: it.create_index,

@@ -8,6 +8,7 @@ use std::{fs, io};
 
 use causeway_agent::registry::consul_registration::consul_registration;
 use causeway_agent::registry::{self, Subdirectory};
+use causeway_util::clock::since_epoch;
 use causeway_util::files;
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
@@ -177,9 +178,7 @@ pub(super) fn take_over(
         }
     };
 
-    let unix = SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default();
+    let unix = since_epoch(SystemTime::now());
     let mut registrations = Vec::new();
     for (subdirectory, file, bytes) in &found.saved {
         // It would otherwise answer for a service of the same name in the default namespace.

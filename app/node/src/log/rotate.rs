@@ -13,6 +13,8 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use causeway_util::clock::since_epoch;
+
 /// Settings of log rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rotation {
@@ -118,12 +120,7 @@ impl LogFile {
         let names = Names::of(setting);
         std::fs::create_dir_all(&names.dir)?;
         let created_at = SystemTime::now();
-        let path = names.path(
-            created_at
-                .duration_since(UNIX_EPOCH)
-                .unwrap_or_default()
-                .as_nanos(),
-        );
+        let path = names.path(since_epoch(created_at).as_nanos());
         let file = create(&path)?;
         let this = Self {
             names,
@@ -206,11 +203,7 @@ impl LogFile {
 
     /// Starts the next file; if that fails, the current one continues.
     fn rotate(&mut self, now: SystemTime) {
-        let path = self.names.path(
-            now.duration_since(UNIX_EPOCH)
-                .unwrap_or_default()
-                .as_nanos(),
-        );
+        let path = self.names.path(since_epoch(now).as_nanos());
         let Ok(file) = create(&path) else { return };
         self.file = Some(file);
         self.path = path;

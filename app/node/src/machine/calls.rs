@@ -31,7 +31,6 @@ const MAX_SERVERS: usize = 64;
 
 /// What a server has given a machine.
 pub struct Grant {
-    /// That server.
     pub server: SocketAddr,
     /// The CAs that it trusts, as PEM.
     pub authorities: String,
@@ -56,7 +55,6 @@ pub enum Cause {
 /// The failure of one server.
 #[derive(Debug)]
 pub struct Failure {
-    /// Its address.
     pub server: String,
     /// What follows from it.
     pub cause: Cause,
@@ -93,11 +91,9 @@ fn unusable(error: impl ToString) -> (Cause, String) {
 
 /// A machine that asks for its settings.
 pub struct Applicant<'a> {
-    /// Its datacenter.
     pub datacenter: &'a str,
     /// The domain of the federation.
     pub domain: &'a str,
-    /// Its node name.
     pub node: &'a str,
     /// The machine key that it has, if any.
     pub held: &'a [u8],

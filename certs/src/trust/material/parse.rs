@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use causeway_proto::peer::Identity;
+use causeway_util::clock::since_epoch;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::CertifiedKey;
@@ -47,7 +48,6 @@ pub(crate) struct Current {
     pub(crate) pinned: Pinned,
     /// Verifies the chains of clients; `None`: no authority is trusted.
     pub(crate) client_verifier: Option<Arc<dyn ClientCertVerifier>>,
-    /// Revoked certificates.
     pub(crate) revoked: RevokedCertificates,
     pub(crate) identities: Vec<Identity>,
     pub(crate) not_before: SystemTime,
@@ -517,7 +517,7 @@ fn far_future() -> SystemTime {
 }
 
 fn unix_time(t: SystemTime) -> UnixTime {
-    UnixTime::since_unix_epoch(t.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
+    UnixTime::since_unix_epoch(since_epoch(t))
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Decodes services, checks and nodes of registrations with the agent and the catalog.
 
 use causeway_proto::catalog::{self, Node, Service, StringList, Weights};
+use causeway_util::clock::millis;
 use serde_json::Value;
 
 use super::{DecodeError, Fields};
@@ -67,7 +68,6 @@ pub(super) const IGNORED_FIELDS: &[(&str, AllowedValue)] = &[
     ("AuthMethodNamespace", AllowedValue::Default),
 ];
 
-/// Fields of a service registration.
 pub const SERVICE_FIELDS: &[&str] = &[
     "ID",
     "Name",
@@ -86,7 +86,6 @@ pub const SERVICE_FIELDS: &[&str] = &[
     "Check",
     "Checks",
 ];
-/// Fields of a check registration.
 pub const CHECK_FIELDS: &[&str] = &[
     "ID",
     "CheckID",
@@ -282,10 +281,6 @@ pub fn catalog_service(f: &Fields<'_>) -> Result<Service, DecodeError> {
         modify_index: f.unsigned("ModifyIndex")?,
         modify_time_ms: 0,
     })
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// A check in the catalog. The ID defaults to the name. As in Consul, the type follows from the

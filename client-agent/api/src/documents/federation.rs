@@ -9,7 +9,6 @@ use super::nullable;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct DatacenterStatus {
-    /// The name of the datacenter.
     pub datacenter: String,
     /// Whether it is the gateway's own datacenter.
     pub local: bool,
@@ -25,10 +24,8 @@ pub struct DatacenterStatus {
     pub path: String,
     /// The last error in reaching it.
     pub last_error: String,
-    /// Its gateways.
     #[serde(deserialize_with = "nullable")]
     pub gateways: Vec<Gateway>,
-    /// The names of its servers.
     #[serde(deserialize_with = "nullable")]
     pub servers: Vec<String>,
     /// Datacenters with a direct link to it.
@@ -40,7 +37,6 @@ pub struct DatacenterStatus {
     /// Candidate paths, the chosen one first.
     #[serde(deserialize_with = "nullable")]
     pub candidates: Vec<CandidatePath>,
-    /// Warnings for operators.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
     pub warnings: Vec<String>,
 }
@@ -56,7 +52,6 @@ pub struct CatalogSummary {
     pub digest: String,
     /// Number of names.
     pub services: u32,
-    /// Number of instances.
     pub instances: u32,
     /// Number of passing instances.
     pub passing: u32,
@@ -86,11 +81,9 @@ pub struct CandidatePath {
     pub reason: String,
 }
 
-/// A gateway of a datacenter.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Gateway {
-    /// The name of the node.
     pub name: String,
     /// The addresses that it advertises; none if it only dials out.
     #[serde(deserialize_with = "nullable")]
@@ -103,7 +96,6 @@ pub struct Gateway {
 pub struct JoinToken {
     /// The token for `causeway federation join`.
     pub token: String,
-    /// The datacenter that it is for.
     pub datacenter: String,
     /// The time at which it expires, in Unix seconds by the gateway's clock.
     pub expires: u64,
@@ -168,17 +160,14 @@ pub struct MembershipChange {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Peering {
-    /// The ID.
     #[serde(rename = "ID")]
     pub id: String,
-    /// The name.
     pub name: String,
     /// `ACTIVE`, or `FAILING` while it cannot be reached.
     pub state: String,
     /// The ID of the peering at the other end.
     #[serde(rename = "PeerID")]
     pub peer_id: String,
-    /// The addresses of its gateways.
     #[serde(deserialize_with = "nullable")]
     pub peer_server_addresses: Vec<String>,
     /// The other end.
@@ -190,7 +179,6 @@ pub struct Peering {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct PeeringRemote {
-    /// The name of the datacenter.
     pub datacenter: String,
 }
 
@@ -200,7 +188,6 @@ pub struct PeeringRemote {
 pub struct FederationStatus {
     /// Node name of the gateway that answered; empty: there is none.
     pub gateway: String,
-    /// The datacenters that it knows.
     #[serde(rename = "Sites", deserialize_with = "nullable")]
     pub datacenters: Vec<DatacenterLinks>,
 }
@@ -209,7 +196,6 @@ pub struct FederationStatus {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct DatacenterLinks {
-    /// The datacenter.
     #[serde(flatten)]
     pub status: DatacenterStatus,
     /// Links; calls prefer the first.
@@ -302,7 +288,6 @@ pub struct TrafficByClass {
     /// Calls between the two datacenters.
     #[serde(rename = "RPC", deserialize_with = "nullable")]
     pub rpc: Traffic,
-    /// Gossip and probes.
     #[serde(deserialize_with = "nullable")]
     pub gossip: Traffic,
     /// Carried for other datacenters.

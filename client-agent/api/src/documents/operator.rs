@@ -10,10 +10,8 @@ use super::nullable;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RaftConfiguration {
-    /// The servers in the configuration.
     #[serde(deserialize_with = "nullable")]
     pub servers: Vec<RaftServer>,
-    /// The Raft index of the configuration.
     pub index: u64,
 }
 
@@ -21,18 +19,14 @@ pub struct RaftConfiguration {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RaftServer {
-    /// The node ID.
     #[serde(rename = "ID")]
     pub id: String,
-    /// The name of the node.
     pub node: String,
     /// The RPC address.
     pub address: String,
-    /// Whether it is the leader.
     pub leader: bool,
     /// The version of Consul's Raft protocol.
     pub protocol_version: String,
-    /// Whether it votes.
     pub voter: bool,
     /// The last index in its log; 0 if that is unknown.
     #[serde(skip_serializing_if = "is_zero")]
@@ -45,14 +39,12 @@ pub struct RaftServer {
 pub struct DatacenterUsage {
     /// The number of service names.
     pub services: u64,
-    /// The number of instances.
     pub service_instances: u64,
     /// The number of instances in the service mesh, by kind.
     #[serde(deserialize_with = "nullable")]
     pub connect_service_instances: BTreeMap<String, u64>,
     /// The number of instances that Consul Enterprise bills for.
     pub billable_service_instances: u64,
-    /// The number of nodes.
     pub nodes: u64,
 }
 
@@ -84,13 +76,11 @@ pub struct Usage {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct JobReport {
-    /// The name.
     pub name: String,
     /// What the job does.
     pub about: String,
     /// What it is doing now.
     pub state: String,
-    /// The number of runs.
     pub runs: u64,
     /// The number of failed runs.
     pub failures: u64,
@@ -159,16 +149,13 @@ pub struct AutopilotState {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AutopilotServer {
-    /// The node ID.
     #[serde(rename = "ID")]
     pub id: String,
-    /// The name of the node.
     pub name: String,
     /// The RPC address.
     pub address: String,
     /// Its status in gossip.
     pub node_status: String,
-    /// Its version.
     pub version: String,
     /// The time since its last contact with the leader, as a duration; `-1ns` if it is unknown.
     #[serde(deserialize_with = "nullable")]
@@ -177,7 +164,6 @@ pub struct AutopilotServer {
     pub last_term: u64,
     /// The last index in its log.
     pub last_index: u64,
-    /// Whether it is healthy.
     pub healthy: bool,
     /// The time of the last change of its health, in RFC 3339.
     pub stable_since: String,
@@ -200,14 +186,11 @@ pub struct FeatureLevels {
     pub servers: Vec<ServerFeatureLevel>,
 }
 
-/// The feature level of a server.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ServerFeatureLevel {
-    /// The node ID.
     #[serde(rename = "ID")]
     pub id: String,
-    /// The name of the node.
     pub name: String,
     /// The RPC address.
     pub address: String,
@@ -222,7 +205,6 @@ pub struct Keyring {
     /// Whether these are the keys of Consul's WAN pool. Causeway has no gossip between datacenters.
     #[serde(rename = "WAN")]
     pub wan: bool,
-    /// The name of the datacenter.
     pub datacenter: String,
     /// The network segment of Consul Enterprise; empty here.
     pub segment: String,
@@ -255,7 +237,6 @@ pub struct Keyring {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Rotation {
-    /// The name of the datacenter.
     pub datacenter: String,
     /// The number of those members or servers.
     pub num_nodes: u32,
@@ -276,7 +257,6 @@ pub struct Drain {
     pub datacenter: String,
     /// The service that it is avoided for; empty: all.
     pub service: String,
-    /// The operator's reason.
     pub reason: String,
     /// The percentage of the lookups that still go there.
     pub keep_percent: u32,
@@ -309,7 +289,6 @@ pub enum MovePhase {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct MoveStatus {
-    /// The phase.
     pub phase: MovePhase,
     /// The addresses of Consul's servers; empty once they are no longer needed.
     pub addresses: Vec<String>,
@@ -333,7 +312,6 @@ pub struct MoveStatus {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct MoveMachine {
-    /// The name of the node.
     pub name: String,
     /// Whether it runs Consul rather than Causeway.
     pub runs_consul: bool,

@@ -25,9 +25,7 @@ pub struct Resolution {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ConsideredTarget {
-    /// The datacenter.
     pub datacenter: String,
-    /// The service.
     pub service: String,
     /// The subset, or empty.
     pub subset: String,
@@ -38,19 +36,15 @@ pub struct ConsideredTarget {
     /// The time since its datacenter confirmed the instances. It is 0 while they are current, and
     /// absent if they are not known.
     pub age_ms: Option<u64>,
-    /// Its instances.
     pub instances: Vec<ConsideredInstance>,
     /// The number of further instances, which the token may not read.
     pub hidden: usize,
 }
 
-/// An instance of a target.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ConsideredInstance {
-    /// Its node.
     pub node: String,
-    /// Its service ID.
     #[serde(rename = "ID")]
     pub id: String,
     /// Its address and port in the catalog.

@@ -21,7 +21,6 @@ pub struct Verdict {
 /// The name of the entry which says that the list of datacenters may be incomplete.
 pub const UNLISTED: &str = "(others)";
 
-/// One finding.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Finding {
@@ -59,7 +58,6 @@ pub struct Finding {
 pub struct Cause {
     /// The subject of that finding.
     pub datacenter: String,
-    /// The name of that finding.
     pub name: String,
 }
 
@@ -79,14 +77,12 @@ impl Finding {
 pub struct FailingCheck {
     /// `critical`, `warning`, `maintenance` or `standby`.
     pub status: String,
-    /// Its node.
     pub node: String,
     /// Empty for a check of the node.
     pub service_name: String,
     /// Empty for a check of the node.
     #[serde(rename = "ServiceID")]
     pub service_id: String,
-    /// Its ID.
     #[serde(rename = "CheckID")]
     pub check_id: String,
     /// The time of the last change of its status, which a Consul datacenter does not report.

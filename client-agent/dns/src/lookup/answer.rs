@@ -36,11 +36,9 @@ const MAX_REASON_BYTES: usize = 200;
 /// Configuration and values derived from it.
 #[derive(Debug, Clone)]
 pub struct Setup {
-    /// The configuration.
     pub config: Config,
     /// The agent's `domain` and `alt_domain`.
     pub domains: Domains,
-    /// The primary domain.
     pub domain: Name,
     /// Connections to encrypted upstream resolvers.
     pub connections: Arc<Connections>,
@@ -141,7 +139,6 @@ impl Setup {
 pub struct QueryContext {
     /// Name in the question, with the client's case.
     pub owner: Name,
-    /// Type of the question.
     pub qtype: RecordType,
     /// For UDP, the maximum size of the response; `None`: any other transport.
     pub udp: Option<usize>,
@@ -333,7 +330,6 @@ pub fn ns(
     reply
 }
 
-/// Records of a node.
 pub fn node(
     setup: &Setup,
     context: &QueryContext,
@@ -393,16 +389,13 @@ pub fn node(
     reply
 }
 
-/// The requested service.
 #[derive(Debug, Clone, Copy)]
 pub struct ServiceLookup<'a> {
     /// Name, in lower case.
     pub name: &'a str,
     /// The conditions on its instances.
     pub matcher: &'a Matcher,
-    /// The addresses to give.
     pub addressing: &'a Addressing,
-    /// Datacenter.
     pub dc: &'a str,
     /// Whether TXT queries return the datacenter, because failover chose it.
     pub reports_datacenter: bool,

@@ -9,14 +9,12 @@ use hickory_proto::rr::{Name, RecordType};
 pub enum Question {
     /// Addresses or ports of a service.
     Service {
-        /// Name of the service.
         name: String,
         /// Required tag.
         tag: Option<String>,
         /// Datacenter; `None`: the local one.
         dc: Option<String>,
     },
-    /// Address of a node.
     Node {
         /// Name of the node; may contain dots.
         name: String,
@@ -24,12 +22,7 @@ pub enum Question {
         dc: Option<String>,
     },
     /// The virtual address of a service of another datacenter.
-    Virtual {
-        /// Name of the service.
-        name: String,
-        /// Datacenter.
-        dc: String,
-    },
+    Virtual { name: String, dc: String },
     /// Result of a prepared query.
     Query {
         /// Name or ID of the query; may contain dots.
@@ -278,7 +271,6 @@ pub fn parse_typed(name: &str, domains: &[&str]) -> Question {
     }
 }
 
-/// Parses a question.
 pub fn parse(name: &Name, qtype: RecordType, domains: &Domains) -> Question {
     let lower = lower(name);
     let labels: Vec<&str> = lower.iter().map(String::as_str).collect();

@@ -31,7 +31,6 @@ const SERVERS_SERVICE: &str = "consul";
 /// The data that a reply was made from. Tells whether the reply is still valid.
 #[derive(Debug)]
 pub struct Source {
-    /// Current version of the view.
     pub view_version: std::sync::Arc<ViewVersion>,
     /// Version of the view when the reply was made.
     pub version: u64,
@@ -71,7 +70,6 @@ impl Source {
 /// A reply made from memory.
 #[derive(Debug)]
 pub struct ImmediateReply {
-    /// The reply.
     pub reply: Reply,
     /// Set if the reply may be cached until the source changes.
     pub source: Option<Source>,

@@ -25,9 +25,7 @@ use crate::message::reply::{ClientEdns, Reply, RequestHeader};
 /// A query with all that is needed to resolve it and to encode its response.
 #[derive(Debug, Clone)]
 pub struct ParsedQuery {
-    /// Header of the query.
     pub header: RequestHeader,
-    /// Question of the query.
     pub query: Query,
     /// Input for the lookup.
     pub context: QueryContext,

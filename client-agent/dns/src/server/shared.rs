@@ -8,6 +8,7 @@ use arc_swap::ArcSwap;
 use causeway_agent::resolver::runtime::Resolver;
 use causeway_agent::views::Views;
 use causeway_proto::trace::Trace;
+use causeway_util::clock::millis;
 use hickory_net::xfer::Protocol;
 use hickory_proto::op::ResponseCode;
 use rand::SeedableRng;
@@ -51,13 +52,11 @@ pub struct Shared {
     pub views: Views,
     /// Applies the rules to service names; `None`: no rules and no failover.
     pub resolver: Option<Resolver>,
-    /// The configuration.
     pub setup: ArcSwap<Setup>,
     /// Limits the number of waiting queries.
     pub waiting: Arc<Semaphore>,
     /// Sources of time and randomness.
     pub clock: Clock,
-    /// Metrics.
     pub metrics: DnsMetrics,
     /// Response rate limiting over UDP.
     pub limiter: ResponseLimiter,
@@ -68,7 +67,6 @@ pub struct Shared {
 /// Response to a query over a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
-    /// The message.
     pub message: Vec<u8>,
     /// Time to live in seconds: the minimum among its records.
     pub ttl: u32,
@@ -86,7 +84,6 @@ pub struct StreamQuery {
 pub enum StreamOutcome {
     /// The message gets no response.
     Ignored,
-    /// The response.
     Answered(Answer),
     /// The query must wait: call [`Shared::finish`].
     Waits(Box<StreamQuery>),
@@ -124,7 +121,7 @@ impl Shared {
 
         let elapsed = (self.clock.now)().saturating_duration_since(began);
         self.metrics.waited(elapsed);
-        let ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+        let ms = millis(elapsed);
         span.in_scope(|| tracing::debug!(ms, code = %reply.code, answers = reply.answers.len(), "DNS query answered"));
         reply
     }

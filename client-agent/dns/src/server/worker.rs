@@ -27,7 +27,6 @@ const LOCAL_CLIENT_FLAG: u8 = 4;
 pub enum Outcome {
     /// The response is in [`Worker::answer`].
     Answered,
-    /// The query must wait.
     Wait(Box<ParsedQuery>),
     /// The response in [`Worker::answer`] is truncated, so that the client retries over TCP.
     Limited(LimitReason),
@@ -35,7 +34,6 @@ pub enum Outcome {
     Ignored,
 }
 
-/// A DNS worker.
 pub struct Worker {
     views: Views,
     resolver: Option<Resolver>,

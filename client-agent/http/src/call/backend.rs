@@ -135,7 +135,6 @@ pub type OwnFinding = Arc<ArcSwapOption<causeway_proto::verdict::Finding>>;
 pub struct TokenRequest {
     /// Name of the datacenter that joins.
     pub datacenter: String,
-    /// Purpose.
     pub purpose: TokenPurpose,
     /// Whether the datacenter exists although no gateway has a record of it.
     pub forgotten: bool,
@@ -169,7 +168,6 @@ impl std::fmt::Debug for CreatedToken {
     }
 }
 
-/// Result of a readmission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadmissionResult {
     /// `true`: all datacenters readmit it; `false`: only this gateway.
@@ -210,7 +208,6 @@ pub trait FederationBackend: Send + Sync + 'static {
 /// Identity and configuration of the agent.
 #[derive(Debug, Clone, Default)]
 pub struct Info {
-    /// Node name.
     pub node_name: String,
     /// Node UUID.
     pub node_id: String,
@@ -226,7 +223,6 @@ pub struct Info {
     pub build_date: String,
     /// Address that other nodes use.
     pub advertise: Option<IpAddr>,
-    /// Host name of the machine.
     pub host_name: String,
     /// Node metadata; a reload may change it.
     pub meta: Arc<RwLock<BTreeMap<String, String>>>,
@@ -274,10 +270,8 @@ impl Default for BodyLimits {
     }
 }
 
-/// The agent's tokens.
 #[derive(Clone)]
 pub struct TokenBackend {
-    /// Current tokens.
     pub tokens: Tokens,
     /// Called after `PUT /v1/agent/token/` has set one: persists it if configured, and updates the
     /// parts that use it.
@@ -295,7 +289,6 @@ pub enum LogLevel {
     Warn,
     /// What happened.
     Info,
-    /// How.
     Debug,
     /// Every step.
     Trace,
@@ -317,7 +310,6 @@ pub struct Context {
     pub registry: Arc<dyn LocalRegistry>,
     /// LAN gossip.
     pub members: Arc<dyn LocalMembers>,
-    /// User events.
     pub events: Events,
     /// Chooses the datacenter that answers for a service, and has the views; `None`: the servers
     /// answer every read, for the datacenter that it names.
@@ -328,7 +320,6 @@ pub struct Context {
     pub federation: Option<Arc<dyn FederationBackend>>,
     /// Identity and configuration of the agent.
     pub info: Arc<Info>,
-    /// Reloads the configuration.
     pub reload: Action<Option<String>>,
     /// Leaves the datacenter gracefully and stops the agent. Must return before the process ends,
     /// so that the client gets its response.

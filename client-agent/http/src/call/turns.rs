@@ -52,7 +52,6 @@ pub(crate) struct History {
 pub(crate) struct Asked {
     /// The client's index, or 0.
     pub(crate) index: u64,
-    /// The turn of the decision.
     pub(crate) turn: u64,
     /// Whether the response has other data than the catalog that the request names.
     pub(crate) is_diverted: bool,

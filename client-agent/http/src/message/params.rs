@@ -205,7 +205,6 @@ impl Default for Reads {
     }
 }
 
-/// The options of a read.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Options {
     /// Metadata of the call to the servers.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use causeway_proto::meta::{Consistency, ResponseMeta};
+use causeway_util::clock::millis;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
@@ -54,7 +55,6 @@ const REASON: HeaderName = HeaderName::from_static("x-causeway-reason");
 /// Capacity for the headers of a read, so that the map does not grow.
 const HEADER_CAPACITY: usize = 12;
 
-/// Compresses a body.
 pub(crate) fn gzip(body: &[u8], level: Compression) -> io::Result<Bytes> {
     let mut encoder = GzEncoder::new(Vec::with_capacity(body.len() / 4), level);
     encoder.write_all(body)?;
@@ -151,7 +151,7 @@ impl Reply {
 
     /// Adds the headers about the leader, without those about the index.
     pub(crate) fn contact(mut self, meta: &ResponseMeta) -> Self {
-        let millis = u64::try_from(meta.last_contact.as_millis()).unwrap_or(u64::MAX);
+        let millis = millis(meta.last_contact);
         self.headers.insert(
             KNOWN_LEADER,
             HeaderValue::from_static(if meta.known_leader { "true" } else { "false" }),

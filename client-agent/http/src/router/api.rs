@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use causeway_proto::trace::Trace;
+use causeway_util::clock::millis;
 use causeway_util::response_budget::ResponseBudget;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use metrics::{Counter, Histogram};
@@ -48,7 +49,6 @@ fn trace(headers: &HeaderMap) -> Trace {
 }
 
 impl Api {
-    /// Creates the API.
     pub fn new(context: Context) -> Self {
         let shared = Shared {
             large: LargeReads::new(context.large_reads.clone()),
@@ -148,10 +148,6 @@ impl Api {
         );
         self.reserve(response::of(&self.shared.context, &parts.headers, reply).await)
     }
-}
-
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Request counts and durations, by endpoint, method and class of status code. Handles are cached:

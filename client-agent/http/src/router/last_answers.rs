@@ -7,11 +7,10 @@
 mod saved;
 pub(crate) mod store;
 
-use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_agent::acl::Permissions;
+use lru::LruCache;
 
 use super::coalesce::QueryKey;
 use crate::message::reply::BufferedReply;
@@ -25,36 +24,35 @@ struct Entry {
     /// Permissions that it was read with; `None`: access control is off.
     permissions: Option<Permissions>,
     at: Instant,
-    /// Sequence number of its last use; the key in `by_use`.
-    used: u64,
 }
 
-/// Responses by read, least recently used first in `by_use`. Every read of another datacenter
-/// passes here, so no operation scans them all.
-#[derive(Default)]
 struct Answers {
-    entries: HashMap<Arc<QueryKey>, Entry>,
-    by_use: BTreeMap<u64, Arc<QueryKey>>,
-    uses: u64,
+    entries: LruCache<QueryKey, Entry>,
     bytes: usize,
+}
+
+impl Default for Answers {
+    fn default() -> Self {
+        let entries = LruCache::unbounded();
+        Self { entries, bytes: 0 }
+    }
 }
 
 impl Answers {
     fn remove(&mut self, read: &QueryKey) {
-        if let Some(entry) = self.entries.remove(read) {
-            self.by_use.remove(&entry.used);
+        if let Some(entry) = self.entries.pop(read) {
             self.bytes -= entry.answer.size();
         }
     }
 
     /// The stored response, whoever may read it.
     fn peek(&self, read: &QueryKey) -> Option<BufferedReply> {
-        self.entries.get(read).map(|entry| entry.answer.clone())
+        self.entries.peek(read).map(|entry| entry.answer.clone())
     }
 
     fn keep(
         &mut self,
-        now: Instant,
+        at: Instant,
         read: QueryKey,
         answer: BufferedReply,
         permissions: Option<Permissions>,
@@ -64,27 +62,16 @@ impl Answers {
             return;
         }
         self.bytes += answer.size();
-        self.uses += 1;
-        let read = Arc::new(read);
-        self.by_use.insert(self.uses, Arc::clone(&read));
-        self.entries.insert(
-            read,
-            Entry {
-                answer,
-                permissions,
-                at: now,
-                used: self.uses,
-            },
-        );
-        while self.bytes > MAX_BYTES || self.entries.len() > MAX_ANSWERS {
-            let Some(oldest) = self
-                .by_use
-                .first_key_value()
-                .map(|(_, read)| Arc::clone(read))
-            else {
-                return;
-            };
-            self.remove(&oldest);
+        let entry = Entry {
+            answer,
+            permissions,
+            at,
+        };
+        self.entries.put(read, entry);
+        while (self.bytes > MAX_BYTES || self.entries.len() > MAX_ANSWERS)
+            && let Some((_, oldest)) = self.entries.pop_lru()
+        {
+            self.bytes -= oldest.answer.size();
         }
     }
 
@@ -97,26 +84,21 @@ impl Answers {
         permissions: Option<&Permissions>,
         max_age: Duration,
     ) -> Option<(BufferedReply, Duration)> {
-        let entry =
-            self.entries
-                .get_mut(read)
-                .filter(|entry| match (&entry.permissions, permissions) {
-                    (Some(then), Some(now)) => then.are_same(now),
-                    (then, now) => then.is_none() && now.is_none(),
-                })?;
+        let entry = self.entries.get(read)?;
+        let is_permitted = match (&entry.permissions, permissions) {
+            (Some(then), Some(now)) => then.are_same(now),
+            (then, now) => then.is_none() && now.is_none(),
+        };
         let age = now.saturating_duration_since(entry.at);
-        self.uses += 1;
-        if let Some(read) = self.by_use.remove(&entry.used) {
-            self.by_use.insert(self.uses, read);
-        }
-        entry.used = self.uses;
-        (age <= max_age).then(|| (entry.answer.clone(), age))
+        (is_permitted && age <= max_age).then(|| (entry.answer.clone(), age))
     }
 }
 
 #[cfg(test)]
 #[allow(clippy::disallowed_methods, reason = "any instant does")]
 mod tests {
+    use std::sync::Arc;
+
     use causeway_proto::access::ResolvedToken;
     use causeway_proto::acl::ResolveReply;
 
@@ -188,10 +170,7 @@ mod tests {
         for n in 0..2 * MAX_ANSWERS {
             answers.keep(now, read(&n.to_string()), answer(1), None);
         }
-        assert_eq!(
-            (answers.entries.len(), answers.by_use.len()),
-            (MAX_ANSWERS, MAX_ANSWERS)
-        );
+        assert_eq!(answers.entries.len(), MAX_ANSWERS);
         assert!(
             answers
                 .get(

@@ -89,7 +89,6 @@ pub enum Listener {
     Tcp(TcpListener),
     /// A UNIX socket.
     Unix(UnixListener),
-    /// HTTPS.
     Tls(TcpListener, Tls),
 }
 

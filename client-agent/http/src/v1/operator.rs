@@ -20,6 +20,7 @@ use causeway_proto::operator::operator_client::OperatorClient;
 use causeway_proto::operator::{RemovePeerRequest, TransferLeaderRequest, UsageRequest};
 use causeway_proto::status::RaftConfigurationRequest;
 use causeway_proto::status::status_client::StatusClient;
+use causeway_util::clock::millis;
 
 use crate::call::{Call, call_once};
 use crate::message::failure::Failure;
@@ -182,7 +183,7 @@ const MESH: &[&str] = &[
 
 /// `/v1/operator/jobs`: background jobs of this process.
 pub(crate) fn jobs(call: &Call<'_>) -> Result<Reply, Failure> {
-    let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    let ms = |time: Duration| millis(time);
     let list: Vec<JobReport> = jobs::list(call.now)
         .into_iter()
         .map(|job| {

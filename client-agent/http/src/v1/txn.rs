@@ -9,6 +9,7 @@ use causeway_proto::txn::txn_client::TxnClient;
 use causeway_proto::txn::{
     CheckOp, KvOp, NodeOp, Op, ServiceOp, SessionOp, TxnReply, TxnRequest, op, result,
 };
+use causeway_util::clock::millis;
 use http::StatusCode;
 use serde::ser::{Serialize, SerializeMap, Serializer};
 
@@ -273,7 +274,7 @@ pub(crate) async fn apply(call: &Call<'_>) -> Result<Reply, Failure> {
         let mut options = call.options()?;
         options.meta.min_index = 0;
         let (reply, answer) = read!(call, &mut options, TxnClient<_>, read, request)?;
-        let millis = u64::try_from(answer.last_contact.as_millis()).unwrap_or(u64::MAX);
+        let millis = millis(answer.last_contact);
         let read = Some((millis, answer.known_leader));
         let body = call.json(&ReplyJson {
             reply: &reply,

@@ -16,7 +16,6 @@ use crate::resolver::{Target, TargetId};
 pub struct Pool(TargetId, Selector);
 
 impl Pool {
-    /// The pool behind a target.
     pub fn of(target: &Target) -> Self {
         let selector = Selector {
             only_passing: false,

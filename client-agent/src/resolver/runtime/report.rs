@@ -23,7 +23,6 @@ const MAX_OPENED_FOR_REPORT: usize = 32;
 /// Services that are served from other datacenters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RemoteServices {
-    /// Services with their datacenter.
     pub found: Vec<(String, Arc<str>)>,
     /// Services that are unavailable here, and that were not looked for elsewhere yet.
     pub unchecked: Vec<String>,
@@ -35,7 +34,6 @@ type TargetView = Result<LiveValue<ServiceView>, ViewError>;
 /// A decision with everything that it rests on.
 #[derive(Debug)]
 pub struct Explanation {
-    /// The decision.
     pub selection: Selection,
     /// The targets in the order of preference, each with its view.
     pub targets: Vec<(Arc<Target>, TargetView)>,
@@ -56,7 +54,6 @@ pub struct Followed<'a> {
     pub plan: &'a Plan,
     /// The target that answers.
     pub target: &'a Arc<Target>,
-    /// Its alternatives.
     pub steering: Option<&'a Steering>,
     /// The targets that were considered, the first one first.
     pub considered: &'a [Assessment],

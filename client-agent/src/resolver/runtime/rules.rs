@@ -10,7 +10,7 @@ use causeway_proto::config::{EntriesReply, KnownImports, ListRequest};
 use causeway_proto::meta::{Consistency, Meta, ResponseMeta};
 use causeway_proto::rejection::Reason;
 use causeway_util::backoff;
-use causeway_util::clock::unix_ms;
+use causeway_util::clock::{millis, unix_ms};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
@@ -142,8 +142,7 @@ impl Inner {
                 Ok(Ok(())) => unix_ms(SystemTime::now()),
                 Ok(Err(_)) => return,
                 // The time of day may have been changed meanwhile.
-                Err(_) => now_ms
-                    .saturating_add(u64::try_from(until_next_end.as_millis()).unwrap_or(u64::MAX)),
+                Err(_) => now_ms.saturating_add(millis(until_next_end)),
             };
         }
     }

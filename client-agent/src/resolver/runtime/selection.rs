@@ -37,7 +37,6 @@ impl Guard {
 /// The target that was selected for a request.
 #[derive(Debug, Clone)]
 pub struct Selection {
-    /// The target.
     pub target: Arc<Target>,
     /// Whether that is not the plan's first target.
     pub is_fallback: bool,

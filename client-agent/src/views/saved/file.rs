@@ -13,6 +13,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use causeway_proto::view::{SavedView, TopicKind, ViewEvent};
+use causeway_util::clock::{millis, since_epoch};
 use causeway_util::files::SaveRetries;
 use causeway_util::{boot_clock, files};
 use parking_lot::{Mutex, MutexGuard};
@@ -46,20 +47,17 @@ struct State {
     saved: ViewCopies,
     path: Option<PathBuf>,
     token_digest: Vec<u8>,
-    /// The length of the file.
     file_bytes: usize,
     retries: SaveRetries,
 }
 
 fn unix_ms() -> u64 {
-    let now = SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
+    let now = since_epoch(SystemTime::now());
+    millis(now)
 }
 
 fn unix_ms_before(age: Duration) -> u64 {
-    unix_ms().saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
+    unix_ms().saturating_sub(millis(age))
 }
 
 fn digest(token: Option<&str>) -> Vec<u8> {

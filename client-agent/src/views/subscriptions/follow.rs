@@ -48,7 +48,6 @@ const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(2);
 enum StreamEnd {
     /// No service or node has this name.
     Absent,
-    /// The stream broke.
     Broken(ViewError),
     /// The datacenter was removed from the federation.
     Removed,

@@ -59,7 +59,6 @@ impl Pack for ServiceView {
     }
 }
 
-/// One node.
 #[derive(Debug, Default, Clone)]
 pub struct NodeView {
     /// `None`: the node does not exist.
@@ -68,9 +67,7 @@ pub struct NodeView {
 
 /// Content of a view: how changes apply to it, and the value that readers get.
 pub trait Content: Default + Clone + Send + 'static {
-    /// The value for readers.
     type Value: Send + Sync + 'static;
-    /// The topic of the stream.
     const KIND: TopicKind;
     /// Applies one change. `false`: the change belongs to another topic.
     fn apply(&mut self, change: Change) -> bool;
@@ -165,7 +162,6 @@ impl Content for ServiceContent {
     }
 }
 
-/// Content of a node's view.
 #[derive(Debug, Default, Clone)]
 pub struct NodeContent(Option<Arc<Node>>);
 

@@ -49,7 +49,6 @@ impl NamesView {
         self.by_lower.values()
     }
 
-    /// Number of names.
     pub fn len(&self) -> usize {
         self.by_lower.len()
     }

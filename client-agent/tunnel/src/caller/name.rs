@@ -40,7 +40,6 @@ pub struct NameStatus {
     pub is_displaced: bool,
     /// TCP ports with a listener.
     pub ports: Vec<u16>,
-    /// UDP ports with a listener.
     pub udp_ports: Vec<u16>,
     /// Ports without a listener, with the reason. Port 0 stands for all.
     pub failed: Vec<(u16, String)>,

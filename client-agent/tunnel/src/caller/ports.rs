@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 /// Change of a service's listeners.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Change {
-    /// Ports to open.
     pub(super) open: Vec<u16>,
     /// Ports to close, so that connections are refused at once.
     pub(super) close: Vec<u16>,

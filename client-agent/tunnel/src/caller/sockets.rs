@@ -7,7 +7,6 @@ use tokio::net::{TcpListener, TcpSocket, UdpSocket};
 
 use crate::address;
 
-/// Backlog of a listener.
 pub(super) const LISTEN_BACKLOG: u32 = 1024;
 
 pub(super) fn bind_udp(address: Ipv4Addr, port: u16) -> std::io::Result<UdpSocket> {

@@ -168,7 +168,6 @@ fn demand(port: u16) -> Demand {
     }
 }
 
-/// Echo server.
 async fn echo(listener: TcpListener) {
     while let Ok((mut socket, _)) = listener.accept().await {
         tokio::spawn(async move {

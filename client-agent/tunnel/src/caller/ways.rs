@@ -72,7 +72,6 @@ pub struct Prospect<'a> {
     pub datacenter: &'a str,
     /// Its service, in lower case.
     pub service: &'a str,
-    /// The addressing for this caller.
     pub addressing: &'a Addressing,
     /// The healthy instances.
     pub instances: Vec<&'a ServiceHealth>,

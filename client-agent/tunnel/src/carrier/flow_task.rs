@@ -60,7 +60,6 @@ pub(crate) struct ReplacementStream {
 /// A stream that is being opened or waited for.
 pub(crate) type NextStream = BoxFuture<'static, Result<ReplacementStream, Outcome>>;
 
-/// Source of new streams.
 pub(crate) trait StreamSource: Send {
     /// The next stream for a flow at position `at`. `accepted`: whether the other end ever
     /// answered.

@@ -15,9 +15,7 @@ use crate::host::Host;
 /// Which end of the flows this process is.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Side {
-    /// The caller's end.
     Caller,
-    /// The service's end.
     Service,
 }
 

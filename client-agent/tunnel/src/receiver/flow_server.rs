@@ -175,7 +175,6 @@ impl TunnelServer {
         services
     }
 
-    /// The implementation.
     pub(super) fn server(&self) -> &Arc<FlowServer> {
         &self.0
     }

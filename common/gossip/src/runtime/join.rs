@@ -261,7 +261,6 @@ pub struct RetryJoin {
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("no node could be joined in {attempts} attempts; check retry_join: {last}")]
 pub struct RetryJoinError {
-    /// Number of attempts.
     pub attempts: u32,
     /// Error of the last attempt.
     pub last: JoinError,

@@ -268,7 +268,6 @@ async fn request_with_relays(
 }
 
 impl Gossip {
-    /// Whether gossip is encrypted.
     pub fn is_encrypted(&self) -> bool {
         self.link().envelope.encrypts()
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 use causeway_proto::rejection::Reason;
 use causeway_proto::view::{Heartbeat, HeartbeatKind};
+use causeway_util::clock::millis;
 use flate2::Compression;
 use flate2::bufread::{DeflateDecoder, DeflateEncoder};
 use prost::{Message, Oneof};
@@ -29,7 +30,6 @@ pub enum EventError {
     /// An event exceeds a limit.
     #[error("the other datacenter sent a view event that is too large; at most 16 MiB are allowed")]
     Large,
-    /// An event is invalid.
     #[error("cannot decode a view event of the other datacenter; it may run another version")]
     Malformed,
     /// An event refers to content that the subscriber does not have.
@@ -110,9 +110,8 @@ impl Event {
         Self::heartbeat_of(HeartbeatKind::Once, lag)
     }
 
-    /// A heartbeat of any kind.
     pub fn heartbeat_of(kind: HeartbeatKind, lag: Duration) -> Self {
-        let last_contact_ms = u64::try_from(lag.as_millis()).unwrap_or(u64::MAX);
+        let last_contact_ms = millis(lag);
         Self {
             change: Some(Change::Heartbeat(Heartbeat {
                 last_contact_ms,

@@ -11,7 +11,7 @@ mod replication;
 use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use causeway_proto::access::{
     ANONYMOUS, Authorizer, DerivedToken, GLOBAL_MANAGEMENT_ID, NOT_FOUND, Ruleset, TokenKind,
@@ -25,6 +25,7 @@ use causeway_proto::acl::{
 use causeway_proto::channel::{Channel, Request};
 use causeway_proto::meta::{Consistency, Meta};
 use causeway_proto::rejection::{Reason, acl_not_bootstrapped};
+use causeway_util::clock::since_epoch;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -61,9 +62,7 @@ const MAX_DATACENTERS: usize = 16;
 
 /// Unix time in nanoseconds.
 pub(crate) fn now_ns() -> u64 {
-    let since = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
+    let since = since_epoch(SystemTime::now());
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
 
@@ -190,7 +189,6 @@ impl Acls {
         &self.0.keys
     }
 
-    /// Its settings.
     pub fn settings(&self) -> &Settings {
         &self.0.settings
     }

@@ -12,6 +12,7 @@ use causeway_proto::acl::{
     AuthMethod, BindingRule, Item, Kind, Link, NodeIdentity, Policy, Role, ServiceIdentity,
     TemplatedPolicy, Token,
 };
+use causeway_util::clock::millis;
 use causeway_util::duration;
 use causeway_util::uuid::is_valid as is_uuid;
 
@@ -29,7 +30,6 @@ pub enum WriteError {
     /// With Consul's text.
     #[error("{0}")]
     Refused(String),
-    /// Invalid rules.
     #[error(transparent)]
     Rules(#[from] RuleError),
     /// Invalid configuration of an auth method.
@@ -58,7 +58,6 @@ fn refuse<T>(text: impl Into<String>) -> Result<T, WriteError> {
 /// Generated values for a new item.
 #[derive(Debug)]
 pub struct ItemSeed {
-    /// Its ID.
     pub id: String,
     /// A token's secret.
     pub secret: String,
@@ -464,8 +463,7 @@ fn expiry(token: &mut Token, now_ms: u64) -> Result<(), WriteError> {
             return refuse("Token Expiration TTL and Expiration Time cannot both be set");
         }
         (false, 0) => {
-            token.expiration_time_ms =
-                now_ms.saturating_add(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+            token.expiration_time_ms = now_ms.saturating_add(millis(ttl));
             ttl
         }
         (true, at) => Duration::from_millis(at.saturating_sub(now_ms)),

@@ -12,7 +12,6 @@ use prost::{DecodeError, Message};
 
 /// A kind of response that contains checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs, reason = "named after the replies")]
 pub enum WithChecks {
     Checks,
     Health,

@@ -38,13 +38,11 @@ pub enum Family {
     Operator,
     /// Prepared queries.
     Query,
-    /// Sessions.
     Session,
     /// The whole state; must be granted by name.
     Snapshot,
     /// The leader and the servers.
     Status,
-    /// Transactions.
     Txn,
     /// Views, from which DNS queries for other datacenters are answered.
     View,
@@ -106,7 +104,6 @@ pub struct Rule {
     pub services: Vec<String>,
     /// Key prefixes; an empty one matches every key.
     pub kv: Vec<String>,
-    /// Whether it includes sessions.
     pub sessions: bool,
     /// Whether it grants read access.
     pub read: bool,

@@ -9,6 +9,7 @@ use causeway_proto::health::{ServiceChecksRequest, ServiceHealthRequest};
 use causeway_proto::query::ExecuteRemoteRequest;
 use causeway_proto::status::Reader;
 use causeway_proto::view::{SubscribeRequest, TopicKind};
+use causeway_util::clock::millis;
 
 use super::authorize::ABSENT;
 use crate::access::frame::message;
@@ -104,8 +105,7 @@ impl Readers {
         let reader = |((_, datacenter), reads): (&(String, String), &Reads)| Reader {
             datacenter: datacenter.clone(),
             follows: reads.open > 0,
-            ago_ms: u64::try_from(now.saturating_duration_since(reads.last).as_millis())
-                .unwrap_or(u64::MAX),
+            ago_ms: millis(now.saturating_duration_since(reads.last)),
         };
         merged(found.map(reader))
     }

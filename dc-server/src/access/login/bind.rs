@@ -21,7 +21,6 @@ const MAX_TEXT_BYTES: usize = 8 * 1024;
 
 /// Why a binding rule is invalid or cannot be applied, in Consul's words.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs, reason = "the texts say it")]
 pub enum BindError {
     #[error("Invalid Binding Rule: no BindType is set")]
     NoType,
@@ -45,7 +44,6 @@ pub enum BindError {
 
 /// Why a template is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs, reason = "the texts say it")]
 pub enum TemplateError {
     #[error("parse error: syntax error")]
     Syntax,

@@ -18,7 +18,6 @@ const MAX_UNIX_SECONDS: i64 = 253_402_300_799;
 
 /// Why a signed token is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs, reason = "the texts say it")]
 pub enum ClaimError {
     #[error("failed to unmarshal claims: the payload is no JSON object that names everything once")]
     Unreadable,

@@ -47,7 +47,6 @@ const ALL: &[Alg] = &[
 
 /// Why a configuration is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs, reason = "the texts say it")]
 pub enum ConfigError {
     #[error("Config must be a JSON object")]
     NoObject,
@@ -82,7 +81,6 @@ pub enum ConfigError {
 
 /// Why a URL is not allowed for fetching keys.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs, reason = "the texts say it")]
 pub enum UrlError {
     #[error("{0:?} is no URL: use https://HOST/PATH")]
     Unreadable(String),
@@ -163,7 +161,6 @@ impl Subject {
 
 /// Configuration of an auth method.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs, reason = "named after the keys")]
 pub struct Config {
     pub source: Source,
     pub subject: Subject,

@@ -12,7 +12,6 @@ pub const MAX_TOKEN_BYTES: usize = 64 * 1024;
 
 /// Why a token is malformed, or its signature invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs, reason = "the texts say it")]
 pub enum JwsError {
     #[error("missing jwt")]
     Missing,

@@ -25,7 +25,6 @@ const MAX_KEYS: usize = 256;
 
 /// A signature algorithm (RFC 7518, 8037).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs, reason = "named as in the registry of JOSE")]
 pub enum Alg {
     RS256,
     RS384,

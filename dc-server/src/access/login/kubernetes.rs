@@ -14,7 +14,6 @@ const SERVICE_NAME: &str = "consul.hashicorp.com/service-name";
 
 /// Why a token has no valid service account.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs, reason = "the texts say it")]
 pub enum ReviewError {
     #[error("lookup failed: the answer is no {0}")]
     Unreadable(&'static str),

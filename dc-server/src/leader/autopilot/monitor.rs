@@ -15,6 +15,7 @@ use causeway_proto::operator::{Autopilot, HealthReply, RemovePeerRequest};
 use causeway_proto::rejection::{NO_LEADER, Reason};
 use causeway_proto::status::StatsRequest;
 use causeway_proto::status::status_client::StatusClient;
+use causeway_util::clock::{millis, since_epoch};
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::ChangeMembershipError::InProgress;
@@ -159,9 +160,7 @@ impl Pilot {
                 let metrics = metrics.borrow_watched();
                 (metrics.current_term, metrics.last_log_index.unwrap_or(0))
             };
-            let unix = SystemTime::now()
-                .duration_since(SystemTime::UNIX_EPOCH)
-                .unwrap_or_default();
+            let unix = since_epoch(SystemTime::now());
             let leader = LeaderState {
                 id: self.consensus.id(),
                 term,
@@ -172,7 +171,7 @@ impl Pilot {
                     .and_then(|s| s.report)
                     .map_or(last, |r| r.last),
                 lease: self.consensus.lease(),
-                unix_ms: u64::try_from(unix.as_millis()).unwrap_or(u64::MAX),
+                unix_ms: millis(unix),
             };
             let mut state = self.state();
             state.shown = state

@@ -10,6 +10,7 @@ use causeway_proto::config::{ApplyReply, ApplyRequest, Entry, ListRequest, Sourc
 use causeway_proto::jobs::Job;
 use causeway_proto::meta::{Meta, ResponseMeta};
 use causeway_proto::rejection::Reason;
+use causeway_util::clock::millis;
 use parking_lot::Mutex;
 use tonic::Status;
 
@@ -38,9 +39,7 @@ impl ConfigReplica {
             .as_ref()
             .filter(|(source, _)| source == primary)
             .map(|(_, at)| at);
-        let age_ms = at.map_or(0, |at| {
-            u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)
-        });
+        let age_ms = at.map_or(0, |at| millis(at.elapsed()));
         Source {
             datacenter: primary.to_owned(),
             age_ms,

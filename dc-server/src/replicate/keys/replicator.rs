@@ -18,6 +18,7 @@ use causeway_proto::name::is_reserved_key;
 use causeway_proto::rejection::Reason;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_proto::status::{Replication, ReplicationReply, ReplicationRequest};
+use causeway_util::clock::millis;
 use causeway_util::series::Series;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
@@ -69,7 +70,6 @@ struct Inner {
 pub struct ReplicatedPrefixes(Arc<Inner>);
 
 impl ReplicatedPrefixes {
-    /// Replicates these prefixes.
     pub fn new(prefixes: Vec<ReplicatedPrefix>) -> Self {
         Self(Arc::new(Inner {
             prefixes: watch::Sender::new(Arc::new(prefixes)),
@@ -121,9 +121,7 @@ impl ReplicatedPrefixes {
                 state: report.state.to_owned(),
                 error: report.error,
                 index: report.index,
-                lag_ms: report.synced.map_or(0, |at| {
-                    u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)
-                }),
+                lag_ms: report.synced.map_or(0, |at| millis(at.elapsed())),
                 keys: report.keys,
                 written: report.written,
                 deleted: report.deleted,
@@ -141,7 +139,6 @@ pub type HasToken = Arc<dyn Fn(&str) -> bool + Send + Sync>;
 
 /// Replicates key prefixes while this server leads.
 pub struct Replicator {
-    /// The prefixes to replicate.
     pub copies: ReplicatedPrefixes,
     /// This server's store, and its knowledge of holds.
     pub continuity: Arc<Continuity>,

@@ -11,6 +11,7 @@ use causeway_rpc::bundle::runs;
 use causeway_rpc::dial::{PING_INTERVAL, PING_TIMEOUT};
 use causeway_rpc::view::standing::STALE_AFTER;
 use causeway_rpc::view::{Event, Splitter};
+use causeway_util::clock::millis;
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -88,7 +89,7 @@ impl Confirmations {
             views.append(&mut self.once);
             let lag = std::mem::take(&mut self.lag);
             if !views.is_empty() {
-                let last_contact_ms = u64::try_from(lag.as_millis()).unwrap_or(u64::MAX);
+                let last_contact_ms = millis(lag);
                 batch.heartbeat = Some(Heartbeat {
                     last_contact_ms,
                     ..Heartbeat::default()

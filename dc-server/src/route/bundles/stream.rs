@@ -8,11 +8,11 @@ use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
-use std::time::Duration;
 
 use bytes::Bytes;
 use causeway_proto::meta::REASON;
 use causeway_proto::view::{Batch, Heartbeat, Part};
+use causeway_util::clock::millis;
 use causeway_util::quota::QuotaGuard;
 use futures::task::AtomicWaker;
 use http_body::{Body as _, Frame};
@@ -202,10 +202,6 @@ impl Batches {
         }
         Poll::Ready(Some(batch))
     }
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn part(view: u64, frame: Option<Result<Frame<Bytes>, Status>>) -> Part {

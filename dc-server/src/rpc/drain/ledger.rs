@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use causeway_proto::config::Drain;
 use causeway_proto::drain::{MAX_DRAINS, MAX_DURATION};
 use causeway_proto::operator::SetDrainRequest;
+use causeway_util::clock::millis;
 use http::HeaderMap;
 
 /// Smallest step of the clock after which the stored end of a drain is corrected.
@@ -27,7 +28,7 @@ impl Now {
     fn left_of(self, drain: Drain, end: Instant) -> Drain {
         let left = end.saturating_duration_since(self.steady);
         Drain {
-            remaining_ms: u64::try_from(left.as_millis()).unwrap_or(u64::MAX),
+            remaining_ms: millis(left),
             ..drain
         }
     }

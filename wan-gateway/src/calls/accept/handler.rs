@@ -20,6 +20,7 @@ use causeway_proto::rejection::{self, Reason};
 use causeway_proto::trace;
 use causeway_rpc::bundle;
 use causeway_rpc::transfer::MAX_TRANSFER_TIME;
+use causeway_util::clock::millis;
 use causeway_util::tasks::Tasks;
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
@@ -67,7 +68,6 @@ pub(crate) struct CallHandler {
     pub(crate) flows: Tunnel,
     /// Serves relayed streams; `None` on a relayed link, which carries calls only.
     pub(crate) relay: Option<relay::streams::RelayHandler>,
-    /// Traffic of the link.
     pub(crate) traffic: Arc<Traffic>,
     /// Datacenters that may replicate ACL tokens with their secrets.
     pub(crate) secrets: Arc<ArcSwap<BTreeSet<String>>>,
@@ -225,7 +225,7 @@ async fn serve(handler: CallHandler, send: SendHalf, recv: RecvHalf) {
         () = Box::pin(answer(&handler, request, out, class, &has_begun)).instrument(span.clone()) => "answered",
     };
 
-    let ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
+    let ms = millis(start.elapsed());
     span.in_scope(|| tracing::debug!(ms, how, "call from another datacenter ended"));
 }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use causeway_proto::federation::v1::Candidate;
+use causeway_util::clock::micros;
 
 use crate::directory::path::{MAX_FIRST_HOPS, Route};
 use crate::link::State;
@@ -25,7 +26,6 @@ pub struct LinkSummary {
     pub gateway: String,
     /// Neighbour that relays it; `None`: it is direct.
     pub via: Option<String>,
-    /// Its state.
     pub state: State,
     /// Smoothed round trip.
     pub rtt: Duration,
@@ -34,7 +34,6 @@ pub struct LinkSummary {
 /// Known paths to one datacenter.
 #[derive(Debug, Clone, Default)]
 pub struct KnownPaths<'a> {
-    /// Existing links.
     pub links: Vec<LinkSummary>,
     /// Relay paths, cheapest first, with their last error.
     pub routes: Vec<(&'a Route, Option<String>)>,
@@ -50,10 +49,6 @@ pub struct KnownPaths<'a> {
     pub is_on_demand: bool,
     /// Round trip of the last direct connection; zero: unknown.
     pub direct_rtt: Duration,
-}
-
-fn us(time: Duration) -> u64 {
-    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
 fn show(time: Duration) -> String {
@@ -123,7 +118,7 @@ pub fn candidates(facts: &KnownPaths<'_>) -> Vec<Candidate> {
             path: link.path.clone(),
             via: link.via.clone().unwrap_or_default(),
             gateway: link.gateway.clone(),
-            rtt_us: us(link.rtt),
+            rtt_us: micros(link.rtt),
             links: if link.via.is_some() { hops } else { 1 },
             chosen: is_chosen,
             reason,
@@ -141,7 +136,7 @@ pub fn candidates(facts: &KnownPaths<'_>) -> Vec<Candidate> {
         };
         out.push(Candidate {
             path: "direct".to_owned(),
-            rtt_us: us(facts.direct_rtt),
+            rtt_us: micros(facts.direct_rtt),
             links: 1,
             reason,
             ..Candidate::default()
@@ -166,7 +161,7 @@ pub fn candidates(facts: &KnownPaths<'_>) -> Vec<Candidate> {
         out.push(Candidate {
             path: relayed_path(&route.via),
             via: route.via.clone(),
-            rtt_us: us(route.cost),
+            rtt_us: micros(route.cost),
             links: route.hops,
             reason,
             ..Candidate::default()

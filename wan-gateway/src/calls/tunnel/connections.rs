@@ -96,7 +96,6 @@ const PARTIAL_FRAME_TIMEOUT: Duration = Duration::from_millis(50);
 pub(crate) struct Parts {
     pub(crate) config: Arc<Config>,
     pub(crate) dialler: Dialler,
-    /// The socket of QUIC.
     pub(crate) udp: Arc<Socket>,
     pub(crate) routes: Arc<ArcSwap<Routes>>,
     pub(crate) removed: Arc<ArcSwap<BTreeSet<String>>>,

@@ -14,6 +14,7 @@ use causeway_proto::channel::{Channel, Request, Response};
 use causeway_proto::meta::{LAST_CONTACT, LAST_KNOWN, Meta};
 use causeway_proto::rejection::Reason;
 use causeway_rpc::view::standing::{MAY_STAND, Pulse};
+use causeway_util::clock::millis;
 use causeway_util::tasks::Tasks;
 use futures::future::OptionFuture;
 use http::header::CONTENT_TYPE;
@@ -249,9 +250,8 @@ impl ViewMultiplexer {
     }
 }
 
-/// Age as a header value.
 fn in_ms(age: Duration) -> HeaderValue {
-    HeaderValue::from(u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
+    HeaderValue::from(millis(age))
 }
 
 fn stopping() -> Status {

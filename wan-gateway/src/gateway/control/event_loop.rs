@@ -181,7 +181,6 @@ pub(crate) enum Command {
         known_digest: u64,
         done: oneshot::Sender<SiblingReport>,
     },
-    /// A sibling sent its report.
     SiblingReported(Arc<Sibling>, SiblingReport),
     /// A query for the report of a sibling failed.
     SiblingFailed {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use causeway_proto::federation::v1::GossipFrame;
+use causeway_util::clock::micros;
 use prost::Message;
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -231,9 +232,7 @@ impl Link {
     }
 
     fn age_us(&self, now: Instant) -> u64 {
-        u64::try_from(now.saturating_duration_since(self.start).as_micros())
-            .unwrap_or(u64::MAX)
-            .max(1)
+        micros(now.saturating_duration_since(self.start)).max(1)
     }
 
     /// Whether the peer has answered a probe that we sent at this time or later.
@@ -260,7 +259,6 @@ impl Link {
         ))
     }
 
-    /// Sends a probe.
     pub(crate) fn probe(&self, now: Instant, unix_ms: u64, digest: u64) {
         let probe = Probe {
             digest,

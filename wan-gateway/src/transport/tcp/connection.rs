@@ -13,6 +13,7 @@ use std::task::{Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use causeway_util::clock::micros;
 use causeway_util::tasks::Tasks;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::server::SendResponse;
@@ -359,9 +360,7 @@ impl Tcp {
         let Some(sent_at) = self.shared.probe_sent_at.lock().take() else {
             return;
         };
-        let new = u64::try_from(sent_at.elapsed().as_micros())
-            .unwrap_or(u64::MAX)
-            .max(1);
+        let new = micros(sent_at.elapsed()).max(1);
         let old = self.shared.rtt_us.load(Ordering::Relaxed);
         let first = !self.shared.sampled.swap(true, Ordering::Relaxed);
         let (rtt, leap) = smoothed(

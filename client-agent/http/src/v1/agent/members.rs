@@ -23,7 +23,6 @@ use crate::message::filter::Filter;
 use crate::message::params;
 use crate::message::reply::{NOTICE, Reply};
 
-/// Timeout for joining.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A member as JSON. `addr`: its IP address as text.

@@ -19,7 +19,6 @@ pub(super) struct Query<'a> {
     pub(super) call: &'a Call<'a>,
     reader: Option<&'a Reader>,
     pub(super) options: Options,
-    /// The end of its wait.
     pub(super) end: Instant,
 }
 

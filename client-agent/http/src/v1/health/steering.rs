@@ -37,7 +37,6 @@ pub(super) fn address_fingerprint(call: &Call<'_>, to: &Selection, addressing: A
     fingerprint((addressing, displaced))
 }
 
-/// The way to a target.
 pub(crate) async fn way(
     call: &Call<'_>,
     resolver: &Resolver,

@@ -15,6 +15,7 @@ use causeway_proto::drain::STAY_LOCAL_KEY;
 use causeway_proto::selector::Selector;
 use causeway_tunnel::Remote;
 use causeway_tunnel::{Addressing, Demand};
+use causeway_util::clock::millis;
 use futures::future::join_all;
 use parking_lot::Mutex;
 
@@ -281,7 +282,7 @@ fn describe_targets(
                 unusable.get(&target.id),
                 is_after_chosen,
             ) + &next_attempt(call, explanation, target, now).unwrap_or_default(),
-            age_ms: age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
+            age_ms: age.map(millis),
             instances: visible
                 .into_iter()
                 .map(|instance| describe_instance(call, target, instance))

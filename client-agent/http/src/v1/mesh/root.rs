@@ -5,6 +5,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use causeway_certs::authority::{Authority, BACKDATE_DURATION, IssueError};
+use causeway_util::clock::since_epoch;
 use causeway_util::time;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use tokio_rustls::rustls::pki_types::CertificateDer;
@@ -54,10 +55,7 @@ fn make(now: SystemTime) -> Result<Root, IssueError> {
     let parts =
         [0..8, 8..12, 12..16, 16..20, 20..32].map(|range| hex.get(range).unwrap_or_default());
     let written = |time: SystemTime| {
-        let seconds = time
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default()
-            .as_secs();
+        let seconds = since_epoch(time).as_secs();
         time::format(
             Duration::from_secs(seconds)
                 .as_nanos()

@@ -13,6 +13,7 @@ use causeway_proto::jobs::Job;
 use causeway_proto::member::{servers_accept_derived_tokens, servers_support_level};
 use causeway_proto::meta::ResponseMeta;
 use causeway_proto::rejection::Reason;
+use causeway_util::clock::millis;
 use causeway_util::uuid::v4_from_bits;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -89,7 +90,7 @@ impl Acls {
             error_ms: copied.error_ms,
             error: copied.error,
             refused: copied.refused,
-            lag_ms: u64::try_from(lag.as_millis()).unwrap_or(u64::MAX),
+            lag_ms: millis(lag),
             with_secrets: have_legacy_secrets(&state) && !self.is_standby(own),
             ..standing
         }

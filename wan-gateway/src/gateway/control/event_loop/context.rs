@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 use arc_swap::ArcSwap;
 use causeway_proto::federation::v1::{GatewayRecord, GatewayStatus, GossipFrame, Notice};
 use causeway_proto::member::Members;
-use causeway_util::clock::unix_ms;
+use causeway_util::clock::{millis, unix_ms};
 use parking_lot::Mutex;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -106,7 +106,7 @@ impl Context {
             .map_or(Duration::ZERO, |at| self.now() - at);
         GossipFrame {
             process: self.process,
-            linked_for_ms: u64::try_from(linked_for.as_millis()).unwrap_or(u64::MAX),
+            linked_for_ms: millis(linked_for),
             from_datacenter: self.config.datacenter.clone(),
             from_gateway: self.config.node_name.clone(),
             sent_unix_ms: self.unix_ms(),

@@ -4,7 +4,9 @@
     reason = "the files and the clock that tell of the machine"
 )]
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
+
+use causeway_util::clock::since_epoch;
 
 use super::Machine;
 
@@ -52,9 +54,7 @@ fn read() -> Machine {
             None
         }
     };
-    let now = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
+    let now = since_epoch(SystemTime::now());
 
     Machine {
         memory,
