@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use self::format::AclObject;
 use super::args::printable::printable;
-use super::args::{Command, Flag, Input, NAMESPACE, Rest, fail, flag, pretty, print_out};
+use super::args::{Command, Flag, Input, NAMESPACE, Outcome, Rest, fail, flag, pretty, print_out};
 use super::client::{self, Api, ApiError, Document, document, escape};
 
 pub(super) const FORMAT: Flag = flag("format", "pretty|json", "Output format. Default: pretty.");
@@ -120,12 +120,12 @@ fn print_response<T: Document>(
     input: &Input,
     response: &Value,
     format: impl Fn(&T) -> String,
-) -> ExitCode {
+) -> Outcome {
     match format_response(input, response, format) {
         Ok(text) => print_out(&text),
         Err(text) => return fail(&text),
     }
-    ExitCode::SUCCESS
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Formats the entries of a list.
@@ -142,7 +142,7 @@ fn format_list<T: AclObject>(objects: &[T], meta: bool) -> String {
     }
 }
 
-fn bootstrap(input: &Input) -> ExitCode {
+fn bootstrap(input: &Input) -> Outcome {
     let read = |file: &str| match file {
         "-" => std::io::read_to_string(std::io::stdin()).map_err(|e| e.to_string()),
         file => std::fs::read_to_string(file).map_err(|e| format!("{file}: {e}")),
@@ -162,13 +162,11 @@ fn bootstrap(input: &Input) -> ExitCode {
     };
     client::run(input, "Failed ACL bootstrapping", |api| {
         let made = api.request("PUT", "/v1/acl/bootstrap", body)?.json()?;
-        Ok(print_response(input, &made, |token: &Token| {
-            token.format(false, false)
-        }))
+        print_response(input, &made, |token: &Token| token.format(false, false))
     })
 }
 
-fn set_agent_token(input: &Input) -> ExitCode {
+fn set_agent_token(input: &Input) -> Outcome {
     let [kind, secret] = input.operands.as_slice() else {
         return fail("Incorrect number of arguments");
     };
@@ -237,15 +235,15 @@ pub(super) fn read_rules(text: &str) -> Result<String, String> {
     }
 }
 
-fn list<T: AclObject>(input: &Input) -> ExitCode {
+fn list<T: AclObject>(input: &Input) -> Outcome {
     client::run(
         input,
         &format!("Failed to retrieve the {} list", T::SINGULAR),
         |api| {
             let all = api.get(&format!("/v1/acl/{}", T::PLURAL))?;
-            Ok(print_response(input, &all, |objects: &Vec<T>| {
+            print_response(input, &all, |objects: &Vec<T>| {
                 format_list(objects, input.bool("meta"))
-            }))
+            })
         },
     )
 }
@@ -302,8 +300,8 @@ fn find<T: AclObject>(api: &Api, input: &Input) -> Result<String, LookupError> {
 fn with_object<T: AclObject>(
     input: &Input,
     words: &str,
-    body: impl FnOnce(&Api, &str) -> Result<ExitCode, ApiError>,
-) -> ExitCode {
+    body: impl FnOnce(&Api, &str) -> Outcome,
+) -> Outcome {
     let is_set = |name: &str| input.value(name).is_some_and(|v| !v.is_empty());
     if T::SINGULAR == "token" && !is_set("id") {
         return fail("Must specify the -id parameter");
@@ -313,28 +311,27 @@ fn with_object<T: AclObject>(
     }
     client::run(input, words, |api| match find::<T>(api, input) {
         Ok(id) => body(api, &id),
-        Err(LookupError::Api(error)) => Err(error),
-        Err(LookupError::Words(text)) => Ok(fail(&format!(
-            "Error determining {} ID: {text}",
-            T::SINGULAR
-        ))),
+        Err(LookupError::Api(error)) => Err(error.into()),
+        Err(LookupError::Words(text)) => {
+            fail(&format!("Error determining {} ID: {text}", T::SINGULAR))
+        }
     })
 }
 
-fn read<T: AclObject>(input: &Input) -> ExitCode {
+fn read<T: AclObject>(input: &Input) -> Outcome {
     with_object::<T>(
         input,
         &format!("Error reading {}", T::SINGULAR),
         |api, id| {
             let it = api.get(&format!("/v1/acl/{}/{}", T::SINGULAR, escape(id, false)))?;
-            Ok(print_response(input, &it, |object: &T| {
+            print_response(input, &it, |object: &T| {
                 object.format(false, input.bool("meta"))
-            }))
+            })
         },
     )
 }
 
-fn delete<T: AclObject>(input: &Input) -> ExitCode {
+fn delete<T: AclObject>(input: &Input) -> Outcome {
     with_object::<T>(
         input,
         &format!("Error deleting {}", T::SINGULAR),
@@ -353,12 +350,7 @@ fn delete<T: AclObject>(input: &Input) -> ExitCode {
     )
 }
 
-fn put<T: AclObject>(
-    input: &Input,
-    api: &Api,
-    id: &str,
-    body: &Value,
-) -> Result<ExitCode, ApiError> {
+fn put<T: AclObject>(input: &Input, api: &Api, id: &str, body: &Value) -> Outcome {
     let path = if id.is_empty() {
         String::new()
     } else {
@@ -371,20 +363,14 @@ fn put<T: AclObject>(
             body.to_string(),
         )?
         .json()?;
-    Ok(print_response(input, &made, |object: &T| {
+    print_response(input, &made, |object: &T| {
         object.format(false, input.bool("meta"))
-    }))
+    })
 }
 
-fn token_create(input: &Input) -> ExitCode {
-    let nodes = match nodes(input) {
-        Ok(nodes) => nodes,
-        Err(e) => return fail(&e),
-    };
-    let templated = match templates::of_flags(input) {
-        Ok(templated) => templated,
-        Err(e) => return fail(&e),
-    };
+fn token_create(input: &Input) -> Outcome {
+    let nodes = nodes(input)?;
+    let templated = templates::of_flags(input)?;
 
     let policies = links(input, "policy");
     let roles = links(input, "role");
@@ -418,7 +404,7 @@ fn token_create(input: &Input) -> ExitCode {
     })
 }
 
-fn token_read(input: &Input) -> ExitCode {
+fn token_read(input: &Input) -> Outcome {
     let expanded = if input.bool("expanded") {
         "?expanded=true"
     } else {
@@ -440,19 +426,19 @@ fn token_read(input: &Input) -> ExitCode {
 
     if input.bool("self") {
         return client::run(input, "Error reading token", |api| {
-            Ok(print_response(
+            print_response(
                 input,
                 &api.get(&format!("/v1/acl/token/self{expanded}"))?,
                 show,
-            ))
+            )
         });
     }
     with_object::<Token>(input, "Error reading token", |api, id| {
-        Ok(print_response(
+        print_response(
             input,
             &api.get(&format!("/v1/acl/token/{}{expanded}", escape(id, false)))?,
             show,
-        ))
+        )
     })
 }
 
@@ -467,19 +453,13 @@ fn update_list(value: &mut Value, key: &str, items: Vec<Value>, merge: bool) {
     value[key] = Value::Array(all);
 }
 
-fn token_update(input: &Input) -> ExitCode {
+fn token_update(input: &Input) -> Outcome {
     if input.bool("upgrade-legacy") {
         return fail("Can't use -upgrade-legacy on a non-legacy token");
     }
 
-    let nodes = match nodes(input) {
-        Ok(nodes) => nodes,
-        Err(e) => return fail(&e),
-    };
-    let templated = match templates::of_flags(input) {
-        Ok(templated) => templated,
-        Err(e) => return fail(&e),
-    };
+    let nodes = nodes(input)?;
+    let templated = templates::of_flags(input)?;
 
     with_object::<Token>(input, "Failed to update token", |api, id| {
         let mut it = api.get(&format!("/v1/acl/token/{}", escape(id, false)))?;
@@ -517,21 +497,22 @@ fn token_update(input: &Input) -> ExitCode {
     })
 }
 
-fn token_clone(input: &Input) -> ExitCode {
+fn token_clone(input: &Input) -> Outcome {
     with_object::<Token>(input, "Error cloning token", |api, id| {
         let body = json!({ "Description": input.value("description").unwrap_or_default() });
         let path = format!("/v1/acl/token/{}/clone", escape(id, false));
         let made = api.request("PUT", &path, body.to_string())?.json()?;
-        Ok(print_response(input, &made, |token: &Token| {
+        print_response(input, &made, |token: &Token| {
             token.format(false, input.bool("meta"))
-        }))
+        })
     })
 }
 
-fn policy_create(input: &Input) -> ExitCode {
-    let Some(name) = input.value("name").filter(|n| !n.is_empty()) else {
-        return fail("Missing require '-name' flag");
-    };
+fn policy_create(input: &Input) -> Outcome {
+    let name = input
+        .value("name")
+        .filter(|n| !n.is_empty())
+        .ok_or("Missing require '-name' flag")?;
     if input.value("from-token").is_some() || input.bool("token-secret") {
         return fail(&format!(
             "Error loading rules: {}",
@@ -566,11 +547,8 @@ fn read_for_update<T: AclObject>(input: &Input, api: &Api, id: &str) -> Result<V
     Ok(it)
 }
 
-fn policy_update(input: &Input) -> ExitCode {
-    let rules = match rules(input) {
-        Ok(rules) => rules,
-        Err(e) => return fail(&e),
-    };
+fn policy_update(input: &Input) -> Outcome {
+    let rules = rules(input)?;
     with_object::<Policy>(input, "Error updating policy", |api, id| {
         let mut it = read_for_update::<Policy>(input, api, id)?;
         if let Some(rules) = rules {
@@ -583,18 +561,13 @@ fn policy_update(input: &Input) -> ExitCode {
     })
 }
 
-fn role_create(input: &Input) -> ExitCode {
-    let Some(name) = input.value("name").filter(|n| !n.is_empty()) else {
-        return fail("Missing require '-name' flag");
-    };
-    let nodes = match nodes(input) {
-        Ok(nodes) => nodes,
-        Err(e) => return fail(&e),
-    };
-    let templated = match templates::of_flags(input) {
-        Ok(templated) => templated,
-        Err(e) => return fail(&e),
-    };
+fn role_create(input: &Input) -> Outcome {
+    let name = input
+        .value("name")
+        .filter(|n| !n.is_empty())
+        .ok_or("Missing require '-name' flag")?;
+    let nodes = nodes(input)?;
+    let templated = templates::of_flags(input)?;
     let policies = links(input, "policy");
     let services = services(input);
     if [&policies, &services, &nodes, &templated]
@@ -615,18 +588,12 @@ fn role_create(input: &Input) -> ExitCode {
     })
 }
 
-fn role_update(input: &Input) -> ExitCode {
+fn role_update(input: &Input) -> Outcome {
     if input.value("id").is_none_or(str::is_empty) {
         return fail("Cannot update a role without specifying the -id parameter");
     }
-    let nodes = match nodes(input) {
-        Ok(nodes) => nodes,
-        Err(e) => return fail(&e),
-    };
-    let templated = match templates::of_flags(input) {
-        Ok(templated) => templated,
-        Err(e) => return fail(&e),
-    };
+    let nodes = nodes(input)?;
+    let templated = templates::of_flags(input)?;
     with_object::<Role>(input, "Error updating role", |api, id| {
         let mut it = read_for_update::<Role>(input, api, id)?;
         let merge = !input.bool("no-merge");

@@ -1,14 +1,12 @@
 //! `agent`: runs an agent, server or gateway.
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use causeway_config::options::{ConfigError, Format, find_flag};
 use causeway_config::plan::sources::Sources;
 
-use super::args::{Command, Flag, Input, Rest, flag};
+use super::args::{Command, Flag, Input, Outcome, Rest, fail, flag};
 
-/// The command.
 pub static COMMAND: Command = Command {
     name: "agent",
     operands: "",
@@ -80,23 +78,17 @@ pub(super) fn config_format(input: &Input) -> Result<Option<Format>, ConfigError
     input.value("config-format").map(read).transpose()
 }
 
-fn run(input: &Input) -> ExitCode {
+fn run(input: &Input) -> Outcome {
     if let Some(stray) = input.operands.first() {
-        eprintln!(
+        return fail(&format!(
             "==> Unexpected extra argument {stray:?}: flags begin with a dash (`causeway agent \
              -help`)"
-        );
-        return ExitCode::FAILURE;
+        ));
     }
-    let (sources, plan) =
-        match sources(input).and_then(|sources| Ok((sources.clone(), sources.read_as_node()?))) {
-            Ok(read) => read,
-            Err(e) => {
-                eprintln!("==> {e}");
-                return ExitCode::FAILURE;
-            }
-        };
-    causeway_node::main(plan, sources)
+    let (sources, plan) = sources(input)
+        .and_then(|sources| Ok((sources.clone(), sources.read_as_node()?)))
+        .map_err(|e| format!("==> {e}"))?;
+    Ok(causeway_node::main(plan, sources))
 }
 
 #[cfg(test)]

@@ -4,20 +4,20 @@
 pub mod child;
 pub mod completion;
 mod help;
+mod outcome;
 mod output;
 pub mod printable;
 mod unused_flags;
 
 use std::collections::BTreeMap;
-use std::process::ExitCode;
 
 use causeway_config::options::reference as options;
 use causeway_util::{boolean, duration};
 
 pub use self::help::{beginning, family, help, next_words, overview};
-pub use self::output::{columns, fail, is_terminal, name, names, pretty, print_out};
+pub use self::outcome::{Failure, Outcome, fail, report};
+pub use self::output::{columns, is_terminal, name, names, pretty, print_out};
 
-/// A flag of a command.
 pub struct Flag {
     /// Name, without the dash.
     pub name: &'static str,
@@ -43,7 +43,6 @@ pub const NAMESPACE: Flag = flag(
     "Rejected; a feature of Consul Enterprise (CONSUL_NAMESPACE).",
 );
 
-/// A command.
 pub struct Command {
     /// Name, with spaces between its words: `kv get`, `operator raft list-peers`.
     pub name: &'static str,
@@ -55,12 +54,11 @@ pub struct Command {
     pub about: &'static str,
     /// Further description for its help; may be empty.
     pub more: &'static str,
-    /// Flags of this command.
     pub flags: &'static [Flag],
     /// Whether it is a client of an agent, with the flags in [`HTTP_FLAGS`].
     pub http: bool,
     /// What it does.
-    pub run: fn(&Input) -> ExitCode,
+    pub run: fn(&Input) -> Outcome,
 }
 
 impl Command {

@@ -5,7 +5,9 @@ use std::process::ExitCode;
 
 use causeway_api::documents::catalog::{Node, NodeServices, ServiceNode, ServiceSummary};
 
-use super::args::{Command, Input, NAMESPACE, Rest, columns, flag, is_terminal, names, print_out};
+use super::args::{
+    Command, Input, NAMESPACE, Outcome, Rest, columns, fail, flag, is_terminal, names, print_out,
+};
 use super::client::{self, escape};
 
 /// `catalog datacenters`.
@@ -72,7 +74,7 @@ pub static SERVICES: Command = Command {
     run: services,
 };
 
-fn datacenters(input: &Input) -> ExitCode {
+fn datacenters(input: &Input) -> Outcome {
     if !input.operands.is_empty() {
         return too_many(input);
     }
@@ -86,12 +88,11 @@ fn datacenters(input: &Input) -> ExitCode {
     })
 }
 
-fn too_many(input: &Input) -> ExitCode {
-    eprintln!(
+fn too_many(input: &Input) -> Outcome {
+    fail(&format!(
         "Too many arguments (expected 0, got {})",
         input.operands.len()
-    );
-    ExitCode::FAILURE
+    ))
 }
 
 fn meta_query(input: &Input) -> String {
@@ -102,7 +103,7 @@ fn meta_query(input: &Input) -> String {
         .collect()
 }
 
-fn nodes(input: &Input) -> ExitCode {
+fn nodes(input: &Input) -> Outcome {
     if !input.operands.is_empty() {
         return too_many(input);
     }
@@ -197,7 +198,7 @@ fn later(a: &str, b: &str) -> String {
     }
 }
 
-fn services(input: &Input) -> ExitCode {
+fn services(input: &Input) -> Outcome {
     if !input.operands.is_empty() {
         return too_many(input);
     }

@@ -7,10 +7,9 @@ use std::time::{Duration, Instant};
 use causeway_api::documents::changes::{Author, Authors, Change, Journal};
 use causeway_util::backoff;
 
-use super::args::{Command, Input, Rest, columns, flag, print_out};
+use super::args::{Command, Input, Outcome, Rest, columns, fail, flag, print_out};
 use super::client::{self, Api, ApiError};
 
-/// The command.
 pub static COMMAND: Command = Command {
     name: "changes",
     operands: "",
@@ -52,21 +51,14 @@ const MAX_QUERY_WAIT: &str = "45s";
 /// Backoff after failures: first and longest delay.
 const RETRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15));
 
-fn run(input: &Input) -> ExitCode {
+fn run(input: &Input) -> Outcome {
     if !input.operands.is_empty() {
-        eprintln!(
+        return fail(&format!(
             "Too many arguments (expected 0, got {})",
             input.operands.len()
-        );
-        return ExitCode::FAILURE;
+        ));
     }
-    let limit = match input.integer("limit", 100) {
-        Ok(limit) => limit,
-        Err(e) => {
-            eprintln!("{e}");
-            return ExitCode::FAILURE;
-        }
-    };
+    let limit = input.integer("limit", 100).map_err(|e| e.to_string())?;
 
     let with_authors = input.bool("authors");
     let kinds = input.values("kind");
@@ -111,7 +103,7 @@ fn run(input: &Input) -> ExitCode {
                             followed.push((query, 0));
                         }
                     }
-                    Err(error) => return Err(error),
+                    Err(error) => return Err(error.into()),
                 }
             }
 
@@ -130,7 +122,7 @@ fn run(input: &Input) -> ExitCode {
             let follows = followed
                 .iter()
                 .map(|(query, index)| Box::pin(follow(api, query, *index, limit, with_authors)));
-            Err(futures::future::select_all(follows).await.0)
+            Err(futures::future::select_all(follows).await.0.into())
         })
     })
 }

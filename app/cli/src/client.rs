@@ -3,7 +3,6 @@
 pub(crate) mod store;
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -22,10 +21,9 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::args::Input;
 use super::args::printable::printable;
+use super::args::{Failure, Input, Outcome, fail, report};
 
-/// Error of a request.
 #[derive(Debug, thiserror::Error)]
 pub enum ApiError {
     /// Invalid flags or environment variables.
@@ -44,7 +42,6 @@ pub enum ApiError {
     Refused {
         /// HTTP status.
         code: u16,
-        /// Response body.
         body: String,
     },
     /// An invalid response.
@@ -60,7 +57,6 @@ impl ApiError {
     }
 }
 
-/// A response.
 pub struct Answer {
     /// HTTP status.
     pub code: u16,
@@ -70,7 +66,6 @@ pub struct Answer {
     pub is_filtered: bool,
     /// Whether a rule has refused the request, by `X-Causeway-Reason`.
     pub is_refused: bool,
-    /// Body.
     pub body: Bytes,
 }
 
@@ -148,7 +143,6 @@ impl Target {
     }
 }
 
-/// Source of the token.
 #[derive(Debug, PartialEq, Eq)]
 enum TokenSource {
     File(String),
@@ -465,7 +459,6 @@ impl Api {
         document(&self.get(path)?)
     }
 
-    /// The configuration of the agent.
     pub fn agent_config(&self) -> Result<AgentConfig, ApiError> {
         Ok(self.read::<AgentSelf>("/v1/agent/self")?.config)
     }
@@ -679,33 +672,29 @@ async fn buffer_response(begun: StreamedResponse) -> Result<Answer, hyper::Error
     })
 }
 
-/// Runs a command's body. An error is printed after `words`, with exit code 1.
-pub fn run(
-    input: &Input,
-    words: &str,
-    body: impl FnOnce(&Api) -> Result<ExitCode, ApiError>,
-) -> ExitCode {
+impl From<ApiError> for Failure {
+    fn from(error: ApiError) -> Self {
+        Self::Request(error.to_string())
+    }
+}
+
+/// Runs a command's body. The error of a request is printed after `words`.
+pub fn run(input: &Input, words: &str, body: impl FnOnce(&Api) -> Outcome) -> Outcome {
     run_any(input, words, Box::new(body))
 }
 
-/// The body of a command.
-type Body<'a> = Box<dyn FnOnce(&Api) -> Result<ExitCode, ApiError> + 'a>;
-
 /// As [`run`], compiled once for all commands.
-fn run_any(input: &Input, words: &str, body: Body<'_>) -> ExitCode {
-    let failed = |e: ApiError| {
-        eprintln!("{words}: {e}");
-        ExitCode::FAILURE
-    };
-    let api = match Api::new(input) {
-        Ok(api) => api,
-        Err(e) => return failed(e),
-    };
-    let code = body(&api).unwrap_or_else(failed);
+fn run_any(input: &Input, words: &str, body: Box<dyn FnOnce(&Api) -> Outcome + '_>) -> Outcome {
+    let api = Api::new(input).map_err(|error| format!("{words}: {error}"))?;
+    let code = report(match body(&api) {
+        Err(Failure::Request(error)) => fail(&format!("{words}: {error}")),
+        other => other,
+    });
+    // This follows any error.
     if let Some(notice) = &*api.notice.lock() {
         eprintln!("Warning: {notice}");
     }
-    code
+    Ok(code)
 }
 
 /// A field of a JSON object as text, for objects that have no typed document.

@@ -12,7 +12,8 @@ use causeway_util::text;
 use serde_json::Value;
 
 use super::args::{
-    Command, Flag, Input, NAMESPACE, Rest, fail, flag, is_terminal, name, pretty, print_out,
+    Command, Failure, Flag, Input, NAMESPACE, Outcome, Rest, fail, flag, is_terminal, name, pretty,
+    print_out,
 };
 use super::client::{self, escape};
 
@@ -90,9 +91,9 @@ pub static DELETE: Command = Command {
 };
 
 /// A required flag.
-fn needed<'a>(input: &'a Input, name: &str) -> Result<&'a str, ExitCode> {
+fn needed<'a>(input: &'a Input, name: &str) -> Result<&'a str, Failure> {
     let value = input.value(name).filter(|v| !v.is_empty());
-    value.ok_or_else(|| fail(&format!("Must specify the -{name} parameter")))
+    value.ok_or_else(|| format!("Must specify the -{name} parameter").into())
 }
 
 /// Parses an entry in JSON or HCL.
@@ -105,7 +106,7 @@ fn entry(text: &str) -> Result<Value, String> {
     }
 }
 
-fn write(input: &Input) -> ExitCode {
+fn write(input: &Input) -> Outcome {
     let [file] = input.operands.as_slice() else {
         return fail(
             "Must provide exactly one positional argument to specify the config entry to write",
@@ -119,10 +120,7 @@ fn write(input: &Input) -> ExitCode {
         }
         file => std::fs::read(file),
     };
-    let data = match data {
-        Ok(data) => data,
-        Err(e) => return fail(&format!("Failed to load data: {file}: {e}")),
-    };
+    let data = data.map_err(|e| format!("Failed to load data: {file}: {e}"))?;
 
     let value = match text::decode(&data)
         .map_err(|e| format!("{file} {e}"))
@@ -147,8 +145,7 @@ fn write(input: &Input) -> ExitCode {
         };
         let done = api.put(&format!("/v1/config{cas}"), value.to_string())?;
         if done.trim_ascii() != b"true" {
-            eprintln!("Config entry not updated: {kind}/{name}");
-            return Ok(ExitCode::FAILURE);
+            return fail(&format!("Config entry not updated: {kind}/{name}"));
         }
         print_out(&format!("Config entry written: {kind}/{name}\n"));
         if let Some(routing) = routing.as_ref().filter(|_| kind == SERVICE_RESOLVER) {
@@ -179,11 +176,8 @@ fn warn_of_unknown_datacenters(api: &client::Api, routing: &Routing) {
     }
 }
 
-fn read(input: &Input) -> ExitCode {
-    let (kind, name) = match (needed(input, "kind"), needed(input, "name")) {
-        (Ok(kind), Ok(name)) => (kind, name),
-        (Err(code), _) | (_, Err(code)) => return code,
-    };
+fn read(input: &Input) -> Outcome {
+    let (kind, name) = (needed(input, "kind")?, needed(input, "name")?);
     client::run(
         input,
         &format!("Error reading config entry {kind}/{name}"),
@@ -199,11 +193,8 @@ fn read(input: &Input) -> ExitCode {
     )
 }
 
-fn list(input: &Input) -> ExitCode {
-    let kind = match needed(input, "kind") {
-        Ok(kind) => kind,
-        Err(code) => return code,
-    };
+fn list(input: &Input) -> Outcome {
+    let kind = needed(input, "kind")?;
     client::run(
         input,
         &format!("Error listing config entries for kind {kind:?}"),
@@ -218,11 +209,8 @@ fn list(input: &Input) -> ExitCode {
     )
 }
 
-fn delete(input: &Input) -> ExitCode {
-    let (kind, name) = match (needed(input, "kind"), needed(input, "name")) {
-        (Ok(kind), Ok(name)) => (kind, name),
-        (Err(code), _) | (_, Err(code)) => return code,
-    };
+fn delete(input: &Input) -> Outcome {
+    let (kind, name) = (needed(input, "kind")?, needed(input, "name")?);
     client::run(
         input,
         &format!("Error deleting config entry {kind}/{name}"),

@@ -7,10 +7,11 @@ mod scrub;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use causeway_api::documents::agent::AgentSelf;
+use causeway_util::clock::since_epoch;
 use causeway_util::duration::format as go;
 use causeway_util::files;
 use scrub::Scrub;
@@ -18,10 +19,9 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::args::child::Signals;
-use super::args::{Command, Input, Rest, flag, pretty, print_out};
+use super::args::{Command, Input, Outcome, Rest, fail, flag, pretty, print_out};
 use super::client::{Api, ApiError, document};
 
-/// The command.
 pub static COMMAND: Command = Command {
     name: "debug",
     operands: "",
@@ -69,7 +69,6 @@ const LAYOUT_VERSION: u32 = 1;
 /// Maximum duration of a CPU profile.
 const MAX_PROFILE_DURATION: Duration = Duration::from_secs(30);
 
-/// Fatal error.
 #[derive(Debug, thiserror::Error)]
 enum DebugError {
     #[error("Capture validation failed: {0}")]
@@ -148,18 +147,14 @@ impl DebugOptions {
 }
 
 fn unix_now() -> u64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_secs()
+    since_epoch(SystemTime::now()).as_secs()
 }
 
-fn complain(text: &str) -> ExitCode {
-    eprintln!("==> {text}");
-    ExitCode::FAILURE
+fn complain(text: &str) -> Outcome {
+    fail(&format!("==> {text}"))
 }
 
-fn run(input: &Input) -> ExitCode {
+fn run(input: &Input) -> Outcome {
     if !input.operands.is_empty() {
         return complain("debug: Too many arguments provided, expected 0");
     }
@@ -170,7 +165,7 @@ fn run(input: &Input) -> ExitCode {
     match record(&api, input) {
         Ok(target) => {
             print_out(&format!("    Saved debug archive: {target}\n"));
-            ExitCode::SUCCESS
+            Ok(ExitCode::SUCCESS)
         }
         Err(e) => complain(&e.to_string()),
     }

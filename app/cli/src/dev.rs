@@ -8,11 +8,8 @@ mod processes;
 mod progress;
 mod samples;
 
-use std::process::ExitCode;
+use super::args::{Command, Input, Outcome, Rest, fail, flag};
 
-use super::args::{Command, Input, Rest, flag};
-
-/// The command.
 pub static COMMAND: Command = Command {
     name: "dev",
     operands: "",
@@ -53,12 +50,9 @@ pub static COMMAND: Command = Command {
     run,
 };
 
-fn run(input: &Input) -> ExitCode {
+fn run(input: &Input) -> Outcome {
     match processes::Setup::read(input) {
-        Ok(setup) => processes::main(setup),
-        Err(e) => {
-            eprintln!("==> {e}");
-            ExitCode::FAILURE
-        }
+        Ok(setup) => Ok(processes::main(setup)),
+        Err(e) => fail(&format!("==> {e}")),
     }
 }

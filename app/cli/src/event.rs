@@ -4,10 +4,9 @@ use std::process::ExitCode;
 
 use causeway_api::documents::agent::FiredEvent;
 
-use super::args::{Command, Input, Rest, fail, flag, help, print_out};
+use super::args::{Command, Input, Outcome, Rest, fail, flag, help, print_out};
 use super::client::{self, escape};
 
-/// The command.
 pub static COMMAND: Command = Command {
     name: "event",
     operands: "[PAYLOAD]",
@@ -34,7 +33,7 @@ pub static COMMAND: Command = Command {
     run: fire,
 };
 
-fn fire(input: &Input) -> ExitCode {
+fn fire(input: &Input) -> Outcome {
     let Some(name) = input.value("name").filter(|v| !v.is_empty()) else {
         return fail(&format!(
             "Event name must be specified\n\n{}",

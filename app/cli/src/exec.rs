@@ -16,11 +16,10 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::args::child::Signals;
 use super::args::printable::cell;
-use super::args::{Command, Input, Rest, fail, flag, help, print_out};
+use super::args::{Command, Input, Outcome, Rest, flag, help, print_out};
 use super::client::store::{self, BlockingOptions, Condition, join};
 use super::client::{Api, ApiError, escape};
 
-/// The command.
 pub static COMMAND: Command = Command {
     name: "exec",
     operands: "[-|COMMAND...]",
@@ -208,33 +207,23 @@ fn lines(node: &str, arrow: bool, text: &str) -> String {
     format!("{}\n", all.trim_end())
 }
 
-fn run(input: &Input) -> ExitCode {
-    let job = match Execution::read(input, &mut std::io::stdin()) {
-        Ok(job) => job,
-        Err(text) => return fail(&text),
-    };
+fn run(input: &Input) -> Outcome {
+    let job = Execution::read(input, &mut std::io::stdin())?;
 
-    let api = match Api::new(input) {
-        Ok(api) => api,
-        Err(e) => return fail(&format!("Error connecting to Consul agent: {e}")),
-    };
-    let own = match api.agent_config() {
-        Ok(own) => own,
-        Err(e) => return fail(&format!("Error querying Consul agent: {e}")),
-    };
+    let api = Api::new(input).map_err(|e| format!("Error connecting to Consul agent: {e}"))?;
+    let own = api
+        .agent_config()
+        .map_err(|e| format!("Error querying Consul agent: {e}"))?;
     let elsewhere = input
         .value("datacenter")
         .filter(|dc| !dc.is_empty() && own.datacenter != **dc);
 
     api.block_on(async {
-        let mut signals = match Signals::listen() {
-            Ok(signals) => signals,
-            Err(e) => return fail(&format!("Cannot listen for signals: {e}")),
-        };
-        let session = match session(&api, &job, &own, elsewhere).await {
-            Ok(session) => session,
-            Err(e) => return fail(&format!("Failed to create session: {e}")),
-        };
+        let mut signals =
+            Signals::listen().map_err(|e| format!("Cannot listen for signals: {e}"))?;
+        let session = session(&api, &job, &own, elsewhere)
+            .await
+            .map_err(|e| format!("Failed to create session: {e}"))?;
         if job.verbose {
             print_out(&format!("Created remote execution session: {session}\n"));
         }
@@ -253,7 +242,7 @@ fn run(input: &Input) -> ExitCode {
             store::delete_tree(&api, &join(&[&job.prefix, &session])),
         )
         .await;
-        outcome.unwrap_or_else(|text| fail(&text))
+        Ok(outcome?)
     })
 }
 

@@ -12,9 +12,8 @@ use causeway_config::plan::sources::Sources;
 use causeway_gossip::keyring::Ring;
 use causeway_util::files;
 
-use super::args::{Command, Input, Rest, fail, flag};
+use super::args::{Command, Input, Outcome, Rest, fail, flag};
 
-/// The command.
 pub static COMMAND: Command = Command {
     name: "export-config",
     operands: "DIRECTORY FILE",
@@ -37,7 +36,7 @@ const MAX_BYTES: u64 = 256 << 20;
 /// This also ends a loop of symbolic links.
 const MAX_DEPTH: usize = 16;
 
-fn run(input: &Input) -> ExitCode {
+fn run(input: &Input) -> Outcome {
     let [directory, file] = input.operands.as_slice() else {
         return fail("Usage: causeway export-config DIRECTORY FILE");
     };
@@ -56,7 +55,7 @@ fn run(input: &Input) -> ExitCode {
         }
     };
     match export() {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(()) => Ok(ExitCode::SUCCESS),
         Err(error) => fail(&format!("Cannot export {directory}: {error}")),
     }
 }

@@ -29,7 +29,7 @@ use serde_json::{Value, json};
 
 use self::access::TokenPlan;
 use super::args::printable::{cell, printable};
-use super::args::{Command, FORMAT, Input, Rest, columns, fail, flag, print_out};
+use super::args::{Command, FORMAT, Input, Outcome, Rest, columns, fail, flag, print_out};
 use super::client::{self, ApiError, document};
 
 /// `federation token`.
@@ -205,14 +205,14 @@ fn wants_json(input: &Input) -> bool {
     input.value("format") == Some("json") || input.bool("json")
 }
 
-fn print_json(value: &Value) -> ExitCode {
+fn print_json(value: &Value) -> Outcome {
     print_out(&format!("{value:#}\n"));
-    ExitCode::SUCCESS
+    Ok(ExitCode::SUCCESS)
 }
 
-fn token(input: &Input) -> ExitCode {
-    if let Some(code) = machine_tokens::run(input) {
-        return code;
+fn token(input: &Input) -> Outcome {
+    if let Some(outcome) = machine_tokens::run(input) {
+        return outcome;
     }
     let named = match input.operands.as_slice() {
         [word] if word == "create" => input.value("datacenter"),
@@ -226,15 +226,9 @@ fn token(input: &Input) -> ExitCode {
             );
         }
     };
-    let Some(datacenter) = named else {
-        return fail(
-            "Missing --datacenter: the name of the datacenter that the token is for. For a machine, pass -node",
-        );
-    };
-    let datacenter = match causeway_proto::name::own_datacenter(datacenter) {
-        Ok(name) => name,
-        Err(error) => return fail(&format!("Error creating the token: {error}")),
-    };
+    let datacenter = named.ok_or("Missing --datacenter: the name of the datacenter that the token is for. For a machine, pass -node")?;
+    let datacenter = causeway_proto::name::own_datacenter(datacenter)
+        .map_err(|error| format!("Error creating the token: {error}"))?;
 
     let purpose = match (input.bool("gateway"), input.bool("renew")) {
         (false, false) => "",
@@ -302,7 +296,7 @@ fn token(input: &Input) -> ExitCode {
         }
 
         if wants_json(input) {
-            return Ok(print_json(&made));
+            return print_json(&made);
         }
         print_out(&format!("{}\n", document::<JoinToken>(&made)?.token));
         // The empty `dc=` overrides the query of `-datacenter`.
@@ -358,11 +352,11 @@ pub(super) fn warn<'a>(datacenters: impl IntoIterator<Item = &'a DatacenterStatu
     }
 }
 
-fn list(input: &Input) -> ExitCode {
+fn list(input: &Input) -> Outcome {
     client::run(input, "Error listing the datacenters", |api| {
         let response = api.get(DATACENTERS_PATH)?;
         if wants_json(input) {
-            return Ok(print_json(&response));
+            return print_json(&response);
         }
 
         let datacenters: Vec<DatacenterStatus> = document(&response)?;
@@ -402,15 +396,15 @@ fn list(input: &Input) -> ExitCode {
     })
 }
 
-fn status(input: &Input) -> ExitCode {
+fn status(input: &Input) -> Outcome {
     client::run(input, "Error asking for the datacenters", |api| {
         let response = api.get("/v1/internal/federation")?;
         if wants_json(input) {
-            return Ok(print_json(if input.bool("detailed") {
+            return print_json(if input.bool("detailed") {
                 &response
             } else {
                 &response["Sites"]
-            }));
+            });
         }
 
         let federation: FederationStatus = document(&response)?;
@@ -479,7 +473,7 @@ fn status_row(status: &DatacenterStatus) -> Vec<String> {
 }
 
 /// Runs `federation why`.
-fn explain(input: &Input) -> ExitCode {
+fn explain(input: &Input) -> Outcome {
     let [name] = input.operands.as_slice() else {
         return fail("Usage: causeway federation why DATACENTER");
     };
@@ -494,14 +488,14 @@ fn explain(input: &Input) -> ExitCode {
                 .iter()
                 .map(|status| status.datacenter.as_str())
                 .collect();
-            return Ok(fail(&format!(
+            return fail(&format!(
                 "No path to datacenter {name}: it is unknown or was removed (see `causeway \
                  federation doctor {name}`). Known: {}",
                 known.join(", ")
-            )));
+            ));
         };
         if wants_json(input) {
-            return Ok(print_json(&response[position]));
+            return print_json(&response[position]);
         }
 
         let status = &datacenters[position];
@@ -585,7 +579,7 @@ fn describe_paths(name: &str, status: &DatacenterStatus) -> String {
     text
 }
 
-fn remove(input: &Input) -> ExitCode {
+fn remove(input: &Input) -> Outcome {
     let [name] = input.operands.as_slice() else {
         return fail(
             "Usage: causeway federation remove [-force | -undo [-old-certificates]] DATACENTER",
@@ -712,7 +706,7 @@ fn readmit_tokens(api: &client::Api, name: &str) -> Result<(), client::ApiError>
     renewed.map(drop)
 }
 
-fn gateway(input: &Input) -> ExitCode {
+fn gateway(input: &Input) -> Outcome {
     let [verb, name] = input.operands.as_slice() else {
         return fail("Usage: causeway federation gateway remove NAME");
     };
@@ -734,7 +728,7 @@ fn gateway(input: &Input) -> ExitCode {
     })
 }
 
-fn doctor(input: &Input) -> ExitCode {
+fn doctor(input: &Input) -> Outcome {
     let name = input
         .operands
         .first()
@@ -755,9 +749,7 @@ fn doctor(input: &Input) -> ExitCode {
             .and_then(|plan| causeway_node::examine_peers(&plan).map_err(|e| e.to_string()))
             .map(|found| Vec::from_iter(found.into_iter().map(DoctorRow::from)))
         {
-            Ok(found) => {
-                report(input, &json!(found)).unwrap_or_else(|error| fail(&error.to_string()))
-            }
+            Ok(found) => report(input, &json!(found)),
             Err(error) => fail(&format!("Cannot check {dir}: {error}")),
         };
     }
@@ -783,10 +775,10 @@ fn doctor(input: &Input) -> ExitCode {
 }
 
 /// Prints findings; the exit code says whether a check failed.
-fn report(input: &Input, found: &Value) -> Result<ExitCode, ApiError> {
+fn report(input: &Input, found: &Value) -> Outcome {
     let all: Vec<DoctorRow> = document(found)?;
     if wants_json(input) {
-        print_json(found);
+        print_json(found)?;
     } else {
         print_out(&checkup(&all));
     }

@@ -10,11 +10,10 @@ use causeway_util::{clock, time};
 use serde_json::json;
 
 use super::args::printable::cell;
-use super::args::{Command, FORMAT, Input, Rest, columns, fail, flag, print_out};
+use super::args::{Command, FORMAT, Input, Outcome, Rest, columns, fail, flag, print_out};
 use super::client::{self, ApiError};
 use super::federation::links::age;
 
-/// The command.
 pub static COMMAND: Command = Command {
     name: "health",
     operands: "",
@@ -41,7 +40,7 @@ pub static COMMAND: Command = Command {
 /// The number of characters of a check's output that the table shows.
 const MAX_OUTPUT_CHARS: usize = 100;
 
-fn run(input: &Input) -> ExitCode {
+fn run(input: &Input) -> Outcome {
     if !input.operands.is_empty() {
         return fail(
             "Usage: causeway health [-datacenter NAME] [-format json] [-ignore-applications]",
@@ -67,10 +66,10 @@ fn run(input: &Input) -> ExitCode {
                 ..Verdict::default()
             }],
             Err(ApiError::Refused { code: 404, .. }) => {
-                return Ok(fail(
+                return fail(
                     "This agent has no health verdict, because it runs Consul or release 0.3.0 or \
                      earlier. Ask an upgraded agent, or use the agent's own executable",
-                ));
+                );
             }
             reports => reports?,
         };

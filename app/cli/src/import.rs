@@ -26,10 +26,9 @@ use std::process::ExitCode;
 use self::copy::{Import, Options};
 use self::end::End;
 use self::error::ImportError;
-use super::args::{Command, Flag, Input, Rest, flag};
+use super::args::{Command, Flag, Input, Outcome, Rest, fail, flag};
 use super::client::{self, Api};
 
-/// The command.
 pub static COMMAND: Command = Command {
     name: "import",
     operands: "",
@@ -84,11 +83,8 @@ const FLAGS: &[Flag] = &[
     flags::VALID_DATACENTER,
 ];
 
-fn run(input: &Input) -> ExitCode {
-    let fail = |text: &str| {
-        eprintln!("Error importing: {text}");
-        ExitCode::FAILURE
-    };
+fn run(input: &Input) -> Outcome {
+    let fail = |text: &str| fail(&format!("Error importing: {text}"));
     let (address, from_other) = match (input.value("from"), input.value("to")) {
         (Some(from), None) => (from, true),
         (None, Some(to)) => (to, false),
@@ -104,8 +100,7 @@ fn run(input: &Input) -> ExitCode {
     client::run(input, "Error importing", |own| {
         let other = flags::other(input, address)?;
         let options = options(input);
-        Ok(import(input, own, &other, from_other, &options)
-            .unwrap_or_else(|error| fail(&error.to_string())))
+        import(input, own, &other, from_other, &options).or_else(|error| fail(&error.to_string()))
     })
 }
 

@@ -4,10 +4,9 @@ use std::process::ExitCode;
 
 use causeway_api::documents::agent::AgentSelf;
 
-use super::args::{Command, Input, Rest, print_out};
+use super::args::{Command, Input, Outcome, Rest, print_out};
 use super::client;
 
-/// The command.
 pub static COMMAND: Command = Command {
     name: "info",
     operands: "",
@@ -19,7 +18,7 @@ pub static COMMAND: Command = Command {
     run,
 };
 
-fn run(input: &Input) -> ExitCode {
+fn run(input: &Input) -> Outcome {
     client::run(input, "Error querying agent", |api| {
         let agent: AgentSelf = api.read("/v1/agent/self")?;
         let mut out = String::new();

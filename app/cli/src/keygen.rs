@@ -5,9 +5,8 @@ use std::process::ExitCode;
 use base64::Engine;
 use ring::rand::{SecureRandom, SystemRandom};
 
-use super::args::{Command, Input, Rest, print_out};
+use super::args::{Command, Input, Rest, fail, print_out};
 
-/// The command.
 pub static COMMAND: Command = Command {
     name: "keygen",
     operands: "",
@@ -19,12 +18,9 @@ pub static COMMAND: Command = Command {
     run: |_: &Input| match key() {
         Ok(key) => {
             print_out(&format!("{key}\n"));
-            ExitCode::SUCCESS
+            Ok(ExitCode::SUCCESS)
         }
-        Err(e) => {
-            eprintln!("Error reading random data: {e}");
-            ExitCode::FAILURE
-        }
+        Err(e) => fail(&format!("Error reading random data: {e}")),
     },
 };
 

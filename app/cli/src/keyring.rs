@@ -8,10 +8,9 @@ use causeway_api::documents::operator::Keyring;
 use serde_json::json;
 
 use super::args::printable::printable;
-use super::args::{Command, Input, Rest, fail, flag, help, print_out};
+use super::args::{Command, Input, Outcome, Rest, fail, flag, help, print_out};
 use super::client::{self, escape};
 
-/// The command.
 pub static COMMAND: Command = Command {
     name: "keyring",
     operands: "",
@@ -128,13 +127,13 @@ fn action(input: &Input) -> Result<(&'static str, String), bool> {
     }
 }
 
-fn run(input: &Input) -> ExitCode {
+fn run(input: &Input) -> Outcome {
     let (action, key) = match action(input) {
         Ok(action) => action,
         Err(true) => return fail("Only a single action is allowed"),
         Err(false) => {
             eprint!("{}", help(&COMMAND));
-            return ExitCode::FAILURE;
+            return Ok(ExitCode::FAILURE);
         }
     };
 
@@ -183,15 +182,16 @@ fn run(input: &Input) -> ExitCode {
         };
         let answer = api.request(method, &path, body)?;
         if !lists {
-            return answer.ok().map(|_| ExitCode::SUCCESS);
+            answer.ok()?;
+            return Ok(ExitCode::SUCCESS);
         }
         let (out, missing) = format_keys(&answer.document::<Vec<Keyring>>()?, action != "list");
         print_out(&out);
-        Ok(if missing.is_empty() {
-            ExitCode::SUCCESS
+        if missing.is_empty() {
+            Ok(ExitCode::SUCCESS)
         } else {
             fail(&format!("\n{}", missing.trim_end()))
-        })
+        }
     })
 }
 

@@ -9,7 +9,8 @@ use causeway_util::{base64, text};
 use serde_json::{Value, json};
 
 use super::args::{
-    Command, Input, NAMESPACE, Rest, flag, is_terminal, name, names, pretty, print_out,
+    Command, Failure, Input, NAMESPACE, Outcome, Rest, fail, flag, is_terminal, name, names,
+    pretty, print_out,
 };
 use super::client::{self, escape};
 
@@ -121,9 +122,8 @@ fn key_of(input: &Input) -> &str {
         .map_or("", |k| k.strip_prefix('/').unwrap_or(k))
 }
 
-fn misuse(text: &str) -> ExitCode {
-    eprintln!("Error! {text}");
-    ExitCode::FAILURE
+fn misuse<T>(text: &str) -> Result<T, Failure> {
+    fail(&format!("Error! {text}"))
 }
 
 fn value_text(entry: &Entry, keep_base64: bool) -> Vec<u8> {
@@ -134,13 +134,12 @@ fn value_text(entry: &Entry, keep_base64: bool) -> Vec<u8> {
     base64::decode(encoded).unwrap_or_else(|_| encoded.as_bytes().to_vec())
 }
 
-fn get(input: &Input) -> ExitCode {
+fn get(input: &Input) -> Outcome {
     if input.operands.len() > 1 {
-        eprintln!(
+        return fail(&format!(
             "Too many arguments (expected 1, got {})",
             input.operands.len()
-        );
-        return ExitCode::FAILURE;
+        ));
     }
     let key = key_of(input);
     if key.is_empty() && !input.bool("keys") && !input.bool("recurse") {
@@ -173,7 +172,7 @@ fn get(input: &Input) -> ExitCode {
             if recurse {
                 return Ok(ExitCode::SUCCESS);
             }
-            return Ok(misuse(&format!("No key exists at: {key}")));
+            return misuse(&format!("No key exists at: {key}"));
         }
         let entries: Vec<Entry> = answer.document()?;
         let form = Form {
@@ -252,7 +251,7 @@ fn read_data(data: &str) -> Result<Vec<u8>, String> {
     }
 }
 
-fn put(input: &Input) -> ExitCode {
+fn put(input: &Input) -> Outcome {
     let key = key_of(input);
     if key.is_empty() {
         return misuse("Missing KEY argument");
@@ -275,10 +274,8 @@ fn put(input: &Input) -> ExitCode {
         return misuse("Must specify -modify-index with -cas!");
     }
 
-    let mut data = match read_data(input.operands.get(1).map_or("", String::as_str)) {
-        Ok(data) => data,
-        Err(e) => return misuse(&e),
-    };
+    let mut data =
+        read_data(input.operands.get(1).map_or("", String::as_str)).or_else(|e| misuse(&e))?;
     if input.bool("base64") {
         data = match base64::decode(data) {
             Ok(data) => data,
@@ -305,7 +302,7 @@ fn put(input: &Input) -> ExitCode {
         }
 
         let done = api.put(&path, data)?.starts_with(b"true");
-        Ok(match (done, cas, acquire, release) {
+        match (done, cas, acquire, release) {
             (true, _, true, _) => success(&format!("Lock acquired on: {key}")),
             (true, _, _, true) => success(&format!("Lock released on: {key}")),
             (true, ..) => success(&format!("Data written to: {key}")),
@@ -313,22 +310,21 @@ fn put(input: &Input) -> ExitCode {
             (false, _, _, true) => misuse("Did not release lock"),
             (false, true, ..) => misuse(&format!("Did not write to {key}: CAS failed")),
             (false, ..) => misuse(&format!("Did not write to {key}")),
-        })
+        }
     })
 }
 
-fn success(text: &str) -> ExitCode {
+fn success(text: &str) -> Outcome {
     print_out(&format!("Success! {text}\n"));
-    ExitCode::SUCCESS
+    Ok(ExitCode::SUCCESS)
 }
 
-fn delete(input: &Input) -> ExitCode {
+fn delete(input: &Input) -> Outcome {
     if input.operands.len() > 1 {
-        eprintln!(
+        return fail(&format!(
             "Too many arguments (expected 1, got {})",
             input.operands.len()
-        );
-        return ExitCode::FAILURE;
+        ));
     }
     let key = key_of(input);
     let recurse = input.bool("recurse");
@@ -343,22 +339,20 @@ fn delete(input: &Input) -> ExitCode {
         }
         if input.bool("cas") {
             let Some(index) = input.value("modify-index").filter(|i| *i != "0") else {
-                return Ok(misuse(
-                    "Must specify a -modify-index greater than 0 with -cas",
-                ));
+                return misuse("Must specify a -modify-index greater than 0 with -cas");
             };
             path.push_str(&format!("&cas={}", escape(index, false)));
         }
         let done = api.request("DELETE", &path, "")?.ok()?.starts_with(b"true");
-        Ok(match (done, recurse) {
+        match (done, recurse) {
             (true, true) => success(&format!("Deleted keys with prefix: {key}")),
             (true, false) => success(&format!("Deleted key: {key}")),
             (false, _) => misuse(&format!("Did not delete key {key}: CAS failed")),
-        })
+        }
     })
 }
 
-fn export(input: &Input) -> ExitCode {
+fn export(input: &Input) -> Outcome {
     let key = key_of(input);
     client::run(input, "Error querying Consul agent", |api| {
         let answer = api.request("GET", &format!("/v1/kv/{}?recurse", escape(key, true)), "")?;
@@ -381,7 +375,6 @@ fn exported(entries: &[Entry]) -> String {
     pretty(&Value::Array(out), b"\t")
 }
 
-/// An entry to import.
 #[derive(Debug, PartialEq, Eq)]
 struct ImportedKey {
     key: String,
@@ -465,15 +458,10 @@ impl ImportedKey {
     }
 }
 
-fn import(input: &Input) -> ExitCode {
-    let data = match read_data(input.operands.first().map_or("-", String::as_str)) {
-        Ok(data) => data,
-        Err(e) => return misuse(&e),
-    };
-    let entries = match ImportedKey::all(&data) {
-        Ok(entries) => entries,
-        Err(e) => return misuse(&e),
-    };
+fn import(input: &Input) -> Outcome {
+    let data =
+        read_data(input.operands.first().map_or("-", String::as_str)).or_else(|e| misuse(&e))?;
+    let entries = ImportedKey::all(&data).or_else(|e| misuse(&e))?;
     let prefix = input.value("prefix").unwrap_or_default();
 
     // Exports of releases 0.1.0 and 0.2.0 contain the federation's state of their datacenter.

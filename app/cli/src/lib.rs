@@ -53,7 +53,7 @@ use std::process::ExitCode;
 use causeway_config::options::closest_match;
 
 use self::acl::{login, templates, translate};
-use self::args::{Command, Input, UsageError, completion, print_out};
+use self::args::{Command, Input, Outcome, UsageError, completion, fail, print_out, report};
 use self::federation::{create, exports, join, primary, rotate};
 
 /// All commands, in the order of the help.
@@ -231,7 +231,9 @@ pub fn main(args: &[String]) -> ExitCode {
                 ExitCode::SUCCESS
             };
         }
-        "-v" | "-version" | "--version" => return (version::COMMAND.run)(&Input::default()),
+        "-v" | "-version" | "--version" => {
+            return report((version::COMMAND.run)(&Input::default()));
+        }
         _ => {}
     }
 
@@ -270,47 +272,38 @@ pub fn main(args: &[String]) -> ExitCode {
         return ExitCode::from(127);
     };
 
-    match args::parse(
-        &|name| command.find_flag(name),
-        command.rest,
-        &args[words..],
-    ) {
+    report(run(command, &args[words..]))
+}
+
+fn run(command: &Command, args: &[String]) -> Outcome {
+    match args::parse(&|name| command.find_flag(name), command.rest, args) {
         Ok(mut input) => {
-            if let Err(refused) = command.check_durations(&input) {
-                eprintln!("{refused}");
-                return ExitCode::FAILURE;
-            }
-            if let Err(refused) = command.check_unused_flags(&input, || own_datacenter(&input)) {
-                eprintln!("{refused}");
-                return ExitCode::FAILURE;
-            }
+            command.check_durations(&input)?;
+            command
+                .check_unused_flags(&input, || own_datacenter(&input))
+                .map_err(|unused| unused.to_string())?;
             input.commands = COMMANDS;
             (command.run)(&input)
         }
         Err(UsageError::Help) => {
             print_out(&args::help(command));
-            ExitCode::SUCCESS
+            Ok(ExitCode::SUCCESS)
         }
         Err(UsageError::Unknown(name)) => {
             let near = closest_match(&name, command.flag_names().into_iter());
             let hint = near
                 .map(|n| format!(" (did you mean -{n}?)"))
                 .unwrap_or_default();
-            eprintln!(
+            fail(&format!(
                 "flag provided but not defined: -{}{hint}\n`causeway {} -help` lists the flags.",
                 args::beginning(&name),
                 command.name
-            );
-            ExitCode::FAILURE
+            ))
         }
-        Err(UsageError::NoBoolean { name, value }) => {
-            eprintln!("invalid boolean value {value:?} for -{name}: parse error");
-            ExitCode::FAILURE
-        }
-        Err(UsageError::NoValue(name)) => {
-            eprintln!("flag needs an argument: -{name}");
-            ExitCode::FAILURE
-        }
+        Err(UsageError::NoBoolean { name, value }) => fail(&format!(
+            "invalid boolean value {value:?} for -{name}: parse error"
+        )),
+        Err(UsageError::NoValue(name)) => fail(&format!("flag needs an argument: -{name}")),
     }
 }
 

@@ -13,11 +13,10 @@ use tokio::process::Child;
 use tokio::time::{sleep, timeout};
 
 use super::args::child::{KILL_GRACE_PERIOD, Signals, Target};
-use super::args::{Command, Input, Rest, child, fail, flag, print_out};
+use super::args::{Command, Input, Outcome, Rest, child, fail, flag, print_out};
 use super::client::store::{self, BlockingOptions, join};
 use super::client::{Api, ApiError};
 
-/// The command.
 pub static COMMAND: Command = Command {
     name: "lock",
     operands: "PREFIX CHILD...",
@@ -70,7 +69,6 @@ const ACQUIRE_QUERY_WAIT: Duration = Duration::from_secs(15);
 const MONITOR_QUERY_WAIT: Duration = Duration::from_secs(45);
 /// Pause after a failed query.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Timeout for releasing.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Error while acquiring or releasing, worded like Consul's.
@@ -183,18 +181,11 @@ impl LockOptions {
     }
 }
 
-fn run(input: &Input) -> ExitCode {
-    let options = match LockOptions::read(input) {
-        Ok(options) => options,
-        Err(text) => return fail(&text),
-    };
-    let api = match Api::new(input) {
-        Ok(api) => api,
-        Err(e) => return fail(&format!("Error connecting to Consul agent: {e}")),
-    };
-    if let Err(e) = api.get("/v1/agent/self") {
-        return fail(&format!("Error querying Consul agent: {e}"));
-    }
+fn run(input: &Input) -> Outcome {
+    let options = LockOptions::read(input)?;
+    let api = Api::new(input).map_err(|e| format!("Error connecting to Consul agent: {e}"))?;
+    api.get("/v1/agent/self")
+        .map_err(|e| format!("Error querying Consul agent: {e}"))?;
     api.block_on(async {
         match Signals::listen() {
             Ok(signals) => Box::pin(hold(&api, &options, signals)).await,
@@ -315,7 +306,7 @@ impl<'a> Lock<'a> {
     }
 }
 
-async fn hold(api: &Api, options: &LockOptions, mut signals: Signals) -> ExitCode {
+async fn hold(api: &Api, options: &LockOptions, mut signals: Signals) -> Outcome {
     match options.limit {
         1 => options.print_verbose(&format!(
             "Setting up lock at path: {}",
@@ -328,14 +319,9 @@ async fn hold(api: &Api, options: &LockOptions, mut signals: Signals) -> ExitCod
     }
     options.print_verbose("Attempting lock acquisition");
 
-    let lock = match Lock::prepare(api, options).await {
-        Ok(lock) => lock,
-        Err(e) => {
-            return fail(&format!(
-                "Lock acquisition failed: failed to create session: {e}"
-            ));
-        }
-    };
+    let lock = Lock::prepare(api, options)
+        .await
+        .map_err(|e| format!("Lock acquisition failed: failed to create session: {e}"))?;
     let renewed = store::keep_session(api, &lock.session);
     tokio::pin!(renewed);
     let acquired = tokio::select! {
@@ -366,18 +352,18 @@ async fn hold(api: &Api, options: &LockOptions, mut signals: Signals) -> ExitCod
         run_child(options, &mut signals, &mut lost).await
     };
 
-    if let Err(e) = lock.release().await {
-        return fail(&format!("Lock release failed: {e}"));
-    }
+    lock.release()
+        .await
+        .map_err(|e| format!("Lock release failed: {e}"))?;
     match lock.clean().await {
         Ok(()) => options.print_verbose("Cleanup succeeded"),
         Err(LockError::InUse) => options.print_verbose("Cleanup aborted, lock in use"),
         Err(e) => return fail(&format!("Lock cleanup failed: {e}")),
     }
     if failed && options.child_code {
-        ExitCode::from(2)
+        Ok(ExitCode::from(2))
     } else {
-        ExitCode::SUCCESS
+        Ok(ExitCode::SUCCESS)
     }
 }
 

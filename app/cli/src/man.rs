@@ -18,7 +18,7 @@ pub static COMMAND: Command = Command {
     http: false,
     run: |input: &Input| {
         print_out(&page(input.commands));
-        ExitCode::SUCCESS
+        Ok(ExitCode::SUCCESS)
     },
 };
 

@@ -7,10 +7,9 @@ use causeway_api::documents::agent::Member;
 use causeway_api::documents::federation::DatacenterStatus;
 use causeway_proto::member::{MemberStatus, tag};
 
-use super::args::{Command, Input, Rest, columns, flag, print_out};
+use super::args::{Command, Input, Outcome, Rest, columns, fail, flag, print_out};
 use super::{client, federation};
 
-/// The command.
 pub static COMMAND: Command = Command {
     name: "members",
     operands: "",
@@ -42,14 +41,13 @@ pub static COMMAND: Command = Command {
     run,
 };
 
-fn run(input: &Input) -> ExitCode {
+fn run(input: &Input) -> Outcome {
     client::run(input, "Error retrieving members", |api| {
         if input.bool("release") && input.bool("wan") {
-            eprintln!(
+            return fail(
                 "-release cannot be combined with -wan, because other datacenters do not report \
-                 their releases. Run `causeway members -release` in each datacenter."
+                 their releases. Run `causeway members -release` in each datacenter.",
             );
-            return Ok(ExitCode::FAILURE);
         }
         let wan = if input.bool("wan") { "wan=1" } else { "" };
         let filter = client::escape(input.value("filter").unwrap_or_default(), false);
@@ -57,13 +55,8 @@ fn run(input: &Input) -> ExitCode {
             api.read(&format!("/v1/agent/members?{wan}&filter={filter}"))?;
 
         let pattern = input.value("status").unwrap_or(".*");
-        let status_filter = match regex::Regex::new(pattern) {
-            Ok(status_filter) => status_filter,
-            Err(e) => {
-                eprintln!("Failed to compile status regexp: error parsing regexp: {e}");
-                return Ok(ExitCode::FAILURE);
-            }
-        };
+        let status_filter = regex::Regex::new(pattern)
+            .map_err(|e| format!("Failed to compile status regexp: error parsing regexp: {e}"))?;
         members.retain(|member| status_filter.is_match(status(member)));
         if members.is_empty() {
             return Ok(ExitCode::from(2));

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use super::args::{Command, Input, Rest, flag, print_out};
+use super::args::{Command, Input, Outcome, Rest, fail, flag, print_out};
 use super::client::{self, escape};
 
 /// `join`.
@@ -57,10 +57,9 @@ pub static RELOAD: Command = Command {
     run: reload,
 };
 
-fn join(input: &Input) -> ExitCode {
+fn join(input: &Input) -> Outcome {
     if input.operands.is_empty() {
-        eprintln!("At least one address to join must be specified.");
-        return ExitCode::FAILURE;
+        return fail("At least one address to join must be specified.");
     }
     client::run(input, "Error connecting to Consul agent", |api| {
         let mut joined = 0;
@@ -75,8 +74,7 @@ fn join(input: &Input) -> ExitCode {
             }
         }
         if joined == 0 {
-            eprintln!("Failed to join any nodes.");
-            return Ok(ExitCode::FAILURE);
+            return fail("Failed to join any nodes.");
         }
         print_out(&format!(
             "Successfully joined cluster by contacting {joined} nodes.\n"
@@ -85,11 +83,10 @@ fn join(input: &Input) -> ExitCode {
     })
 }
 
-fn leave(input: &Input) -> ExitCode {
+fn leave(input: &Input) -> Outcome {
     // Rejects unknown operands before it stops an agent.
     if let Some(stray) = input.operands.first() {
-        eprintln!("Error found unexpected args: [{stray}]");
-        return ExitCode::FAILURE;
+        return fail(&format!("Error found unexpected args: [{stray}]"));
     }
     client::run(input, "Error leaving", |api| {
         api.put("/v1/agent/leave", "")?;
@@ -98,10 +95,9 @@ fn leave(input: &Input) -> ExitCode {
     })
 }
 
-fn force_leave(input: &Input) -> ExitCode {
+fn force_leave(input: &Input) -> Outcome {
     let [node] = input.operands.as_slice() else {
-        eprintln!("A single node name must be specified to force leave.");
-        return ExitCode::FAILURE;
+        return fail("A single node name must be specified to force leave.");
     };
     client::run(input, "Error force leaving", |api| {
         let is_set = |name: &&str| input.bool(name);
@@ -122,7 +118,7 @@ fn force_leave(input: &Input) -> ExitCode {
     })
 }
 
-fn reload(input: &Input) -> ExitCode {
+fn reload(input: &Input) -> Outcome {
     client::run(input, "Error reloading", |api| {
         api.put("/v1/agent/reload", "")?;
         print_out("Configuration reload triggered\n");

@@ -1,12 +1,9 @@
 //! `monitor`: streams the log of an agent.
 
-use std::process::ExitCode;
-
 use super::args::printable::printable;
-use super::args::{Command, Input, Rest, flag, print_out};
+use super::args::{Command, Input, Outcome, Rest, fail, flag, print_out};
 use super::client::{self, escape};
 
-/// The command.
 pub static COMMAND: Command = Command {
     name: "monitor",
     operands: "",
@@ -25,7 +22,7 @@ pub static COMMAND: Command = Command {
     run,
 };
 
-fn run(input: &Input) -> ExitCode {
+fn run(input: &Input) -> Outcome {
     let level = input
         .value("log-level")
         .filter(|v| !v.is_empty())
@@ -47,9 +44,8 @@ fn run(input: &Input) -> ExitCode {
                 print_out(&printable(&lines))
             }
         })?;
-        eprintln!(
-            "Remote side ended the monitor! This usually means that the remote side has exited or crashed."
-        );
-        Ok(ExitCode::FAILURE)
+        fail(
+            "Remote side ended the monitor! This usually means that the remote side has exited or crashed.",
+        )
     })
 }

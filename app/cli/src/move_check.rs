@@ -16,13 +16,12 @@ use causeway_api::documents::agent::AgentSelf;
 use self::findings::{Findings, Topic};
 use super::agent::CONFIG_FORMAT;
 use super::args::printable::cell;
-use super::args::{Command, Input, Rest, flag, print_out};
+use super::args::{Command, Input, Outcome, Rest, fail, flag, print_out};
 use super::client::{self, Api, ApiError};
 use super::import::end::End;
 use super::import::error::ImportError;
 use super::validate;
 
-/// The command.
 pub static COMMAND: Command = Command {
     name: "move check",
     operands: "[FILE_OR_DIRECTORY ...]",
@@ -47,12 +46,9 @@ pub static COMMAND: Command = Command {
 
 const FAILED: &str = "Error checking Consul";
 
-fn run(input: &Input) -> ExitCode {
+fn run(input: &Input) -> Outcome {
     client::run(input, FAILED, |api| {
-        Ok(check(input, api).unwrap_or_else(|error| {
-            eprintln!("{FAILED}: {error}");
-            ExitCode::FAILURE
-        }))
+        check(input, api).or_else(|error| fail(&format!("{FAILED}: {error}")))
     })
 }
 

@@ -10,7 +10,9 @@ use causeway_api::documents::operator::{MovePhase, MoveStatus};
 use serde_json::{Value, json};
 
 use super::args::printable::cell;
-use super::args::{Command, FORMAT, Flag, Input, Rest, columns, flag, pretty, print_out};
+use super::args::{
+    Command, FORMAT, Flag, Input, Outcome, Rest, columns, fail, flag, pretty, print_out,
+};
 use super::client::{self, Api, ApiError};
 use super::import::error::ImportError;
 use super::import::{self, flags};
@@ -174,12 +176,9 @@ fn run(
     input: &Input,
     failed: &str,
     body: fn(&Input, &Api) -> Result<ExitCode, MoveError>,
-) -> ExitCode {
+) -> Outcome {
     client::run(input, failed, |api| {
-        Ok(body(input, api).unwrap_or_else(|error| {
-            eprintln!("{failed}: {}", cell(&error.to_string()));
-            ExitCode::FAILURE
-        }))
+        body(input, api).or_else(|error| fail(&format!("{failed}: {}", cell(&error.to_string()))))
     })
 }
 

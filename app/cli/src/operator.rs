@@ -10,7 +10,7 @@ use causeway_util::{boolean, duration};
 use serde_json::Value;
 
 use super::args::printable::cell;
-use super::args::{Command, FORMAT, Input, Rest, columns, fail, flag, print_out};
+use super::args::{Command, FORMAT, Input, Outcome, Rest, columns, fail, flag, print_out};
 use super::client::{self, ApiError, document, escape};
 
 /// `operator raft list-peers`.
@@ -178,7 +178,7 @@ pub static USAGE: Command = Command {
     run: usage,
 };
 
-fn usage(input: &Input) -> ExitCode {
+fn usage(input: &Input) -> Outcome {
     client::run(input, "Error fetching usage information", |api| {
         let all = if input.bool("all-datacenters") {
             "?global"
@@ -234,7 +234,7 @@ fn usage(input: &Input) -> ExitCode {
 const CONFIG: &str = "/v1/operator/autopilot/configuration";
 const LEVEL: &str = "/v1/operator/feature-level";
 
-fn jobs(input: &Input) -> ExitCode {
+fn jobs(input: &Input) -> Outcome {
     client::run(input, "Error listing jobs", |api| {
         let found = api.get("/v1/operator/jobs")?;
         if input.value("format") == Some("json") {
@@ -280,7 +280,7 @@ fn jobs(input: &Input) -> ExitCode {
     })
 }
 
-fn feature_level(input: &Input) -> ExitCode {
+fn feature_level(input: &Input) -> Outcome {
     client::run(input, "Error asking for the feature level", |api| {
         if input.bool("raise") {
             api.put(LEVEL, "")?;
@@ -314,7 +314,7 @@ fn feature_level(input: &Input) -> ExitCode {
     })
 }
 
-fn list_peers(input: &Input) -> ExitCode {
+fn list_peers(input: &Input) -> Outcome {
     client::run(input, "Error getting peers", |api| {
         let configuration: RaftConfiguration = api.read("/v1/operator/raft/configuration")?;
         let mut rows = vec![
@@ -338,7 +338,7 @@ fn list_peers(input: &Input) -> ExitCode {
     })
 }
 
-fn remove_peer(input: &Input) -> ExitCode {
+fn remove_peer(input: &Input) -> Outcome {
     let flag_value = |flag: &str| input.value(flag).filter(|v| !v.is_empty());
     let (what, value) = match (flag_value("id"), flag_value("address")) {
         (None, None) => {
@@ -364,7 +364,7 @@ fn remove_peer(input: &Input) -> ExitCode {
     })
 }
 
-fn transfer_leader(input: &Input) -> ExitCode {
+fn transfer_leader(input: &Input) -> Outcome {
     let id = input
         .value("id")
         .map_or(String::new(), |id| format!("?id={}", escape(id, false)));
@@ -380,7 +380,7 @@ fn transfer_leader(input: &Input) -> ExitCode {
     })
 }
 
-fn get_config(input: &Input) -> ExitCode {
+fn get_config(input: &Input) -> Outcome {
     client::run(input, "Error querying Autopilot configuration", |api| {
         let config: AutopilotConfig = api.read(CONFIG)?;
         let settings = [
@@ -450,15 +450,12 @@ fn change(flag: &str, value: &str) -> Result<(&'static str, Value), String> {
     })
 }
 
-fn set_config(input: &Input) -> ExitCode {
+fn set_config(input: &Input) -> Outcome {
     let changes = AUTOPILOT_SET
         .flags
         .iter()
         .filter_map(|f| Some(change(f.name, input.value(f.name)?)));
-    let changes: Vec<_> = match changes.collect() {
-        Ok(changes) => changes,
-        Err(reason) => return fail(&reason),
-    };
+    let changes = changes.collect::<Result<Vec<_>, _>>()?;
     client::run(input, "Error setting Autopilot configuration", |api| {
         let mut config = api.get(CONFIG)?;
         let index = document::<AutopilotConfig>(&config)?.modify_index;
@@ -467,9 +464,7 @@ fn set_config(input: &Input) -> ExitCode {
         }
         let done = api.put(&format!("{CONFIG}?cas={index}"), config.to_string())?;
         if done.trim_ascii() != b"true" {
-            return Ok(fail(
-                "Configuration could not be atomically updated, please try again",
-            ));
+            return fail("Configuration could not be atomically updated, please try again");
         }
         print_out("Configuration updated!\n");
         Ok(ExitCode::SUCCESS)
@@ -516,7 +511,7 @@ fn format_state(state: &AutopilotState) -> String {
     out
 }
 
-fn state(input: &Input) -> ExitCode {
+fn state(input: &Input) -> Outcome {
     let json = match input.value("format") {
         None | Some("pretty") => false,
         Some("json") => true,

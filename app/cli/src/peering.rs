@@ -7,7 +7,7 @@ use causeway_api::documents::catalog::PeerService;
 use causeway_api::documents::federation::Peering;
 use serde_json::Value;
 
-use super::args::{Command, FORMAT, Input, Rest, columns, flag, print_out};
+use super::args::{Command, FORMAT, Input, Outcome, Rest, columns, flag, print_out};
 use super::client::{self, document, escape};
 
 /// `peering list`.
@@ -56,7 +56,7 @@ pub static IMPORTED: Command = Command {
     run: |input| services(input, "imported"),
 };
 
-fn services(input: &Input, which: &str) -> ExitCode {
+fn services(input: &Input, which: &str) -> Outcome {
     client::run(input, &format!("Error reading {which} services"), |api| {
         let found = api.get(&format!("/v1/{which}-services"))?;
         let names = document::<Vec<PeerService>>(&found)?
@@ -72,10 +72,10 @@ fn services(input: &Input, which: &str) -> ExitCode {
     })
 }
 
-fn print(input: &Input, found: &Value, peers: Vec<Peering>) -> ExitCode {
+fn print(input: &Input, found: &Value, peers: Vec<Peering>) -> Outcome {
     if input.value("format") == Some("json") {
         print_out(&format!("{found:#}\n"));
-        return ExitCode::SUCCESS;
+        return Ok(ExitCode::SUCCESS);
     }
     let mut rows = vec![["Name", "State", "Addresses"].map(str::to_owned).to_vec()];
     for peer in peers {
@@ -86,10 +86,10 @@ fn print(input: &Input, found: &Value, peers: Vec<Peering>) -> ExitCode {
         ]);
     }
     print_out(&columns(&rows));
-    ExitCode::SUCCESS
+    Ok(ExitCode::SUCCESS)
 }
 
-fn list(input: &Input) -> ExitCode {
+fn list(input: &Input) -> Outcome {
     client::run(input, "Error listing peerings", |api| {
         let found = api.get("/v1/peerings")?;
         let peers: Vec<Peering> = document(&found)?;
@@ -97,17 +97,17 @@ fn list(input: &Input) -> ExitCode {
             print_out("There are no peering connections.\n");
             return Ok(ExitCode::SUCCESS);
         }
-        Ok(print(input, &found, peers))
+        print(input, &found, peers)
     })
 }
 
-fn read(input: &Input) -> ExitCode {
-    let Some(name) = input.value("name").filter(|name| !name.is_empty()) else {
-        eprintln!("Missing the required -name flag");
-        return ExitCode::FAILURE;
-    };
+fn read(input: &Input) -> Outcome {
+    let name = input
+        .value("name")
+        .filter(|name| !name.is_empty())
+        .ok_or("Missing the required -name flag")?;
     client::run(input, "Error reading peering", |api| {
         let found = api.get(&format!("/v1/peering/{}", escape(name, false)))?;
-        Ok(print(input, &found, vec![document(&found)?]))
+        print(input, &found, vec![document(&found)?])
     })
 }

@@ -13,7 +13,7 @@ use causeway_tunnel::address::{PROBE_ADDRESS, REDIRECT_PORT, is_virtual, network
 use causeway_util::network::{self, Network};
 
 use super::args::printable::cell;
-use super::args::{Command, FORMAT, Flag, Input, Rest, columns, fail, flag, print_out};
+use super::args::{Command, FORMAT, Flag, Input, Outcome, Rest, columns, fail, flag, print_out};
 use super::client;
 use super::federation::links;
 
@@ -87,7 +87,7 @@ fn rule(excepted: &[Network]) -> String {
     )
 }
 
-fn enable(input: &Input) -> ExitCode {
+fn enable(input: &Input) -> Outcome {
     let mut excepted = Vec::new();
     for text in input.values("except") {
         let parsed =
@@ -112,7 +112,7 @@ fn enable(input: &Input) -> ExitCode {
     }
     if input.bool("print") {
         print_out(&rule(&excepted));
-        return ExitCode::SUCCESS;
+        return Ok(ExitCode::SUCCESS);
     }
 
     let mut others = listening::of_other_programs();
@@ -137,16 +137,13 @@ fn enable(input: &Input) -> ExitCode {
     ))
 }
 
-fn disable(_input: &Input) -> ExitCode {
+fn disable(_input: &Input) -> Outcome {
     apply(&format!("table ip {TABLE}\ndelete table ip {TABLE}\n"))
 }
 
 /// Applies rules atomically with nft.
-fn apply(rules: &str) -> ExitCode {
-    let fail = |reason: String| {
-        eprintln!("Error setting the rule: {reason}");
-        ExitCode::FAILURE
-    };
+fn apply(rules: &str) -> Outcome {
+    let fail = |reason: String| fail(&format!("Error setting the rule: {reason}"));
     let child = std::process::Command::new("nft")
         .args(["-f", "-"])
         .stdin(Stdio::piped())
@@ -165,7 +162,7 @@ fn apply(rules: &str) -> ExitCode {
         let _ = stdin.write_all(rules.as_bytes());
     }
     match child.wait_with_output() {
-        Ok(out) if out.status.success() => ExitCode::SUCCESS,
+        Ok(out) if out.status.success() => Ok(ExitCode::SUCCESS),
         Ok(out) => fail(format!(
             "nft: {} (this needs root)",
             String::from_utf8_lossy(&out.stderr).trim()
@@ -174,7 +171,7 @@ fn apply(rules: &str) -> ExitCode {
     }
 }
 
-fn list(input: &Input) -> ExitCode {
+fn list(input: &Input) -> Outcome {
     client::run(input, "Error asking for the services", |api| {
         let found = api.get("/v1/internal/reach")?;
         let hosts: Vec<TunnelHost> = client::document(&found)?;

@@ -17,7 +17,7 @@ pub static CONFIG: Command = Command {
     http: false,
     run: |_: &Input| {
         print_out(&options::page());
-        ExitCode::SUCCESS
+        Ok(ExitCode::SUCCESS)
     },
 };
 
@@ -32,7 +32,7 @@ pub static COMMANDS_PAGE: Command = Command {
     http: false,
     run: |input: &Input| {
         print_out(&page(input.commands));
-        ExitCode::SUCCESS
+        Ok(ExitCode::SUCCESS)
     },
 };
 
@@ -47,7 +47,7 @@ pub static METRICS: Command = Command {
     http: false,
     run: |_: &Input| {
         print_out(&causeway_agent::metrics::catalog::page());
-        ExitCode::SUCCESS
+        Ok(ExitCode::SUCCESS)
     },
 };
 
@@ -62,7 +62,7 @@ pub static HTTP: Command = Command {
     http: false,
     run: |_: &Input| {
         print_out(&causeway_http::router::reference::page());
-        ExitCode::SUCCESS
+        Ok(ExitCode::SUCCESS)
     },
 };
 
@@ -77,7 +77,7 @@ pub static DNS: Command = Command {
     http: false,
     run: |_: &Input| {
         print_out(&dns_page());
-        ExitCode::SUCCESS
+        Ok(ExitCode::SUCCESS)
     },
 };
 

@@ -8,10 +8,9 @@ use causeway_dns::lookup::question::{self, Question};
 use causeway_util::percent;
 
 use super::args::printable::cell;
-use super::args::{Command, FORMAT, Input, Rest, columns, fail, flag, print_out};
+use super::args::{Command, FORMAT, Input, Outcome, Rest, columns, fail, flag, print_out};
 use super::client;
 
-/// The command.
 pub static COMMAND: Command = Command {
     name: "resolve",
     operands: "NAME",
@@ -45,7 +44,6 @@ pub static COMMAND: Command = Command {
     run,
 };
 
-/// The parts of a name.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Name {
     service: String,
@@ -118,7 +116,7 @@ fn path(name: &Name, input: &Input) -> String {
     )
 }
 
-fn run(input: &Input) -> ExitCode {
+fn run(input: &Input) -> Outcome {
     let [name] = input.operands.as_slice() else {
         return fail("Give one name, such as web or primary.db.service.dc2.consul");
     };
@@ -139,17 +137,12 @@ fn run(input: &Input) -> ExitCode {
             domain("DNSDomain").unwrap_or("consul"),
             domain("DNSAltDomain").unwrap_or(""),
         ];
-        let name = match parse(name, &domains) {
-            Ok(name) => name,
-            Err(reason) => return Ok(fail(&reason)),
-        };
+        let name = parse(name, &domains)?;
         if name.subset.is_some() && input.value("subset").is_some() {
-            return Ok(fail("The name has a subset already; leave -subset out"));
+            return fail("The name has a subset already; leave -subset out");
         }
         if name.datacenter.is_some() && input.value("datacenter").is_some() {
-            return Ok(fail(
-                "The name has a datacenter already; leave -datacenter out",
-            ));
+            return fail("The name has a datacenter already; leave -datacenter out");
         }
 
         let response = api.get(&path(&name, input))?;

@@ -7,10 +7,9 @@ use causeway_api::documents::coordinate::{DatacenterCoordinates, NodeCoordinate}
 use causeway_proto::coordinate::Coordinate;
 use causeway_proto::vivaldi;
 
-use super::args::{Command, Input, Rest, fail, flag, help, print_out};
+use super::args::{Command, Input, Outcome, Rest, fail, flag, help, print_out};
 use super::client::{self, Api, ApiError};
 
-/// The command.
 pub static COMMAND: Command = Command {
     name: "rtt",
     operands: "node1 [node2]",
@@ -77,14 +76,14 @@ fn read_coordinates(api: &Api, wan: bool) -> Result<Vec<(String, String, Coordin
     Ok(entries(servers))
 }
 
-fn run(input: &Input) -> ExitCode {
+fn run(input: &Input) -> Outcome {
     let wan = input.bool("wan");
     if !(1..=2).contains(&input.operands.len()) {
         eprint!(
             "One or two node names must be specified\n\n{}",
             help(&COMMAND)
         );
-        return ExitCode::FAILURE;
+        return Ok(ExitCode::FAILURE);
     }
     if wan && input.operands.iter().any(|node| split(node).is_none()) {
         return fail("Node names must be specified as <node name>.<datacenter> with -wan");
@@ -96,22 +95,16 @@ fn run(input: &Input) -> ExitCode {
             None => match api.agent_config() {
                 Ok(own) if wan => format!("{}.{}", own.node_name, own.datacenter),
                 Ok(own) => own.node_name,
-                Err(error) => return Ok(fail(&format!("Unable to look up agent info: {error}"))),
+                Err(error) => return fail(&format!("Unable to look up agent info: {error}")),
             },
         };
 
-        let all = match read_coordinates(api, wan) {
-            Ok(all) => all,
-            Err(error) => return Ok(fail(&format!("Error getting coordinates: {error}"))),
-        };
+        let all = read_coordinates(api, wan)
+            .map_err(|error| format!("Error getting coordinates: {error}"))?;
         let nodes = [first, second];
-        let (a, b) = match pair(&all, &nodes) {
-            Ok(pair) => pair,
-            Err(words) => return Ok(fail(&words)),
-        };
-        let Some(seconds) = vivaldi::distance(&a, &b) else {
-            return Ok(fail("the two coordinates have different dimensions"));
-        };
+        let (a, b) = pair(&all, &nodes)?;
+        let seconds =
+            vivaldi::distance(&a, &b).ok_or("the two coordinates have different dimensions")?;
         let [first, second] = nodes;
         let space = if wan { "WAN" } else { "LAN" };
         let ms = seconds * 1000.0;

@@ -15,7 +15,7 @@ use causeway_util::duration;
 use serde_json::{Map, Value, json};
 
 use super::args::printable::printable;
-use super::args::{Command, Input, NAMESPACE, Rest, fail, flag, print_out};
+use super::args::{Command, Input, NAMESPACE, Outcome, Rest, fail, flag, print_out};
 use super::client::{self, escape, text};
 
 /// `services register`.
@@ -299,7 +299,7 @@ fn from_flags(input: &Input, name: &str) -> Result<Value, String> {
     Ok(Value::Object(service))
 }
 
-fn register(input: &Input) -> ExitCode {
+fn register(input: &Input) -> Outcome {
     if input.value("name").is_some() && !input.operands.is_empty() {
         return fail("Service registration requires arguments or -id, not both.");
     }
@@ -321,16 +321,15 @@ fn register(input: &Input) -> ExitCode {
     client::run(input, "Error connecting to Consul agent", |api| {
         for service in &services {
             let name = text(service, "Name");
-            if let Err(e) = api.put("/v1/agent/service/register", service.to_string()) {
-                return Ok(fail(&format!("Error registering service {name:?}: {e}")));
-            }
+            api.put("/v1/agent/service/register", service.to_string())
+                .map_err(|e| format!("Error registering service {name:?}: {e}"))?;
             print_out(&format!("Registered service: {name}\n"));
         }
         Ok(ExitCode::SUCCESS)
     })
 }
 
-fn deregister(input: &Input) -> ExitCode {
+fn deregister(input: &Input) -> Outcome {
     let ids = match input.value("id") {
         Some(id) => Ok(vec![id.to_owned()]),
         None if input.operands.is_empty() => {
@@ -349,17 +348,14 @@ fn deregister(input: &Input) -> ExitCode {
                 .collect()
         }),
     };
-    let ids: Vec<String> = match ids {
-        Ok(ids) => ids,
-        Err(e) => return fail(&format!("Error: {e}")),
-    };
+    let ids: Vec<String> = ids.map_err(|e| format!("Error: {e}"))?;
     client::run(input, "Error connecting to Consul agent", |api| {
         for id in &ids {
             if let Err(e) = api.put(
                 &format!("/v1/agent/service/deregister/{}", escape(id, false)),
                 "",
             ) {
-                return Ok(fail(&format!("Error deregistering service {id:?}: {e}")));
+                return fail(&format!("Error deregistering service {id:?}: {e}"));
             }
             print_out(&format!("Deregistered service: {id}\n"));
         }
@@ -367,12 +363,11 @@ fn deregister(input: &Input) -> ExitCode {
     })
 }
 
-fn maint(input: &Input) -> ExitCode {
+fn maint(input: &Input) -> Outcome {
     let enable = input.bool("enable");
     let disable = input.bool("disable");
     if enable && disable {
-        eprintln!("Only one of -enable or -disable may be provided");
-        return ExitCode::FAILURE;
+        return fail("Only one of -enable or -disable may be provided");
     }
 
     let failed = match (

@@ -21,7 +21,7 @@ use causeway_util::files;
 use prost::Message;
 use serde_json::json;
 
-use super::args::{Command, Input, Rest, columns, fail, flag, print_out};
+use super::args::{Command, Failure, Input, Outcome, Rest, columns, fail, flag, print_out};
 use super::client;
 
 /// `snapshot save`.
@@ -120,33 +120,32 @@ pub static DECODE: Command = Command {
     run: decode,
 };
 
-/// The file operand.
-fn file(input: &Input) -> Result<&Path, ExitCode> {
+fn file(input: &Input) -> Result<&Path, Failure> {
     match input.operands.as_slice() {
         [file] => Ok(Path::new(file)),
-        [] => Err(fail("Missing FILE argument")),
-        more => Err(fail(&format!(
+        [] => fail("Missing FILE argument"),
+        more => fail(&format!(
             "Too many arguments (expected 1, got {})",
             more.len()
-        ))),
+        )),
     }
 }
 
 /// Reads the snapshot that the operand names: a file, a directory of backups, or `-` for standard
 /// input.
-fn read(input: &Input) -> Result<Vec<u8>, ExitCode> {
+fn read(input: &Input) -> Result<Vec<u8>, Failure> {
     let path = file(input)?;
     let bytes = if path == Path::new("-") {
         read_archive(std::io::stdin())
     } else if path.is_dir() {
-        let chosen = losses::choose(path).map_err(|reason| fail(&reason))?;
+        let chosen = losses::choose(path)?;
         eprintln!("The file is {}", chosen.display());
-        return std::fs::read(&chosen).map_err(|error| fail(&unopened(&chosen, &error)));
+        return std::fs::read(&chosen).or_else(|error| fail(&unopened(&chosen, &error)));
     } else {
         losses::warn_if_after_loss(path);
         std::fs::File::open(path).and_then(read_archive)
     };
-    bytes.map_err(|error| fail(&unopened(path, &error)))
+    bytes.or_else(|error| fail(&unopened(path, &error)))
 }
 
 /// Stops early at input that cannot be a snapshot. Unpacking what was read reports the reason.
@@ -162,11 +161,8 @@ fn read_archive(mut input: impl std::io::Read) -> std::io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn save(input: &Input) -> ExitCode {
-    let path = match file(input) {
-        Ok(path) => path,
-        Err(code) => return code,
-    };
+fn save(input: &Input) -> Outcome {
+    let path = file(input)?;
     let retain = match input.value("retain").map(str::parse::<usize>) {
         None if path.is_dir() && path != Path::new("-") => {
             return fail(&format!(
@@ -196,7 +192,7 @@ fn save(input: &Input) -> ExitCode {
         let body = api.request("GET", "/v1/snapshot", Bytes::new())?.ok()?;
         let point = match archive::unpack(&body[..]) {
             Ok((meta, state)) => losses::Point::new(meta, &state),
-            Err(error) => return Ok(fail(&format!("Error verifying snapshot file: {error}"))),
+            Err(error) => return fail(&format!("Error verifying snapshot file: {error}")),
         };
         let index = point.index;
         let seconds = unix_ms(SystemTime::now()) / 1000;
@@ -213,12 +209,8 @@ fn save(input: &Input) -> ExitCode {
         } else {
             files::replace(&saved, &body, files::PRIVATE)
         };
-        if let Err(error) = written {
-            return Ok(fail(&format!(
-                "Error writing snapshot file {}: {error}",
-                saved.display()
-            )));
-        }
+        written
+            .map_err(|error| format!("Error writing snapshot file {}: {error}", saved.display()))?;
         let done = format!("Saved and verified snapshot to index {index}\n");
         if is_piped {
             eprint!("{done}");
@@ -232,17 +224,15 @@ fn save(input: &Input) -> ExitCode {
         if let Some(count) = retain
             && let Err(error) = retention::prune(path, &saved, count)
         {
-            return Ok(fail(&format!(
+            return fail(&format!(
                 "Error deleting old snapshots in {}: {error}",
                 path.display()
-            )));
+            ));
         }
         if let Some(file) = input.value("metrics-file")
             && let Err(error) = retention::write_metrics(Path::new(file), path, seconds, body.len())
         {
-            return Ok(fail(&format!(
-                "Error writing the metrics file {file}: {error}"
-            )));
+            return fail(&format!("Error writing the metrics file {file}: {error}"));
         }
         Ok(ExitCode::SUCCESS)
     })
@@ -276,11 +266,8 @@ fn describe(rows: &[(&str, String)]) -> String {
         .collect()
 }
 
-fn inspect(input: &Input) -> ExitCode {
-    let bytes = match read(input) {
-        Ok(bytes) => bytes,
-        Err(code) => return code,
-    };
+fn inspect(input: &Input) -> Outcome {
+    let bytes = read(input)?;
 
     match archive::unpack(&bytes[..]) {
         Ok((meta, state)) => {
@@ -294,7 +281,7 @@ fn inspect(input: &Input) -> ExitCode {
             print_out(&describe(&rows));
             print_out(&describe(&origin(&meta, &state)));
             if !input.bool("kvdetails") {
-                return ExitCode::SUCCESS;
+                return Ok(ExitCode::SUCCESS);
             }
             let depth = match input.integer("kvdepth", 2).map(usize::try_from) {
                 Ok(Ok(depth)) if depth > 0 => depth,
@@ -303,7 +290,7 @@ fn inspect(input: &Input) -> ExitCode {
             match prefixes(&state, depth, input.value("kvfilter").unwrap_or_default()) {
                 Ok(found) => {
                     print_out(&format!("\n{}", table(&found)));
-                    ExitCode::SUCCESS
+                    Ok(ExitCode::SUCCESS)
                 }
                 Err(text) => fail(&text),
             }
@@ -312,17 +299,14 @@ fn inspect(input: &Input) -> ExitCode {
     }
 }
 
-fn decode(input: &Input) -> ExitCode {
-    let bytes = match read(input) {
-        Ok(bytes) => bytes,
-        Err(code) => return code,
-    };
+fn decode(input: &Input) -> Outcome {
+    let bytes = read(input)?;
     let state = match archive::unpack(&bytes[..]) {
         Ok((_, state)) => state,
         Err(error) => return fail(&format!("Error verifying snapshot: {error}")),
     };
     match lines(&state, print_out) {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(()) => Ok(ExitCode::SUCCESS),
         Err(text) => fail(&text),
     }
 }

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use causeway_certs::tls_command as certs_tls;
 use causeway_certs::tls_command::{CaOptions, CertOptions, TlsError};
 
-use super::args::{Command, Input, Rest, flag, print_out};
+use super::args::{Command, Input, Outcome, Rest, fail, flag, print_out};
 
 /// `tls ca create`.
 pub static CA_CREATE: Command = Command {
@@ -109,16 +109,13 @@ pub static CERT_REVOKE: Command = Command {
     run: cert_revoke,
 };
 
-fn finish(outcome: Result<Vec<String>, TlsError>) -> ExitCode {
+fn finish(outcome: Result<Vec<String>, TlsError>) -> Outcome {
     match outcome {
         Ok(lines) => {
             print_out(&lines.iter().map(|l| format!("{l}\n")).collect::<String>());
-            ExitCode::SUCCESS
+            Ok(ExitCode::SUCCESS)
         }
-        Err(e) => {
-            eprintln!("{e}");
-            ExitCode::FAILURE
-        }
+        Err(e) => fail(&e.to_string()),
     }
 }
 
@@ -145,7 +142,7 @@ fn days(input: &Input, default: u32) -> Result<u32, TlsError> {
         })
 }
 
-fn ca_create(input: &Input) -> ExitCode {
+fn ca_create(input: &Input) -> Outcome {
     let defaults = CaOptions::default();
     let options = only_flags(input).and_then(|()| {
         Ok(CaOptions {
@@ -158,7 +155,7 @@ fn ca_create(input: &Input) -> ExitCode {
     finish(options.and_then(|options| certs_tls::create_ca(Path::new("."), &options)))
 }
 
-fn cert_create(input: &Input) -> ExitCode {
+fn cert_create(input: &Input) -> Outcome {
     let options = only_flags(input).and_then(|()| {
         let kind = certs_tls::kind(
             input.bool("server"),
@@ -195,7 +192,7 @@ fn cert_create(input: &Input) -> ExitCode {
     finish(options.and_then(|options| certs_tls::create_cert(Path::new("."), &options)))
 }
 
-fn cert_revoke(input: &Input) -> ExitCode {
+fn cert_revoke(input: &Input) -> Outcome {
     if input.operands.is_empty() {
         return finish(Err(TlsError::Usage(
             "name the certificates: causeway tls cert revoke FILE...".to_owned(),

@@ -4,7 +4,7 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use super::args::{Command, Input, Rest, flag, print_out};
+use super::args::{Command, Input, Outcome, Rest, fail, flag, print_out};
 
 /// `troubleshoot ports`.
 pub static PORTS: Command = Command {
@@ -34,7 +34,7 @@ const DEFAULT_PORTS: &str = "8600,8500,8501,8502,8503,8301,8302,8300";
 /// Timeout for a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-fn ports(input: &Input) -> ExitCode {
+fn ports(input: &Input) -> Outcome {
     let host = input.value("host").unwrap_or("localhost");
     let mut ports = Vec::new();
     for text in input
@@ -46,10 +46,9 @@ fn ports(input: &Input) -> ExitCode {
         match text.parse::<u16>() {
             Ok(port) if port > 0 => ports.push(port),
             _ => {
-                eprintln!(
+                return fail(&format!(
                     "invalid port {text:?} in -ports: write numbers from 1 to 65535, with commas between them"
-                );
-                return ExitCode::FAILURE;
+                ));
             }
         }
     }
@@ -61,7 +60,7 @@ fn ports(input: &Input) -> ExitCode {
         };
         print_out(&format!("TCP: Port {port} on {host} is {how}.\n"));
     }
-    ExitCode::SUCCESS
+    Ok(ExitCode::SUCCESS)
 }
 
 fn is_open(host: &str, port: u16) -> bool {

@@ -1,8 +1,6 @@
 //! Consul's commands for unsupported features, which report that in one line.
 
-use std::process::ExitCode;
-
-use super::args::{Command, Input, Rest};
+use super::args::{Command, Input, Outcome, Rest, fail};
 
 macro_rules! refused {
     ($($name:ident = $command:literal, $about:literal, $reason:expr;)*) => {$(
@@ -26,19 +24,17 @@ refused! {
     UPSTREAMS = "troubleshoot upstreams", "Not supported: upstreams of sidecar proxies", mesh;
 }
 
-fn mesh(_: &Input) -> ExitCode {
-    eprintln!(
+fn mesh(_: &Input) -> Outcome {
+    fail(
         "The service mesh (connect, intentions) is not in this product: services are found, not \
-         proxied. See docs/reference/differences.md."
-    );
-    ExitCode::FAILURE
+         proxied. See docs/reference/differences.md.",
+    )
 }
 
-fn peering(_: &Input) -> ExitCode {
-    eprintln!(
+fn peering(_: &Input) -> Outcome {
+    fail(
         "Cluster peering cannot be changed here: gateways link datacenters. Use `causeway \
          federation join | token | remove`, and `exports` in the configuration of the servers. \
-         Nothing was changed."
-    );
-    ExitCode::FAILURE
+         Nothing was changed.",
+    )
 }

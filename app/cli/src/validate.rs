@@ -8,9 +8,8 @@ use causeway_config::plan::Plan;
 use causeway_config::plan::sources::Sources;
 
 use super::agent::{CONFIG_FORMAT, config_format};
-use super::args::{Command, Input, Rest, flag, print_out};
+use super::args::{Command, Input, Outcome, Rest, fail, flag, print_out};
 
-/// The command.
 pub static COMMAND: Command = Command {
     name: "validate",
     operands: "FILE_OR_DIRECTORY ...",
@@ -25,10 +24,9 @@ pub static COMMAND: Command = Command {
     run,
 };
 
-fn run(input: &Input) -> ExitCode {
+fn run(input: &Input) -> Outcome {
     if input.operands.is_empty() {
-        eprintln!("Must specify at least one config file or directory");
-        return ExitCode::FAILURE;
+        return fail("Must specify at least one config file or directory");
     }
 
     match check(input) {
@@ -39,12 +37,9 @@ fn run(input: &Input) -> ExitCode {
                 }
                 print_out("Configuration is valid!\n");
             }
-            ExitCode::SUCCESS
+            Ok(ExitCode::SUCCESS)
         }
-        Err(e) => {
-            eprintln!("Config validation failed: {e}");
-            ExitCode::FAILURE
-        }
+        Err(e) => fail(&format!("Config validation failed: {e}")),
     }
 }
 

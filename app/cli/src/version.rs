@@ -5,9 +5,8 @@ use std::process::ExitCode;
 use causeway_config::version::{CAUSEWAY, CONSUL};
 use serde_json::json;
 
-use super::args::{Command, FORMAT, Input, Rest, pretty, print_out};
+use super::args::{Command, FORMAT, Input, Rest, fail, pretty, print_out};
 
-/// The command.
 pub static COMMAND: Command = Command {
     name: "version",
     operands: "",
@@ -21,11 +20,10 @@ pub static COMMAND: Command = Command {
             None | Some("pretty") => {}
             Some("json") => {
                 print_out(&format!("{}\n", machine()));
-                return ExitCode::SUCCESS;
+                return Ok(ExitCode::SUCCESS);
             }
             Some(other) => {
-                eprintln!("Unknown format: {other}");
-                return ExitCode::FAILURE;
+                return fail(&format!("Unknown format: {other}"));
             }
         }
         let name = std::env::args().next().unwrap_or_default();
@@ -42,7 +40,7 @@ pub static COMMAND: Command = Command {
                 "Causeway v{CAUSEWAY}\nSpeaks the interfaces of Consul v{CONSUL}\n"
             ));
         }
-        ExitCode::SUCCESS
+        Ok(ExitCode::SUCCESS)
     },
 };
 

@@ -12,10 +12,9 @@ use serde_json::{Map, Value};
 use tokio::io::AsyncWriteExt;
 
 use super::args::child::{Signals, Target};
-use super::args::{Command, Input, Rest, child, flag, help, pretty, print_out};
+use super::args::{Command, Input, Outcome, Rest, child, fail, flag, help, pretty, print_out};
 use super::client::{Api, ApiError};
 
-/// The command.
 pub static COMMAND: Command = Command {
     name: "watch",
     operands: "[CHILD...]",
@@ -77,12 +76,7 @@ const MAX_QUERY_WAIT: Duration = Duration::from_secs(45);
 /// A response without changes that comes earlier did not block.
 const MIN_BLOCKING_TIME: Duration = Duration::from_secs(1);
 
-fn run(input: &Input) -> ExitCode {
-    let fail = |text: &str| {
-        eprintln!("{text}");
-        ExitCode::FAILURE
-    };
-
+fn run(input: &Input) -> Outcome {
     if input.value("type").is_none_or(str::is_empty) {
         return fail(&format!(
             "Watch type must be specified\n\n{}",
@@ -97,13 +91,9 @@ fn run(input: &Input) -> ExitCode {
         Err(PlanError::Invalid(text)) => return fail(&text),
     };
 
-    let api = match Api::new(input) {
-        Ok(api) => api,
-        Err(e) => return fail(&format!("Error connecting to Consul agent: {e}")),
-    };
-    if let Err(e) = api.get("/v1/agent/self") {
-        return fail(&format!("Error querying Consul agent: {e}"));
-    }
+    let api = Api::new(input).map_err(|e| format!("Error connecting to Consul agent: {e}"))?;
+    api.get("/v1/agent/self")
+        .map_err(|e| format!("Error querying Consul agent: {e}"))?;
 
     api.block_on(async {
         match Signals::listen() {
@@ -137,7 +127,7 @@ fn watch(input: &Input) -> Result<Watch, PlanError> {
     Watch::parse(&object)
 }
 
-async fn follow(api: &Api, watch: &Watch, input: &Input, mut signals: Signals) -> ExitCode {
+async fn follow(api: &Api, watch: &Watch, input: &Input, mut signals: Signals) -> Outcome {
     let mut progress = Progress::default();
     loop {
         let began = tokio::time::Instant::now();
@@ -145,7 +135,7 @@ async fn follow(api: &Api, watch: &Watch, input: &Input, mut signals: Signals) -
         let path = watch.path(before, MAX_QUERY_WAIT);
 
         let answer = tokio::select! {
-            _ = signals.next() => return ExitCode::SUCCESS,
+            _ = signals.next() => return Ok(ExitCode::SUCCESS),
             answer = api.request_async("GET", &path, "") => answer,
         };
         let data = answer.and_then(|a| {
@@ -159,15 +149,12 @@ async fn follow(api: &Api, watch: &Watch, input: &Input, mut signals: Signals) -
             Ok((index, data)) => match progress.on_response(watch, index.max(1), data) {
                 Some(data) if input.operands.is_empty() => {
                     print_out(&format!("{}\n", pretty(&data, b"    ")));
-                    return ExitCode::SUCCESS;
+                    return Ok(ExitCode::SUCCESS);
                 }
                 Some(data) => match run_child(input, index, &data, &mut signals).await {
                     Ok(true) => Duration::ZERO,
-                    Ok(false) => return ExitCode::SUCCESS,
-                    Err(text) => {
-                        eprintln!("{text}");
-                        return ExitCode::FAILURE;
-                    }
+                    Ok(false) => return Ok(ExitCode::SUCCESS),
+                    Err(text) => return fail(&text),
                 },
                 None if index <= before => MIN_BLOCKING_TIME.saturating_sub(began.elapsed()),
                 None => Duration::ZERO,
@@ -179,7 +166,7 @@ async fn follow(api: &Api, watch: &Watch, input: &Input, mut signals: Signals) -
             }
         };
         tokio::select! {
-            _ = signals.next() => return ExitCode::SUCCESS,
+            _ = signals.next() => return Ok(ExitCode::SUCCESS),
             () = tokio::time::sleep(wait) => {}
         }
     }

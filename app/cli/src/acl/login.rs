@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 
 use super::format::AclObject;
 use super::{DESCRIPTION, FORMAT, META, NO_MERGE, format_list, print_response};
-use crate::args::{Command, Flag, Input, NAMESPACE, Rest, fail, flag, print_out};
+use crate::args::{Command, Failure, Flag, Input, NAMESPACE, Outcome, Rest, fail, flag, print_out};
 use crate::client;
 use crate::client::{Api, ApiError, document, escape};
 
@@ -117,7 +117,7 @@ fn nonempty_flag<'a>(input: &'a Input, name: &str) -> Option<&'a str> {
     input.value(name).filter(|value| !value.is_empty())
 }
 
-fn list<T: AclObject>(input: &Input) -> ExitCode {
+fn list<T: AclObject>(input: &Input) -> Outcome {
     client::run(
         input,
         &format!("Failed to retrieve the {} list", T::SINGULAR),
@@ -126,9 +126,9 @@ fn list<T: AclObject>(input: &Input) -> ExitCode {
                 .map(|m| format!("?authmethod={}", escape(m, false)))
                 .unwrap_or_default();
             let all = api.get(&format!("/v1/acl/{}{query}", T::PLURAL))?;
-            Ok(print_response(input, &all, |objects: &Vec<T>| {
+            print_response(input, &all, |objects: &Vec<T>| {
                 format_list(objects, input.bool("meta"))
-            }))
+            })
         },
     )
 }
@@ -143,23 +143,18 @@ fn get(api: &Api, path: &str) -> Result<Option<Value>, ApiError> {
     }
 }
 
-fn put<T: AclObject>(
-    input: &Input,
-    api: &Api,
-    path: &str,
-    body: &Value,
-) -> Result<ExitCode, ApiError> {
+fn put<T: AclObject>(input: &Input, api: &Api, path: &str, body: &Value) -> Outcome {
     let made = api.request("PUT", path, body.to_string())?.json()?;
-    Ok(print_response(input, &made, |object: &T| {
+    print_response(input, &made, |object: &T| {
         object.format(false, input.bool("meta"))
-    }))
+    })
 }
 
 fn method_path(name: &str) -> String {
     format!("/v1/acl/auth-method/{}", escape(name, false))
 }
 
-fn no_method(name: &str) -> ExitCode {
+fn no_method(name: &str) -> Outcome {
     fail(&format!("Auth method not found with name {name:?}"))
 }
 
@@ -234,7 +229,7 @@ const METHOD_FIELDS: &[(&str, &str)] = &[
     ("token-name-format", "TokenNameFormat"),
 ];
 
-fn method_create(input: &Input) -> ExitCode {
+fn method_create(input: &Input) -> Outcome {
     if nonempty_flag(input, "type").is_none() {
         return fail("Missing required '-type' flag");
     }
@@ -242,10 +237,7 @@ fn method_create(input: &Input) -> ExitCode {
         return fail("Missing required '-name' flag");
     }
 
-    let config = match config(input) {
-        Ok(config) => config,
-        Err(e) => return fail(&e),
-    };
+    let config = config(input)?;
     if config.is_none()
         && nonempty_flag(input, "type") == Some("kubernetes")
         && let Some((flag, _)) = CLUSTER
@@ -255,9 +247,7 @@ fn method_create(input: &Input) -> ExitCode {
         return fail(&format!("Missing required '-{flag}' flag"));
     }
     let mut config = config.unwrap_or(Value::Object(Map::new()));
-    if let Err(e) = set_cluster(&mut config, input) {
-        return fail(&e);
-    }
+    set_cluster(&mut config, input)?;
 
     let mut body = json!({ "Config": config });
     set(&mut body, input, &[("name", "Name"), ("type", "Type")]);
@@ -268,39 +258,33 @@ fn method_create(input: &Input) -> ExitCode {
     })
 }
 
-fn method_read(input: &Input) -> ExitCode {
-    let Some(name) = nonempty_flag(input, "name") else {
-        return fail("Must specify the -name parameter");
-    };
+fn method_read(input: &Input) -> Outcome {
+    let name = nonempty_flag(input, "name").ok_or("Must specify the -name parameter")?;
     client::run(
         input,
         &format!("Error reading auth method {name:?}"),
         |api| {
             let found = get(api, &method_path(name))?;
-            Ok(match found {
+            match found {
                 Some(it) => print_response(input, &it, |method: &AuthMethod| {
                     method.format(false, input.bool("meta"))
                 }),
                 None => no_method(name),
-            })
+            }
         },
     )
 }
 
-fn method_update(input: &Input) -> ExitCode {
-    let Some(name) = nonempty_flag(input, "name") else {
-        return fail("Cannot update an auth method without specifying the -name parameter");
-    };
-    let config = match config(input) {
-        Ok(config) => config,
-        Err(e) => return fail(&e),
-    };
+fn method_update(input: &Input) -> Outcome {
+    let name = nonempty_flag(input, "name")
+        .ok_or("Cannot update an auth method without specifying the -name parameter")?;
+    let config = config(input)?;
     client::run(
         input,
         &format!("Error updating auth method {name:?}"),
         |api| {
             let Some(mut it) = get(api, &method_path(name))? else {
-                return Ok(no_method(name));
+                return no_method(name);
             };
             if input.bool("no-merge") {
                 it = json!({ "Name": it["Name"], "Type": it["Type"] });
@@ -309,19 +293,15 @@ fn method_update(input: &Input) -> ExitCode {
             if let Some(config) = config {
                 it["Config"] = config;
             }
-            if let Err(e) = set_cluster(&mut it["Config"], input) {
-                return Ok(fail(&e));
-            }
+            set_cluster(&mut it["Config"], input)?;
             let path = method_path(&document::<AuthMethod>(&it)?.name);
             put::<AuthMethod>(input, api, &path, &it)
         },
     )
 }
 
-fn method_delete(input: &Input) -> ExitCode {
-    let Some(name) = nonempty_flag(input, "name") else {
-        return fail("Must specify the -name parameter");
-    };
+fn method_delete(input: &Input) -> Outcome {
+    let name = nonempty_flag(input, "name").ok_or("Must specify the -name parameter")?;
     client::run(
         input,
         &format!("Error deleting auth method {name:?}"),
@@ -333,10 +313,10 @@ fn method_delete(input: &Input) -> ExitCode {
     )
 }
 
-/// Resolves an ID or a unique prefix of one; `Err`: exit code, after printing an error.
-fn rule_id(api: &Api, id: &str) -> Result<Result<String, ExitCode>, ApiError> {
+/// Resolves an ID or a unique prefix of one.
+fn rule_id(api: &Api, id: &str) -> Result<String, Failure> {
     if id.len() == 36 {
-        return Ok(Ok(id.to_owned()));
+        return Ok(id.to_owned());
     }
     let all: Vec<BindingRule> = api.read("/v1/acl/binding-rules")?;
     let mut found = all
@@ -344,20 +324,18 @@ fn rule_id(api: &Api, id: &str) -> Result<Result<String, ExitCode>, ApiError> {
         .map(BindingRule::id)
         .filter(|it| it.starts_with(id));
     let reason = match (found.next(), found.next()) {
-        (Some(only), None) => return Ok(Ok(only.to_owned())),
+        (Some(only), None) => return Ok(only.to_owned()),
         (None, _) => format!("No such rule ID with prefix: {id}"),
         _ => "Binding rule ID is not unique".to_owned(),
     };
-    Ok(Err(fail(&format!(
-        "Error determining binding rule ID: {reason}"
-    ))))
+    fail(&format!("Error determining binding rule ID: {reason}"))
 }
 
 fn rule_path(id: &str) -> String {
     format!("/v1/acl/binding-rule/{}", escape(id, false))
 }
 
-fn no_rule(id: &str) -> ExitCode {
+fn no_rule(id: &str) -> Outcome {
     fail(&format!("Binding rule not found with ID {id:?}"))
 }
 
@@ -385,7 +363,7 @@ fn set_rule(into: &mut Value, input: &Input) -> Result<(), String> {
     Ok(())
 }
 
-fn rule_create(input: &Input) -> ExitCode {
+fn rule_create(input: &Input) -> Outcome {
     for name in ["method", "bind-name"] {
         if nonempty_flag(input, name).is_none() {
             return fail(&format!("Missing required '-{name}' flag"));
@@ -393,40 +371,32 @@ fn rule_create(input: &Input) -> ExitCode {
     }
     let mut body = json!({ "BindType": "service" });
     set(&mut body, input, &[("method", "AuthMethod")]);
-    if let Err(text) = set_rule(&mut body, input) {
-        return fail(&text);
-    }
+    set_rule(&mut body, input)?;
     client::run(input, "Failed to create new binding rule", |api| {
         put::<BindingRule>(input, api, "/v1/acl/binding-rule", &body)
     })
 }
 
-fn rule_read(input: &Input) -> ExitCode {
-    let Some(id) = nonempty_flag(input, "id") else {
-        return fail("Must specify the -id parameter.");
-    };
+fn rule_read(input: &Input) -> Outcome {
+    let id = nonempty_flag(input, "id").ok_or("Must specify the -id parameter.")?;
     client::run(
         input,
         &format!("Error reading binding rule {id:?}"),
         |api| {
-            let id = match rule_id(api, id)? {
-                Ok(id) => id,
-                Err(code) => return Ok(code),
-            };
-            Ok(match get(api, &rule_path(&id))? {
+            let id = rule_id(api, id)?;
+            match get(api, &rule_path(&id))? {
                 Some(it) => print_response(input, &it, |rule: &BindingRule| {
                     rule.format(false, input.bool("meta"))
                 }),
                 None => no_rule(&id),
-            })
+            }
         },
     )
 }
 
-fn rule_update(input: &Input) -> ExitCode {
-    let Some(id) = nonempty_flag(input, "id") else {
-        return fail("Cannot update a binding rule without specifying the -id parameter");
-    };
+fn rule_update(input: &Input) -> Outcome {
+    let id = nonempty_flag(input, "id")
+        .ok_or("Cannot update a binding rule without specifying the -id parameter")?;
     if input.bool("no-merge") && nonempty_flag(input, "bind-name").is_none() {
         return fail("Missing required '-bind-name' flag");
     }
@@ -434,36 +404,26 @@ fn rule_update(input: &Input) -> ExitCode {
         input,
         &format!("Error updating binding rule {id:?}"),
         |api| {
-            let id = match rule_id(api, id)? {
-                Ok(id) => id,
-                Err(code) => return Ok(code),
-            };
+            let id = rule_id(api, id)?;
             let Some(mut it) = get(api, &rule_path(&id))? else {
-                return Ok(no_rule(&id));
+                return no_rule(&id);
             };
             if input.bool("no-merge") {
                 it = json!({ "ID": it["ID"], "AuthMethod": it["AuthMethod"], "BindType": "service" });
             }
-            if let Err(text) = set_rule(&mut it, input) {
-                return Ok(fail(&text));
-            }
+            set_rule(&mut it, input)?;
             put::<BindingRule>(input, api, &rule_path(&id), &it)
         },
     )
 }
 
-fn rule_delete(input: &Input) -> ExitCode {
-    let Some(id) = nonempty_flag(input, "id") else {
-        return fail("Must specify the -id parameter");
-    };
+fn rule_delete(input: &Input) -> Outcome {
+    let id = nonempty_flag(input, "id").ok_or("Must specify the -id parameter")?;
     client::run(
         input,
         &format!("Error deleting binding rule {id:?}"),
         |api| {
-            let id = match rule_id(api, id)? {
-                Ok(id) => id,
-                Err(code) => return Ok(code),
-            };
+            let id = rule_id(api, id)?;
             api.request("DELETE", &rule_path(&id), "")?.ok()?;
             print_out(&format!("Binding rule {id:?} deleted successfully\n"));
             Ok(ExitCode::SUCCESS)
@@ -483,7 +443,7 @@ fn sink(path: &Path, secret: &str) -> std::io::Result<()> {
     files::replace(path, secret, files::PRIVATE)
 }
 
-fn login(input: &Input) -> ExitCode {
+fn login(input: &Input) -> Outcome {
     if !input.operands.is_empty() {
         return fail("Should have no non-flag arguments.");
     }
@@ -521,16 +481,13 @@ fn login(input: &Input) -> ExitCode {
         let token: Token = api
             .request("POST", "/v1/acl/login", body.to_string())?
             .document()?;
-        if let Err(e) = sink(Path::new(into), &token.secret_id) {
-            return Ok(fail(&format!(
-                "Error writing token to file sink {into}: {e}"
-            )));
-        }
+        sink(Path::new(into), &token.secret_id)
+            .map_err(|e| format!("Error writing token to file sink {into}: {e}"))?;
         Ok(ExitCode::SUCCESS)
     })
 }
 
-fn logout(input: &Input) -> ExitCode {
+fn logout(input: &Input) -> Outcome {
     if !input.operands.is_empty() {
         return fail("Should have no non-flag arguments.");
     }

@@ -2,14 +2,13 @@
 //! roles.
 
 use std::collections::BTreeMap;
-use std::process::ExitCode;
 
 use causeway_api::documents::acl::{Policy, Template};
 use serde_json::{Value, json};
 
 use super::format::AclObject;
 use super::print_response;
-use crate::args::{Command, FORMAT, Flag, Input, Rest, fail, flag};
+use crate::args::{Command, FORMAT, Flag, Input, Outcome, Rest, flag};
 use crate::client;
 use crate::client::escape;
 
@@ -105,7 +104,7 @@ fn show(template: &Template) -> String {
     )
 }
 
-fn list(input: &Input) -> ExitCode {
+fn list(input: &Input) -> Outcome {
     client::run(
         input,
         "Failed to retrieve the templated policies list",
@@ -116,15 +115,15 @@ fn list(input: &Input) -> ExitCode {
                     .map(|name| format!("{name}\n"))
                     .collect::<String>()
             };
-            Ok(print_response(input, &found, names))
+            print_response(input, &found, names)
         },
     )
 }
 
-fn read(input: &Input) -> ExitCode {
-    let Some(name) = input.value("name") else {
-        return fail("Must specify the -name parameter");
-    };
+fn read(input: &Input) -> Outcome {
+    let name = input
+        .value("name")
+        .ok_or("Must specify the -name parameter")?;
     client::run(
         input,
         &format!("Error reading templated policy {name:?}"),
@@ -133,19 +132,16 @@ fn read(input: &Input) -> ExitCode {
                 "/v1/acl/templated-policy/name/{}",
                 escape(name, true)
             ))?;
-            Ok(print_response(input, &found, show))
+            print_response(input, &found, show)
         },
     )
 }
 
-fn preview(input: &Input) -> ExitCode {
-    let Some(name) = input.value("name") else {
-        return fail("Must specify the -name parameter");
-    };
-    let value = match variable(input) {
-        Ok(value) => value,
-        Err(text) => return fail(&text),
-    };
+fn preview(input: &Input) -> Outcome {
+    let name = input
+        .value("name")
+        .ok_or("Must specify the -name parameter")?;
+    let value = variable(input)?;
     client::run(
         input,
         "Failed to generate the templated policy preview",
@@ -154,9 +150,7 @@ fn preview(input: &Input) -> ExitCode {
             let made = api
                 .request("POST", &path, variables(value).to_string())?
                 .json()?;
-            Ok(print_response(input, &made, |policy: &Policy| {
-                policy.format(false, false)
-            }))
+            print_response(input, &made, |policy: &Policy| policy.format(false, false))
         },
     )
 }

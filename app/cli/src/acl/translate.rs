@@ -7,7 +7,7 @@ use causeway_proto::access::{RuleError, Ruleset};
 use causeway_util::hcl;
 
 use super::read_rules;
-use crate::args::{Command, Input, Rest, fail, flag, print_out};
+use crate::args::{Command, Input, Outcome, Rest, fail, flag, print_out};
 
 /// `acl translate-rules`.
 pub static COMMAND: Command = Command {
@@ -35,7 +35,7 @@ const KINDS: [&str; 7] = [
     "agent", "event", "key", "node", "query", "service", "session",
 ];
 
-fn run(input: &Input) -> ExitCode {
+fn run(input: &Input) -> Outcome {
     let [rules] = input.operands.as_slice() else {
         return fail("Error! Missing TRANSLATE argument");
     };
@@ -46,7 +46,7 @@ fn run(input: &Input) -> ExitCode {
         Ok(text) => match Ruleset::parse(&translated(&text)) {
             Ok(_) => {
                 print_out(&translated(&text));
-                ExitCode::SUCCESS
+                Ok(ExitCode::SUCCESS)
             }
             Err(e) => fail(&format!("Error translating rules: {e}")),
         },

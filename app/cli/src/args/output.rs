@@ -2,7 +2,6 @@
 
 use std::borrow::Cow;
 use std::io::{IsTerminal as _, Write as _};
-use std::process::ExitCode;
 
 use super::printable::{cell, printable};
 
@@ -84,12 +83,6 @@ pub fn print_out(text: &str) {
     {
         std::process::exit(0);
     }
-}
-
-/// Prints an error to standard error, and returns the exit code of a failure.
-pub fn fail(text: &str) -> ExitCode {
-    eprintln!("{text}");
-    ExitCode::FAILURE
 }
 
 #[cfg(test)]

@@ -59,12 +59,7 @@ pub enum UnusedFlag {
         "`causeway {command}` does not support -datacenter {name}: it concerns the agent that it \
          asks. Remove the flag, and select an agent of {name} with -http-addr"
     )]
-    Datacenter {
-        /// The command.
-        command: &'static str,
-        /// The flag's value.
-        name: String,
-    },
+    Datacenter { command: &'static str, name: String },
     /// `-stale` for a command that reads from no server.
     #[error(
         "`causeway {0}` does not support -stale: the agent answers it, not a server. Remove the \

@@ -6,33 +6,26 @@ use std::path::{Path, PathBuf};
 use causeway_certs::tls_command::{DevFiles, issue_for_dev};
 use serde_json::{Value, json};
 
-/// Role of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// One of three servers.
     Server,
-    /// The gateway.
     Gateway,
-    /// The client agent.
     Agent,
 }
 
 /// A node. Unused ports are 0.
 #[derive(Debug, Clone)]
 pub struct Node {
-    /// Node name.
     pub name: String,
-    /// Datacenter.
     pub datacenter: String,
     /// Its directory: `config.json`, `data/`, `log`.
     pub dir: PathBuf,
-    /// Role.
     pub role: Role,
     /// Port of LAN gossip.
     pub serf: u16,
     /// Port of the HTTP API.
     pub http: u16,
-    /// Port of DNS.
     pub dns: u16,
     /// Port of DNS over TLS and QUIC.
     pub dns_tls: u16,
@@ -46,26 +39,21 @@ pub struct Node {
     pub wan: u16,
 }
 
-/// A datacenter.
 #[derive(Debug)]
 pub struct Datacenter {
-    /// Name.
     pub name: String,
     /// Three servers, a gateway, an agent.
     pub nodes: Vec<Node>,
 }
 
 impl Datacenter {
-    /// The client agent.
     pub fn agent(&self) -> &Node {
         &self.nodes[4]
     }
 }
 
-/// The federation.
 #[derive(Debug)]
 pub struct Layout {
-    /// Its datacenters.
     pub datacenters: Vec<Datacenter>,
     dir: PathBuf,
 }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::directory::{Datacenter, Secrets, TokenSpec, Tokens, is_plain, public_addresses};
 use super::{FederationError, company_ca, write};
-use crate::args::{Command, Input, Rest, flag, print_out};
+use crate::args::{Command, Input, Rest, fail, flag, print_out};
 
 /// File of the authority.
 const CA: &str = "consul-agent-ca.pem";
@@ -77,12 +77,9 @@ pub static CREATE: Command = Command {
     run: |input| match created(input) {
         Ok(text) => {
             print_out(&text);
-            ExitCode::SUCCESS
+            Ok(ExitCode::SUCCESS)
         }
-        Err(e) => {
-            eprintln!("{e}");
-            ExitCode::FAILURE
-        }
+        Err(e) => fail(&e.to_string()),
     },
 };
 

@@ -30,7 +30,6 @@ pub(super) fn beside(file: &str) -> String {
     format!("{CONFIG_DIR}/{file}")
 }
 
-/// A datacenter.
 #[derive(Default)]
 pub(super) struct Datacenter {
     pub(super) name: String,
@@ -436,7 +435,6 @@ pub(super) struct Secrets {
 
 /// Secrets of a datacenter's ACL tokens.
 pub(super) struct Tokens {
-    /// For its operators.
     pub(super) operators: String,
     /// For requests of its servers and gateways themselves.
     pub(super) agent: String,
@@ -453,7 +451,6 @@ impl Secrets {
     }
 }
 
-/// A token to create.
 pub(super) struct TokenSpec<'a> {
     /// Name of the token and its policy.
     pub(super) name: String,

@@ -11,7 +11,7 @@ use futures::StreamExt;
 use serde_json::{Value, json};
 
 use crate::args::printable::cell;
-use crate::args::{Command, Input, Rest, columns, fail, flag, print_out};
+use crate::args::{Command, Input, Outcome, Rest, columns, fail, flag, print_out};
 use crate::client::{self, Answer, Api, ApiError};
 
 const PATH: &str = "/v1/operator/drain";
@@ -21,7 +21,6 @@ const MAX_PARALLEL: usize = 64;
 /// Maximum number of staying services that are named.
 const MAX_WARNINGS: usize = 10;
 
-/// The command.
 pub static DRAIN: Command = Command {
     name: "federation drain",
     operands: "[DATACENTER]",
@@ -304,7 +303,7 @@ fn list(api: &Api, datacenters: &[String]) -> ExitCode {
     code
 }
 
-fn run(input: &Input) -> ExitCode {
+fn run(input: &Input) -> Outcome {
     let order = match input.operands.as_slice() {
         [] => refuse_flags(
             input,
@@ -315,16 +314,12 @@ fn run(input: &Input) -> ExitCode {
         [drained] => Order::of(input, &drained.to_lowercase()).map(|order| Some((drained, order))),
         _ => Err("Name one datacenter, after the flags".to_owned()),
     };
-    let order = match refuse_flags(
+    let order = refuse_flags(
         input,
         &["datacenter"],
         "here: the command asks every datacenter",
     )
-    .and(order)
-    {
-        Ok(order) => order,
-        Err(reason) => return fail(&reason),
-    };
+    .and(order)?;
 
     client::run(input, "Error listing the datacenters", |api| {
         let datacenters = api.datacenters()?;
@@ -334,9 +329,9 @@ fn run(input: &Input) -> ExitCode {
         // A datacenter that was removed meanwhile may still be drained.
         if !input.bool("undo") && !datacenters.contains(&drained.to_lowercase()) {
             let known = datacenters.join(", ");
-            return Ok(fail(&format!(
+            return fail(&format!(
                 "There is no datacenter {drained:?}; the federation has {known}"
-            )));
+            ));
         }
 
         if let Some(service) = input.value("service").filter(|_| !input.bool("undo")) {

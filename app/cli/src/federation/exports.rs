@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use causeway_api::documents::exports::{Export, Exports, Replica};
 
-use crate::args::{Command, FORMAT, Input, Rest, columns, print_out};
+use crate::args::{Command, FORMAT, Input, Outcome, Rest, columns, print_out};
 use crate::client;
 
 /// `federation exports`.
@@ -39,7 +39,6 @@ const ADMINISTRATIVE_METHODS: [&str; 4] = ["acl", "keyring", "operator", "snapsh
 const OPEN: &str = "all data";
 const CLOSED: &str = "no administration (keyring, operator, snapshot, exec)";
 
-/// Describes a grant.
 fn describe(export: &Export) -> String {
     let mut resources = Vec::new();
     for (names, kind) in [(&export.services, "services"), (&export.kv, "keys")] {
@@ -127,7 +126,7 @@ pub fn summary(exports: &Exports, datacenter: &str) -> String {
     }
 }
 
-fn exports(input: &Input) -> ExitCode {
+fn exports(input: &Input) -> Outcome {
     client::run(input, "Error asking for the exports", |api| {
         let found = api.get("/v1/internal/exports")?;
         if input.value("format") == Some("json") {
@@ -157,7 +156,7 @@ fn exports(input: &Input) -> ExitCode {
     })
 }
 
-fn replication(input: &Input) -> ExitCode {
+fn replication(input: &Input) -> Outcome {
     client::run(input, "Error asking for the copies", |api| {
         let found = api.get("/v1/internal/replication")?;
         let replicas: Vec<Replica> = client::document(&found)?;

@@ -17,12 +17,12 @@ use causeway_gateway::federation::join::{
 };
 use causeway_gateway::transport::address::is_websocket;
 use causeway_gateway::{Egress, Proxy};
+use causeway_util::clock::{millis, since_epoch};
 
 use super::directory::{self, Datacenter};
 use super::{FederationError, disk, write};
-use crate::args::{Command, Input, Rest, flag, print_out};
+use crate::args::{Command, Input, Rest, fail, flag, print_out};
 
-/// The command.
 pub static JOIN: Command = Command {
     name: "federation join",
     operands: "[TOKEN]",
@@ -106,19 +106,15 @@ pub static JOIN: Command = Command {
     run: |input| match joined(input) {
         Ok(text) => {
             print_out(&text);
-            ExitCode::SUCCESS
+            Ok(ExitCode::SUCCESS)
         }
-        Err(e) => {
-            eprintln!("Not joined: {e}");
-            ExitCode::FAILURE
-        }
+        Err(e) => fail(&format!("Not joined: {e}")),
     },
 };
 
 /// Subdirectory for keys until their certificates arrive.
 const PENDING: &str = "pending";
 
-/// A machine that joins.
 struct Machine<'a> {
     token: Token,
     /// Name of its datacenter.
@@ -364,10 +360,8 @@ pub(crate) fn joined(input: &Input) -> Result<String, FederationError> {
     let machine = Machine::read(input, token)?;
     let (done, granted) = join(&machine, input)?;
     forget_keys(&machine.out.join(PENDING));
-    let now = SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default();
-    let clocks = granted.clock_warning(u64::try_from(now.as_millis()).unwrap_or(u64::MAX));
+    let now = since_epoch(SystemTime::now());
+    let clocks = granted.clock_warning(millis(now));
     let clocks = clocks
         .map(|text| format!("WARNING: {text}.\n\n"))
         .unwrap_or_default();

@@ -8,14 +8,14 @@ use causeway_util::time;
 use serde_json::{Value, json};
 
 use crate::args::printable::{printable, some_of};
-use crate::args::{Input, columns, fail, print_out};
-use crate::client::{self, Api, ApiError, document, escape};
+use crate::args::{Input, Outcome, columns, fail, print_out};
+use crate::client::{self, Api, document, escape};
 
 pub(super) const PATH: &str = "/v1/federation/machine-tokens";
 
 /// `None`: the command is about a token for a datacenter.
-pub(super) fn run(input: &Input) -> Option<ExitCode> {
-    type Action = fn(&Api, &Input) -> Result<ExitCode, ApiError>;
+pub(super) fn run(input: &Input) -> Option<Outcome> {
+    type Action = fn(&Api, &Input) -> Outcome;
 
     let operands = Vec::from_iter(input.operands.iter().map(String::as_str));
     let (action, doing, flags): (Action, _, &[&str]) = match (&operands[..], input.bool("all")) {
@@ -69,7 +69,7 @@ fn expiry(token: &MachineToken) -> String {
     time::format(token.expires.saturating_mul(1_000_000_000))
 }
 
-fn create(api: &Api, input: &Input) -> Result<ExitCode, ApiError> {
+fn create(api: &Api, input: &Input) -> Outcome {
     let mut body = json!({ "Node": input.value("node"), "Services": input.values("service"), "Addresses": input.values("address") });
     if let Some(expires) = input.value("expires") {
         body["Expires"] = expires.into();
@@ -95,7 +95,7 @@ fn create(api: &Api, input: &Input) -> Result<ExitCode, ApiError> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn list(api: &Api, input: &Input) -> Result<ExitCode, ApiError> {
+fn list(api: &Api, input: &Input) -> Outcome {
     let response = api.get(PATH)?;
     if wants_json(input) {
         print_out(&format!("{response:#}\n"));
@@ -142,7 +142,7 @@ pub(super) fn describe_machines(revocation: &Revocation) -> String {
     text
 }
 
-fn revoke(api: &Api, input: &Input) -> Result<ExitCode, ApiError> {
+fn revoke(api: &Api, input: &Input) -> Outcome {
     let id = input.operands.get(1);
     let datacenters = match input.values("datacenter") {
         [] if id.is_some() => vec![api.agent_config()?.datacenter],
@@ -169,7 +169,8 @@ fn revoke(api: &Api, input: &Input) -> Result<ExitCode, ApiError> {
                 continue;
             }
             Err(error) => {
-                code = fail(&format!("{datacenter}: not revoked: {error}"));
+                eprintln!("{datacenter}: not revoked: {error}");
+                code = ExitCode::FAILURE;
                 continue;
             }
         };
@@ -191,11 +192,12 @@ fn revoke(api: &Api, input: &Input) -> Result<ExitCode, ApiError> {
             print_out(&describe_machines(&revocation));
         }
         if !outdated.is_empty() {
-            code = fail(&format!(
+            code = ExitCode::FAILURE;
+            eprintln!(
                 "{datacenter}: the CA for auto_encrypt is not replaced. Upgrade {}, and repeat \
                  the command",
                 printable(&outdated.join(", "))
-            ));
+            );
         }
         done.insert(datacenter, response);
     }

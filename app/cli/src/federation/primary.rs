@@ -10,7 +10,7 @@ use causeway_api::documents::acl::{LostWrite, PrimaryMove, PrimaryStatus, Primar
 
 use super::{or_dash, print_json, wants_json};
 use crate::args::printable::printable;
-use crate::args::{Command, FORMAT, Flag, Input, Rest, columns, fail, flag, print_out};
+use crate::args::{Command, FORMAT, Flag, Input, Outcome, Rest, columns, fail, flag, print_out};
 use crate::client::{self, Api, ApiError, document, escape};
 
 const PATH: &str = "/v1/federation/primary";
@@ -207,7 +207,7 @@ fn views(all: &[PrimaryView]) -> String {
     )
 }
 
-fn show(input: &Input) -> ExitCode {
+fn show(input: &Input) -> Outcome {
     client::run(input, "Error reading the primary datacenter", |api| {
         let response = api.get(PATH)?;
         let status: PrimaryStatus = document(&response)?;
@@ -217,7 +217,7 @@ fn show(input: &Input) -> ExitCode {
             .all(|view| view.problem.is_empty());
         let code = ExitCode::from(if is_well { 0 } else { 2 });
         if wants_json(input) {
-            print_json(&response);
+            print_json(&response)?;
             return Ok(code);
         }
         print_out(&views(&status.datacenters));
@@ -255,7 +255,7 @@ fn request_change(api: &Api, path: &str) -> Result<(PrimaryMove, bool), ApiError
     Ok((moved, is_refused))
 }
 
-fn accept(input: &Input) -> ExitCode {
+fn accept(input: &Input) -> Outcome {
     if !input.operands.is_empty() {
         return fail("Usage: causeway federation accept [-accept-loss]");
     }
@@ -269,30 +269,30 @@ fn accept(input: &Input) -> ExitCode {
             match request_change(api, &format!("{PATH}?accept-source{switch}")) {
                 // An earlier release takes the request for a promotion without a datacenter.
                 Err(ApiError::Refused { code: 400, body }) => {
-                    return Ok(fail(&format!(
+                    return fail(&format!(
                         "Nothing was changed. Check that this agent and the leader run release \
                          0.4.0 or later, because one of them did not understand the request: {}",
                         printable(&body)
-                    )));
+                    ));
                 }
                 answer => answer?,
             };
         if accepted.losses.is_empty() && accepted.not_compared.is_empty() {
             if is_refused {
-                return Ok(fail(
+                return fail(
                     "Nothing was changed. No replica would lose anything. To go on without the \
                      data that this datacenter has lost, add -accept-loss.",
-                ));
+                );
             }
             print_out("This datacenter goes on with the data that it has.\n");
             return Ok(ExitCode::SUCCESS);
         }
         let losses = accepted_losses(&accepted.losses);
         if is_refused {
-            return Ok(fail(&format!(
+            return fail(&format!(
                 "Nothing was changed. To follow this datacenter, the replicas would make these \
                  changes:\n{losses}To let them, add -accept-loss."
-            )));
+            ));
         }
         print_out(&format!(
             "The replicas may follow this datacenter again, and then make these \
@@ -304,7 +304,7 @@ fn accept(input: &Input) -> ExitCode {
 }
 
 /// `if_partial`: the exit code if the primary has moved, but not for every datacenter that answers.
-fn promote(input: &Input, path: &str, to: &str, if_partial: ExitCode) -> ExitCode {
+fn promote(input: &Input, path: &str, to: &str, if_partial: ExitCode) -> Outcome {
     let switches = match (input.bool("force"), input.bool("accept-loss")) {
         (true, true) => "&force&accept-loss",
         (true, false) => "&force",
@@ -320,12 +320,12 @@ fn promote(input: &Input, path: &str, to: &str, if_partial: ExitCode) -> ExitCod
     client::run(input, "Error moving the primary datacenter", |api| {
         let (moved, is_refused) = request_change(api, &path)?;
         if is_refused {
-            return Ok(fail(&format!(
+            return fail(&format!(
                 "Nothing was changed. These datacenters differ from {to}, and its promotion would \
                  undo the differences:\n{}If {to} has the latest copy, as after a rollback of the \
                  others, add -accept-loss. Otherwise, promote the datacenter that has it.",
                 writes(&moved.losses)
-            )));
+            ));
         }
 
         let PrimaryMove {

@@ -20,10 +20,9 @@ use serde_json::json;
 
 use self::files::{CLIENT_DIRECTORY, Quorum};
 use super::{DATACENTERS_PATH, access};
-use crate::args::{Command, Input, Rest, fail, flag, print_out};
+use crate::args::{Command, Input, Outcome, Rest, fail, flag, print_out};
 use crate::client::{self, Api, ApiError};
 
-/// The command.
 pub static QUORUM: Command = Command {
     name: "federation quorum",
     operands: "create DATACENTER... | replace OLD NEW",
@@ -208,11 +207,8 @@ fn steps(quorum: &Quorum, has_access_control: bool) -> String {
     )
 }
 
-fn run(input: &Input) -> ExitCode {
-    let quorum = match parse(input) {
-        Ok(quorum) => quorum,
-        Err(error) => return fail(&error),
-    };
+fn run(input: &Input) -> Outcome {
+    let quorum = parse(input).map_err(String::from)?;
     let directory = Path::new(&quorum.name);
     if directory.symlink_metadata().is_ok() {
         return fail(&format!(
@@ -223,9 +219,8 @@ fn run(input: &Input) -> ExitCode {
 
     client::run(input, "Error creating the quorum", |api| {
         let datacenters: Vec<DatacenterStatus> = api.read(DATACENTERS_PATH)?;
-        if let Err(error) = layout::check(&quorum.name, &quorum.members, datacenters) {
-            return Ok(fail(&format!("Nothing was created: {error}")));
-        }
+        layout::check(&quorum.name, &quorum.members, datacenters)
+            .map_err(|error| format!("Nothing was created: {error}"))?;
 
         let mut secrets = Vec::new();
         let forget = |secrets: &[String]| {
@@ -233,14 +228,14 @@ fn run(input: &Input) -> ExitCode {
         };
         if let Err(error) = create_tokens(api, &quorum, &mut secrets) {
             forget(&secrets);
-            return Err(error);
+            return Err(error.into());
         }
         if let Err(error) = quorum.write(directory, &secrets) {
             forget(&secrets);
-            return Ok(fail(&format!(
+            return fail(&format!(
                 "Error writing the quorum's files: {error}. Remove {} before you try again",
                 quorum.name
-            )));
+            ));
         }
         print_out(&steps(&quorum, !secrets.is_empty()));
         Ok(ExitCode::SUCCESS)

@@ -13,7 +13,7 @@ use std::time::Duration;
 use causeway_api::documents::operator::Rotation;
 use retries::{Retries, is_transient};
 
-use crate::args::{Command, Flag, Input, Rest, fail, flag, print_out};
+use crate::args::{Command, Flag, Input, Outcome, Rest, fail, flag, print_out};
 use crate::client;
 use crate::client::{Api, ApiError, escape};
 use crate::keyring::rotate::warn_of_left_clients;
@@ -27,7 +27,6 @@ const TIMEOUT_FLAG: Flag = flag(
     "Time for which a step that fails is tried again. Default: 5m.",
 );
 
-/// The command.
 pub static ROTATE: Command = Command {
     name: "federation rotate",
     operands: "gossip|tokens|authority",
@@ -76,7 +75,7 @@ pub static ROTATE: Command = Command {
     run,
 };
 
-fn run(input: &Input) -> ExitCode {
+fn run(input: &Input) -> Outcome {
     let [what] = input.operands.as_slice() else {
         return fail("Usage: causeway federation rotate gossip|tokens|authority");
     };
@@ -100,15 +99,12 @@ fn run(input: &Input) -> ExitCode {
     if names_ca && input.bool("self-signed") {
         return fail("Choose either -new-ca or -self-signed");
     }
-    let time = match timeout(input) {
-        Ok(time) => time,
-        Err(error) => return fail(&error),
-    };
+    let time = timeout(input)?;
 
     client::run(input, "Error rotating", |api| {
         // Fails at once if the agent is not running.
         if let Err(error @ ApiError::Unreachable { .. }) = api.get("/v1/status/leader") {
-            return Err(error);
+            return Err(error.into());
         }
         let retries = Retries::new(api, time);
         let datacenters = retries.retry("the list of datacenters", is_transient, || {

@@ -17,7 +17,7 @@ use self::forecast::Forecast;
 use self::rehearsal::Results;
 use self::state::{Gaps, collect, members};
 use crate::args::printable::cell;
-use crate::args::{Command, Input, Rest, fail, flag, is_terminal, print_out};
+use crate::args::{Command, Input, Outcome, Rest, fail, flag, is_terminal, print_out};
 use crate::client::{self, Api, ApiError};
 
 /// Number of findings that fit on one screen.
@@ -27,7 +27,6 @@ const UNKNOWN: &str = "Not known in full, so the following may be wrong";
 const BROKEN: &str = "Failovers that would not work";
 const DOUBTS: &str = "Obstacles that may be intended, or have no instance behind them";
 
-/// The command.
 pub static WHAT_IF: Command = Command {
     name: "federation what-if",
     operands: "DATACENTER",
@@ -50,7 +49,6 @@ pub static WHAT_IF: Command = Command {
     run,
 };
 
-/// The consequences of a drain.
 pub(super) fn of_drain(api: &Api, drained: &str) -> Result<Forecast, ApiError> {
     let (federation, gaps) = collect(api, &members(api)?, drained)?;
     if let Some(error) = gaps.unknown.get(drained).or(gaps.unchecked.get(drained)) {
@@ -62,7 +60,6 @@ pub(super) fn of_drain(api: &Api, drained: &str) -> Result<Forecast, ApiError> {
     Ok(federation.without(drained))
 }
 
-/// A finding with its remedy.
 pub(super) fn advised(finding: &Finding) -> String {
     format!("{}. {}", finding.text(), finding.advice)
 }
@@ -231,7 +228,7 @@ fn describe_rehearsal(
     (format!("{}\n", text.trim_end()), reason.is_none())
 }
 
-fn run(input: &Input) -> ExitCode {
+fn run(input: &Input) -> Outcome {
     let [lost] = input.operands.as_slice() else {
         return fail("Name one datacenter");
     };
@@ -242,9 +239,9 @@ fn run(input: &Input) -> ExitCode {
     client::run(input, "Error reading the federation", |api| {
         let datacenters = members(api)?;
         if datacenters.iter().all(|one| one.datacenter != lost) {
-            return Ok(fail(&format!(
+            return fail(&format!(
                 "There is no datacenter {lost:?}; `causeway federation list` shows them"
-            )));
+            ));
         }
 
         let (federation, gaps) = collect(api, &datacenters, &lost)?;
@@ -253,11 +250,7 @@ fn run(input: &Input) -> ExitCode {
         let is_whole = input.bool("all") || !is_terminal();
         let (text, is_safe) = match input.bool("connect") {
             true => {
-                let Some(results) = rehearsal::run(api, &forecast.trials) else {
-                    return Ok(fail(
-                        "This agent cannot rehearse, because it runs release 0.6.0 or earlier. Upgrade it",
-                    ));
-                };
+                let results = rehearsal::run(api, &forecast.trials).ok_or("This agent cannot rehearse, because it runs release 0.6.0 or earlier. Upgrade it")?;
                 describe_rehearsal(
                     (&lost, &federation.own),
                     &forecast,

@@ -12,7 +12,7 @@ use causeway_util::files;
 use serde_json::json;
 
 use super::PATH;
-use crate::args::print_out;
+use crate::args::{Outcome, print_out};
 use crate::client::{Api, ApiError, escape};
 use crate::keygen;
 
@@ -30,7 +30,6 @@ enum Step {
     Use,
     /// All encrypt with it, and this old key remains.
     Remove(String),
-    /// Complete.
     Done,
 }
 
@@ -173,7 +172,7 @@ fn rotate(api: &Api, datacenter: &str, new: &str) -> Result<u32, String> {
 
 /// Rotates the keys of the `named` datacenters, or of the agent's own. A failure does not affect
 /// the others.
-pub(super) fn run(api: &Api, file: &str, named: &[String]) -> Result<ExitCode, ApiError> {
+pub(super) fn run(api: &Api, file: &str, named: &[String]) -> Outcome {
     let datacenters = if named.is_empty() {
         own(api)?
     } else {

@@ -63,7 +63,7 @@ pub static COMMAND: Command = Command {
     run: |input| match check(input) {
         Ok(()) => {
             print_out("The values can be applied.\n");
-            ExitCode::SUCCESS
+            Ok(ExitCode::SUCCESS)
         }
         Err(reason) => fail(&format!("Nothing was changed, because {reason}")),
     },

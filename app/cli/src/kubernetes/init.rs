@@ -14,7 +14,6 @@ use super::recover;
 use crate::args::{self, Command, Input, Rest, fail, flag, print_out};
 use crate::federation::{create, join};
 
-/// The command.
 pub static COMMAND: Command = Command {
     name: "kubernetes init",
     operands: "",
@@ -59,7 +58,7 @@ pub static COMMAND: Command = Command {
     run: |input| match prepare(input) {
         Ok(text) => {
             print_out(&format!("{text}\n"));
-            ExitCode::SUCCESS
+            Ok(ExitCode::SUCCESS)
         }
         Err(error) => fail(&format!("Error preparing the server: {error}")),
     },
@@ -69,7 +68,6 @@ pub static COMMAND: Command = Command {
 const WAIT_LIMIT: Duration = Duration::from_secs(300);
 const WAIT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The flags.
 struct Server<'a> {
     input: &'a Input,
     dir: PathBuf,

@@ -24,7 +24,7 @@ pub static COMMAND: Command = Command {
     )],
     http: true,
     run: |input| match probe(input) {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(()) => Ok(ExitCode::SUCCESS),
         Err(reason) => fail(&format!("Not ready: {reason}")),
     },
 };

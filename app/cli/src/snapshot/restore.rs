@@ -13,7 +13,7 @@ use causeway_util::files;
 
 use super::{describe, origin, read};
 use crate::args::printable::cell;
-use crate::args::{Input, columns, fail, is_terminal, print_out};
+use crate::args::{Input, Outcome, columns, fail, is_terminal, print_out};
 use crate::client;
 
 /// Time in which a person can stop the restore of a wrong file. A question would hold up scripts.
@@ -28,11 +28,8 @@ const ALLOWED_WHEN_EMPTY: [&str; 4] = [
     COPY_DIRECTORY,
 ];
 
-pub(super) fn run(input: &Input) -> ExitCode {
-    let bytes = match read(input) {
-        Ok(bytes) => bytes,
-        Err(code) => return code,
-    };
+pub(super) fn run(input: &Input) -> Outcome {
+    let bytes = read(input)?;
     let (is_dry_run, is_forced) = (input.bool("dry-run"), input.bool("force"));
     if let Some(directory) = input.value("data-dir") {
         if directory.is_empty() || is_dry_run || is_forced || input.value("datacenter").is_some() {
@@ -51,7 +48,7 @@ pub(super) fn run(input: &Input) -> ExitCode {
                     "A secondary then takes its global tokens and rules from the primary again. \
                      `causeway changes` lists those that this removes or changes."
                 );
-                ExitCode::SUCCESS
+                Ok(ExitCode::SUCCESS)
             }
             Err(reason) => fail(&format!("Error preparing {directory}: {reason}")),
         };
@@ -66,9 +63,9 @@ pub(super) fn run(input: &Input) -> ExitCode {
                 bytes,
             )?;
             if answer.code == 404 {
-                return Ok(fail(
+                return fail(
                     "This agent does not support -dry-run, and nothing was changed. Upgrade it",
-                ));
+                );
             }
             let effect: RestoreSummary = answer.document()?;
             print_out(&match summary(&effect) {

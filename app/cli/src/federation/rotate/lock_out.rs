@@ -10,12 +10,11 @@ use serde_json::Value;
 
 use super::retries::{Retries, is_transient};
 use super::{TIMEOUT_FLAG, rotate, timeout};
-use crate::args::{Command, Input, Rest, fail, print_out};
+use crate::args::{Command, Input, Outcome, Rest, fail, print_out};
 use crate::client::{self, Api, ApiError, escape};
 use crate::federation::machine_tokens::{PATH, describe_machines};
 use crate::keyring::rotate::warn_of_left_clients;
 
-/// The command.
 pub static LOCK_OUT: Command = Command {
     name: "federation lock-out",
     operands: "NODE",
@@ -31,14 +30,11 @@ pub static LOCK_OUT: Command = Command {
     run,
 };
 
-fn run(input: &Input) -> ExitCode {
+fn run(input: &Input) -> Outcome {
     let [node] = input.operands.as_slice() else {
         return fail("Usage: causeway federation lock-out NODE");
     };
-    let time = match timeout(input) {
-        Ok(time) => time,
-        Err(error) => return fail(&error),
-    };
+    let time = timeout(input)?;
     client::run(input, "Error locking the machine out", |api| {
         lock_out(api, &Retries::new(api, time), node)
     })
@@ -59,12 +55,12 @@ fn remove(api: &Api, node: &str) -> Result<bool, ApiError> {
     }
 }
 
-fn lock_out(api: &Api, retries: &Retries<'_>, node: &str) -> Result<ExitCode, ApiError> {
+fn lock_out(api: &Api, retries: &Retries<'_>, node: &str) -> Outcome {
     let own = api.agent_config()?;
     if own.node_name == node {
-        return Ok(fail(&format!(
+        return fail(&format!(
             "This is the agent of {node}: run the command on a server"
-        )));
+        ));
     }
     let name = escape(node, false);
     let revoke = || {
@@ -74,15 +70,12 @@ fn lock_out(api: &Api, retries: &Retries<'_>, node: &str) -> Result<ExitCode, Ap
 
     let mut revocation = match revoke() {
         Err(ApiError::Refused { code: 400, body }) if body.contains("?id=") => {
-            return Ok(fail(
+            return fail(
                 "A lock-out needs release 0.7.0 on this agent and on all servers: upgrade them",
-            ));
+            );
         }
         Err(ApiError::Refused { code: 500, body }) => {
-            return Ok(fail(&format!(
-                "Error locking the machine out: {}",
-                body.trim()
-            )));
+            return fail(&format!("Error locking the machine out: {}", body.trim()));
         }
         revocation => revocation?,
     };
@@ -126,7 +119,8 @@ fn lock_out(api: &Api, retries: &Retries<'_>, node: &str) -> Result<ExitCode, Ap
             "{node} may still be a member. Run the same command again until it succeeds. Keep this \
              output, because only the first run names the other machines."
         );
-        return outcome.map(|_| ExitCode::FAILURE);
+        outcome?;
+        return Ok(ExitCode::FAILURE);
     }
     if revocation.never_joined {
         eprintln!(

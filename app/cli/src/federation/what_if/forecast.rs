@@ -27,7 +27,6 @@ const MAX_INSTANCES: u32 = 100_000;
 /// A datacenter and a service.
 type Place = (String, String);
 
-/// The state of a federation.
 #[derive(Default)]
 pub(super) struct Federation {
     /// Each datacenter, with those that it has a direct link to.
