@@ -6,6 +6,39 @@
 
 use std::path::{Path, PathBuf};
 
+/// Messages that are also documents of the HTTP API, so that a new field appears there too.
+const DOCUMENTS: [&str; 11] = [
+    "acl.v1.Link",
+    "acl.v1.NodeIdentity",
+    "acl.v1.ServiceIdentity",
+    "catalog.v1.Locality",
+    "catalog.v1.ServiceAddress",
+    "catalog.v1.ServicePort",
+    "catalog.v1.Weights",
+    "federation.v1.Candidate",
+    "federation.v1.Gateway",
+    "federation.v1.LinkTraffic",
+    "journal.v1.Author",
+];
+const DOCUMENT: &str = r#"#[derive(serde::Serialize, serde::Deserialize)] #[serde(rename_all = "PascalCase", default)]"#;
+/// Their fields that need attributes of serde.
+const JSON_FIELDS: [(&str, &str); 5] = [
+    ("acl.v1.Link.id", r#"rename = "ID""#),
+    (
+        "acl.v1.ServiceIdentity.datacenters",
+        r#"skip_serializing_if = "Vec::is_empty", deserialize_with = "crate::nullable""#,
+    ),
+    (
+        "federation.v1.Gateway.addresses",
+        r#"deserialize_with = "crate::nullable""#,
+    ),
+    ("journal.v1.Author.accessor_id", r#"rename = "AccessorID""#),
+    (
+        "journal.v1.Author.is_internal",
+        r#"rename = "Internal", skip_serializing_if = "std::ops::Not::not""#,
+    ),
+];
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = Path::new("schema");
     println!("cargo:rerun-if-changed=schema");
@@ -33,9 +66,15 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Log entries are forwarded and stored without a copy.
     let entry = ".causeway.raft.v1.Entry.command";
     let types = tonic_prost_build::configure().btree_map(".").bytes(entry);
-    let types = rare
+    let mut types = rare
         .into_iter()
         .fold(types, tonic_prost_build::Builder::boxed);
+    for message in DOCUMENTS {
+        types = types.message_attribute(format!(".causeway.{message}"), DOCUMENT);
+    }
+    for (field, options) in JSON_FIELDS {
+        types = types.field_attribute(format!(".causeway.{field}"), format!("#[serde({options})]"));
+    }
     types.skip_debug(secret).compile_fds(set)?;
     for entry in std::fs::read_dir(std::env::var("OUT_DIR")?)? {
         let path = entry?.path();

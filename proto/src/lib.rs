@@ -210,3 +210,12 @@ impl std::fmt::Debug for signing::Authority {
             .finish_non_exhaustive()
     }
 }
+
+/// Reads a field of JSON, or a whole response, and takes `null` for the default value.
+pub fn nullable<'de, D, T>(from: D) -> Result<T, D::Error>
+where
+    D: serde::Deserializer<'de>,
+    T: serde::Deserialize<'de> + Default,
+{
+    serde::Deserialize::deserialize(from).map(Option::unwrap_or_default)
+}

@@ -16,7 +16,6 @@
 //! Computing takes no time, and disks never fail. Left out are flows, connectivity checks, calls ahead
 //! of the greeting, closed ports, the limits on relays, gateways of earlier releases, and the claims
 //! of disputed names that siblings share.
-#![allow(reason = "test code, which is documented where the name does not suffice")]
 
 mod calls;
 mod checks;

@@ -251,7 +251,7 @@ fn table<'a>(changes: impl Iterator<Item = &'a Change>, with_authors: bool) -> S
 }
 
 fn author(author: &Author) -> String {
-    if author.internal {
+    if author.is_internal {
         return "by the leader".to_owned();
     }
     phrase(&[

@@ -6,6 +6,8 @@
 //! health, KV, members), where [`crate::render`] writes the JSON straight from borrowed messages;
 //! tests check that the documents read back what is written.
 //!
+//! Where a document has exactly the fields of a message, it is that message (`proto/build.rs`).
+//!
 //! Readers also talk to Consul from 1.8.7 on, and to earlier and later releases of Causeway. So a
 //! missing field has its default, `null` (which Go writes for a nil slice, map or pointer) counts
 //! as missing, and unknown fields are ignored. A client that prints a response, or writes it back,
@@ -29,11 +31,4 @@ pub mod snapshot;
 mod tests;
 pub mod verdict;
 
-use serde::{Deserialize, Deserializer};
-
-/// Reads a field, or a whole response, and takes `null` for the default value.
-pub fn nullable<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
-    from: D,
-) -> Result<T, D::Error> {
-    Option::deserialize(from).map(Option::unwrap_or_default)
-}
+pub use causeway_proto::nullable;

@@ -6,10 +6,7 @@
 //! * [`rogue`] and [`greedy`] play gateways that do not follow the rules.
 //! * `world` simulates gateways in virtual time.
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
-#![allow(
-    clippy::new_without_default,
-    reason = "test code, which is documented where the name does not suffice"
-)]
+#![allow(clippy::new_without_default, reason = "test code")]
 
 pub mod crowd;
 pub mod greedy;

@@ -9,7 +9,6 @@ use std::io::{self, ErrorKind, Write};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant, SystemTime};
 
-use causeway_api::documents::changes::Author;
 use causeway_config::options::{ConfigError, Settings, table as t};
 use causeway_proto::audit::{self, Event, Outcome, Record};
 use causeway_util::clock::unix_ms;
@@ -132,7 +131,7 @@ fn render(record: Record) -> String {
         "Outcome": outcome,
         "Operation": shorten(&record.operation),
         "Objects": Vec::from_iter(record.objects.iter().map(shorten)),
-        "Author": Author::from(record.author),
+        "Author": record.author,
     });
     if record.index > 0 {
         line["Index"] = record.index.into();

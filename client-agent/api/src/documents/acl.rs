@@ -1,5 +1,6 @@
 //! Documents of `/v1/acl`: tokens, policies, roles, auth methods and binding rules.
 
+pub use causeway_proto::acl::{Link, NodeIdentity, ServiceIdentity};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -153,38 +154,6 @@ pub struct Role {
     pub create_index: u64,
     /// The Raft index of its last change.
     pub modify_index: u64,
-}
-
-/// A reference to a policy or role.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct Link {
-    /// The ID.
-    #[serde(rename = "ID")]
-    pub id: String,
-    /// The name.
-    pub name: String,
-}
-
-/// The permissions that a service needs.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ServiceIdentity {
-    /// The name of the service.
-    pub service_name: String,
-    /// The datacenters in which it is valid; empty means all.
-    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
-    pub datacenters: Vec<String>,
-}
-
-/// The permissions that the agent of a node needs.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct NodeIdentity {
-    /// The name of the node.
-    pub node_name: String,
-    /// The datacenter in which it is valid.
-    pub datacenter: String,
 }
 
 /// A policy that is generated from a [`Template`].

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use causeway_proto::catalog;
+pub use causeway_proto::catalog::{Locality, ServiceAddress, ServicePort, Weights};
 use serde::Deserialize;
 
 use super::nullable;
@@ -237,48 +238,6 @@ pub struct QueryDns {
     pub ttl: String,
 }
 
-/// A tagged address of a service.
-#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ServiceAddress {
-    /// The address.
-    pub address: String,
-    /// The port.
-    pub port: i32,
-}
-
-/// A named port of a service.
-#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ServicePort {
-    /// The name.
-    pub name: String,
-    /// The port.
-    pub port: i32,
-    /// Whether clients that name no port get this one.
-    pub default: bool,
-}
-
-/// The weights of an instance in DNS responses.
-#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct Weights {
-    /// The weight while all checks pass.
-    pub passing: i32,
-    /// The weight while a check warns.
-    pub warning: i32,
-}
-
-/// The place of a node or service.
-#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct Locality {
-    /// The region.
-    pub region: String,
-    /// The zone within the region.
-    pub zone: String,
-}
-
 /// An entry of `/v1/health/services`, which Consul does not have.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -325,22 +284,6 @@ pub struct ConfigEntryName {
     pub name: String,
 }
 
-fn locality(document: Option<Locality>) -> Option<Box<catalog::Locality>> {
-    document.map(|Locality { region, zone }| Box::new(catalog::Locality { region, zone }))
-}
-
-fn addresses(all: BTreeMap<String, ServiceAddress>) -> BTreeMap<String, catalog::ServiceAddress> {
-    all.into_iter()
-        .map(|(name, ServiceAddress { address, port })| {
-            (name, catalog::ServiceAddress { address, port })
-        })
-        .collect()
-}
-
-fn weights(document: Option<Weights>) -> Option<catalog::Weights> {
-    document.map(|Weights { passing, warning }| catalog::Weights { passing, warning })
-}
-
 impl From<Node> for catalog::Node {
     fn from(node: Node) -> Self {
         Self {
@@ -349,7 +292,7 @@ impl From<Node> for catalog::Node {
             address: node.address,
             tagged_addresses: node.tagged_addresses,
             meta: node.meta,
-            locality: locality(node.locality),
+            locality: node.locality.map(Box::new),
             create_index: node.create_index,
             modify_index: node.modify_index,
             modify_time_ms: 0,
@@ -359,12 +302,7 @@ impl From<Node> for catalog::Node {
 
 impl From<Service> for catalog::Service {
     fn from(service: Service) -> Self {
-        let to_message = |port: ServicePort| catalog::ServicePort {
-            name: port.name,
-            port: port.port,
-            default: port.default,
-        };
-        let ports: Vec<_> = service.ports.into_iter().map(to_message).collect();
+        let ports = service.ports;
         Self {
             id: service.id,
             name: service.service,
@@ -372,13 +310,13 @@ impl From<Service> for catalog::Service {
             address: service.address,
             port: service_ports::default_port(service.port, &ports).unwrap_or(service.port),
             ports,
-            tagged_addresses: addresses(service.tagged_addresses),
+            tagged_addresses: service.tagged_addresses,
             meta: service.meta,
-            weights: weights(service.weights),
+            weights: service.weights,
             enable_tag_override: service.enable_tag_override,
             kind: service.kind,
             socket_path: String::new(),
-            locality: locality(service.locality),
+            locality: service.locality.map(Box::new),
             create_index: service.create_index,
             modify_index: service.modify_index,
             modify_time_ms: 0,

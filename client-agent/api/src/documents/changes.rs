@@ -1,6 +1,6 @@
 //! Documents of `/v1/changes`, which Consul does not have.
 
-use causeway_proto::journal;
+pub use causeway_proto::journal::Author;
 use serde::{Deserialize, Serialize};
 
 use super::nullable;
@@ -29,36 +29,6 @@ pub enum Authors {
     Shown,
     /// The reader may not read access control.
     Hidden,
-}
-
-/// The author of a change, or of a line in the audit log. Fields that are not known are empty.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct Author {
-    /// The accessor ID of the token.
-    #[serde(rename = "AccessorID")]
-    pub accessor_id: String,
-    /// The datacenter that the request came from.
-    pub datacenter: String,
-    /// The node whose HTTP API received the request.
-    pub node: String,
-    /// The address of the HTTP client, or else of the agent that called a server.
-    pub address: String,
-    /// Whether the leader made the change on its own initiative.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub internal: bool,
-}
-
-impl From<journal::Author> for Author {
-    fn from(author: journal::Author) -> Self {
-        Self {
-            accessor_id: author.accessor_id,
-            datacenter: author.datacenter,
-            node: author.node,
-            address: author.address,
-            internal: author.is_internal,
-        }
-    }
 }
 
 /// A change of any kind. The fields that its kind does not have are empty.

@@ -1,6 +1,6 @@
 //! Documents about other datacenters and the links to them. Of these, Consul has only [`Peering`].
 
-use causeway_proto::federation::LinkTraffic;
+pub use causeway_proto::federation::{Candidate as CandidatePath, Gateway, LinkTraffic as Traffic};
 use serde::{Deserialize, Serialize};
 
 use super::nullable;
@@ -59,35 +59,6 @@ pub struct CatalogSummary {
     pub warning: u32,
     /// Number of critical instances.
     pub critical: u32,
-}
-
-/// A possible path to a datacenter.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct CandidatePath {
-    /// The path in words.
-    pub path: String,
-    /// The datacenter that relays it; empty for a direct one.
-    pub via: String,
-    /// The name of the gateway that it goes through.
-    pub gateway: String,
-    /// Round trip; 0: not measured.
-    pub rtt_us: u64,
-    /// Number of links on the path; 1: direct, 0: unknown.
-    pub links: u32,
-    /// Whether calls use it.
-    pub chosen: bool,
-    /// Why calls use it or not.
-    pub reason: String,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct Gateway {
-    pub name: String,
-    /// The addresses that it advertises; none if it only dials out.
-    #[serde(deserialize_with = "nullable")]
-    pub addresses: Vec<String>,
 }
 
 /// The response of `/v1/federation/token`.
@@ -293,23 +264,6 @@ pub struct TrafficByClass {
     /// Carried for other datacenters.
     #[serde(deserialize_with = "nullable")]
     pub relay: Traffic,
-}
-
-/// Bytes in both directions.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct Traffic {
-    /// Bytes to the remote gateway.
-    pub sent: u64,
-    /// Bytes from it.
-    pub received: u64,
-}
-
-impl From<Option<LinkTraffic>> for Traffic {
-    fn from(traffic: Option<LinkTraffic>) -> Self {
-        let LinkTraffic { sent, received } = traffic.unwrap_or_default();
-        Self { sent, received }
-    }
 }
 
 /// The result of one check: an entry of `/v1/federation/doctor`.

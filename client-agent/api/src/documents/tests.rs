@@ -240,3 +240,27 @@ fn null_missing_and_unknown_fields_are_tolerated() {
         ("dc2", 3, None)
     );
 }
+
+/// These documents are messages, so a change of the schema must not change their JSON.
+#[test]
+fn messages_keep_their_released_json() {
+    fn check<T: Serialize + DeserializeOwned>(read: &str, written: &str) {
+        let document: T = serde_json::from_str(read).unwrap();
+        assert_eq!(serde_json::to_string(&document).unwrap(), written);
+    }
+    check::<acl::Link>("{}", r#"{"ID":"","Name":""}"#);
+    check::<acl::NodeIdentity>("{}", r#"{"NodeName":"","Datacenter":""}"#);
+    check::<acl::ServiceIdentity>(r#"{"Datacenters":null}"#, r#"{"ServiceName":""}"#);
+    let limited = r#"{"ServiceName":"web","Datacenters":["dc1"]}"#;
+    check::<acl::ServiceIdentity>(limited, limited);
+    check::<federation::Gateway>(r#"{"Addresses":null}"#, r#"{"Name":"","Addresses":[]}"#);
+    check::<federation::Traffic>("{}", r#"{"Sent":0,"Received":0}"#);
+    check::<federation::CandidatePath>(
+        "{}",
+        r#"{"Path":"","Via":"","Gateway":"","RttUs":0,"Links":0,"Chosen":false,"Reason":""}"#,
+    );
+    let author = r#"{"AccessorID":"a","Datacenter":"","Node":"","Address":""}"#;
+    check::<changes::Author>(r#"{"AccessorID":"a","Internal":false}"#, author);
+    let leader = r#"{"AccessorID":"","Datacenter":"","Node":"","Address":"","Internal":true}"#;
+    check::<changes::Author>(leader, leader);
+}

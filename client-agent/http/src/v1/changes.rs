@@ -1,7 +1,7 @@
 //! `/v1/changes`: the journal of a datacenter, kept by its servers, and the history of its links,
 //! which each gateway keeps for itself.
 
-use causeway_api::documents::changes::{Author, Authors, Journal};
+use causeway_api::documents::changes::{Authors, Journal};
 use causeway_api::render::time;
 use causeway_proto::access::{Access, Permission};
 use causeway_proto::catalog::catalog_client::CatalogClient;
@@ -145,7 +145,7 @@ impl Serialize for ChangeJson<'_> {
             None => {}
         }
         if let Some(author) = change.author.as_deref() {
-            out.serialize_field("Author", &Author::from(author.clone()))?;
+            out.serialize_field("Author", author)?;
         }
         out.end()
     }

@@ -12,8 +12,8 @@ use std::time::Duration;
 use causeway_api::decode;
 use causeway_api::decode::Fields;
 use causeway_api::documents::federation::{
-    CandidatePath, CatalogSummary, DatacenterStatus, DoctorRow, Gateway, JoinToken,
-    MembershipChange, Peering, PeeringRemote,
+    CatalogSummary, DatacenterStatus, DoctorRow, JoinToken, MembershipChange, Peering,
+    PeeringRemote,
 };
 use causeway_api::render::Seq;
 use causeway_proto::access::Secret;
@@ -21,7 +21,7 @@ use causeway_proto::acl::ReplicationRequest;
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{
-    Candidate, DirectoryReply, DirectoryRequest, ExamineRequest, GatewayState, GatewayStatus,
+    DirectoryReply, DirectoryRequest, ExamineRequest, GatewayState, GatewayStatus,
 };
 use causeway_proto::findings::Kind;
 use causeway_proto::meta::{Consistency, Meta};
@@ -67,14 +67,7 @@ pub(crate) fn status_document(status: &GatewayStatus) -> Option<DatacenterStatus
         clock_skew_ms: status.clock_skew_ms,
         path: status.path.clone(),
         last_error: status.last_error.clone(),
-        gateways: record
-            .gateways
-            .iter()
-            .map(|g| Gateway {
-                name: g.name.clone(),
-                addresses: g.addresses.clone(),
-            })
-            .collect(),
+        gateways: record.gateways.clone(),
         servers: record.servers.iter().map(|s| s.name.clone()).collect(),
         neighbours: record.neighbours.clone(),
         catalogue: record.catalog.map(|c| CatalogSummary {
@@ -86,21 +79,9 @@ pub(crate) fn status_document(status: &GatewayStatus) -> Option<DatacenterStatus
             warning: c.warning,
             critical: c.critical,
         }),
-        candidates: status.candidates.iter().map(candidate).collect(),
+        candidates: status.candidates.clone(),
         warnings: status.warnings.clone(),
     })
-}
-
-fn candidate(c: &Candidate) -> CandidatePath {
-    CandidatePath {
-        path: c.path.clone(),
-        via: c.via.clone(),
-        gateway: c.gateway.clone(),
-        rtt_us: c.rtt_us,
-        links: c.links,
-        chosen: c.chosen,
-        reason: c.reason.clone(),
-    }
 }
 
 /// Asks the gateway in this process, else one of this datacenter.

@@ -35,34 +35,6 @@ fn templated(all: &[TemplatedPolicy]) -> Vec<documents::TemplatedPolicy> {
     shown.collect()
 }
 
-fn links(links: &[Link]) -> Vec<documents::Link> {
-    links
-        .iter()
-        .map(|link| documents::Link {
-            id: link.id.clone(),
-            name: link.name.clone(),
-        })
-        .collect()
-}
-
-fn services(all: &[ServiceIdentity]) -> Vec<documents::ServiceIdentity> {
-    all.iter()
-        .map(|i| documents::ServiceIdentity {
-            service_name: i.service_name.clone(),
-            datacenters: i.datacenters.clone(),
-        })
-        .collect()
-}
-
-fn nodes(all: &[NodeIdentity]) -> Vec<documents::NodeIdentity> {
-    all.iter()
-        .map(|i| documents::NodeIdentity {
-            node_name: i.node_name.clone(),
-            datacenter: i.datacenter.clone(),
-        })
-        .collect()
-}
-
 /// Which fields a token's JSON has.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum TokenDetail {
@@ -90,10 +62,10 @@ pub(super) fn token_document(token: &Token, shown: TokenDetail) -> documents::To
             secret => secret.to_owned(),
         },
         description: token.description.clone(),
-        policies: links(&token.policies),
-        roles: links(&token.roles),
-        service_identities: services(&token.service_identities),
-        node_identities: nodes(&token.node_identities),
+        policies: token.policies.clone(),
+        roles: token.roles.clone(),
+        service_identities: token.service_identities.clone(),
+        node_identities: token.node_identities.clone(),
         templated_policies: templated(&token.templated_policies),
         local: token.local,
         auth_method: token.auth_method.clone(),
@@ -141,9 +113,9 @@ pub(super) fn role_document(role: &Role) -> documents::Role {
         id: role.id.clone(),
         name: role.name.clone(),
         description: role.description.clone(),
-        policies: links(&role.policies),
-        service_identities: services(&role.service_identities),
-        node_identities: nodes(&role.node_identities),
+        policies: role.policies.clone(),
+        service_identities: role.service_identities.clone(),
+        node_identities: role.node_identities.clone(),
         templated_policies: templated(&role.templated_policies),
         hash: hash(&contents),
         create_index: role.create_index,

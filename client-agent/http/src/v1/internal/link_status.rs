@@ -106,9 +106,9 @@ fn link(l: &LinkStatus) -> Link {
         mtu_bytes: l.mtu,
         migrations: l.migrations,
         bytes: TrafficByClass {
-            rpc: l.rpc.into(),
-            gossip: l.gossip.into(),
-            relay: l.relay.into(),
+            rpc: l.rpc.unwrap_or_default(),
+            gossip: l.gossip.unwrap_or_default(),
+            relay: l.relay.unwrap_or_default(),
         },
         clock_skew_ms: l.clock_skew_ms,
         calls: l.calls,
