@@ -440,7 +440,7 @@ fn every_finding_is_reported_by_all_tools_until_its_repair() {
         println!("{} was over after {:?}", findings[0].1, began.elapsed());
     }
 
-    let table = section("monitoring.md", "## Findings");
+    let table = section("reference/findings.md", "# Findings");
     let first_cells = table.lines().filter_map(|line| line.split('|').nth(1));
     assert_eq!(
         caused,

@@ -4,7 +4,7 @@ use crate::verdict::{Finding, Severity};
 
 macro_rules! kinds {
     ($($kind:ident = $name:literal,)*) => {
-        /// The kind of a finding. `docs/monitoring.md` has the meaning of those in the verdict.
+        /// The kind of a finding. `docs/reference/findings.md` has the meaning of those in the verdict.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Kind {
             $(#[doc = concat!("`", $name, "`")] $kind,)*

@@ -185,7 +185,7 @@ impl Outcome {
             .because(reason)
             .costs(
                 "Lookups of further names may fail there",
-                "Find the program that looks up so many names. \"Limits\" in docs/sizing.md has \
+                "Find the program that looks up so many names. docs/reference/limits.md has \
                  the numbers",
             ),
             Self::Port => taken_port(Severity::Warning, node, reason),
