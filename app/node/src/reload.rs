@@ -104,6 +104,7 @@ impl Reloader {
     /// key. Returns a warning about the new settings.
     pub(super) async fn reload(&self) -> Result<Option<String>, ReloadError> {
         let result = Box::pin(self.load(true)).await;
+        *self.shared.failed_reload.lock() = result.as_ref().err().map(ReloadError::place);
         // It may have met a fault in a file that the configuration only names.
         *self.valid_files.lock().await = None;
         result

@@ -32,6 +32,8 @@ pub(super) struct Shared {
     pub(super) dialer: Dialer,
     /// Replaces the servers if the datacenter runs Consul.
     pub(super) consul: Option<Channel>,
+    /// The place of the error for which the last reload has failed.
+    pub(super) failed_reload: parking_lot::Mutex<Option<String>>,
     /// Cancelled when the node stops.
     pub(super) stop: CancellationToken,
     /// Tasks that the shutdown waits for.

@@ -95,6 +95,7 @@ pub(super) async fn start(
         limits: RateLimits::new(&limit_settings),
         consul: member.as_ref().map(|member| member.channel.clone()),
         secret_files: Arc::new(SecretFiles::new(sources.clone(), plan.clone())),
+        failed_reload: Default::default(),
         stop: CancellationToken::new(),
         tasks: Tasks::new(),
         materials,

@@ -83,7 +83,7 @@ pub(super) fn start(shared: &Arc<Shared>, agent: Arc<Agent>, notice: Notice, gos
         lot: rand::random::<u16>().into(),
         ..Patience::default()
     };
-    // The verdict asks servers about their secrets.
+    // The verdict asks servers about their files and secrets.
     let client = (!shared.plan.server).then(|| shared.clone());
     let translates = shared.plan.settings.bool(&t::TRANSLATE_WAN_ADDRS);
     shared.spawn(async move {
@@ -102,7 +102,11 @@ pub(super) fn start(shared: &Arc<Shared>, agent: Arc<Agent>, notice: Notice, gos
                 );
             }
             let mut found = troubles(&agent, &outlook, &own, expires, is_full);
-            found.extend(client.iter().flat_map(|shared| of_secrets(shared)));
+            if let Some(shared) = &client {
+                let place = shared.failed_reload.lock().clone();
+                found.extend(place.map(|place| (Outcome::Configuration, place)));
+                found.extend(of_secrets(shared));
+            }
             // These two can last for months, and must not hide anything else.
             let ports = outlook.taken_ports.iter();
             found.extend(ports.map(|port| (Outcome::Port, port.to_string())));

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use causeway_http::call::backend::Notice;
 use causeway_proto::findings::Kind;
+use causeway_proto::findings::trouble::Outcome;
 use causeway_proto::verdict::{Finding, ReportRequest, Severity};
 use causeway_server::verdict::{Inspector, Process};
 use causeway_util::series::Counts;
@@ -67,19 +68,14 @@ pub(super) fn start(
 
 async fn of_process(reloader: &Reloader, notice: &Notice) -> Vec<Finding> {
     let node = &reloader.shared.plan.node_name;
-    let configuration = reloader.validate().await.err().map(|error| {
-        Finding::new(
-            Kind::Configuration,
-            Severity::Failure,
-            node,
-            format!("the configuration of {node} is invalid"),
-        )
-        .because(error.place())
-        .costs(
-            "The server runs with its earlier settings, and would not start again",
-            "`causeway reload` there prints the error. Correct the file, and repeat the command",
-        )
-    });
+    let invalid = reloader.validate().await.err();
+    let configuration = invalid
+        .and_then(|error| Outcome::Configuration.finding(node, &error.place()))
+        // Unlike a client's, it needs no right to read the node.
+        .map(|finding| Finding {
+            node: String::new(),
+            ..finding
+        });
     let certificate = notice
         .load_full()
         .map(|text| Finding::certificate(node, &String::from_utf8_lossy(text.as_bytes())));

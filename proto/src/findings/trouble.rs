@@ -16,6 +16,8 @@ pub enum Outcome {
     Unsynced,
     /// Its views are old. The reason is the name of their datacenter.
     Stale,
+    /// Its files are invalid. The reason is the place of the error.
+    Configuration,
     /// Its certificate or its CA expires soon.
     Certificate,
     /// The disk of its data directory is nearly full.
@@ -67,6 +69,7 @@ impl Outcome {
         match self {
             Self::Unsynced => "unsynced",
             Self::Stale => "stale",
+            Self::Configuration => "configuration",
             Self::Certificate => "certificate",
             Self::Disk => "disk",
             Self::Limit => "limit",
@@ -103,6 +106,7 @@ impl Outcome {
         let all = [
             Self::Unsynced,
             Self::Stale,
+            Self::Configuration,
             Self::Certificate,
             Self::Disk,
             Self::Limit,
@@ -140,6 +144,17 @@ impl Outcome {
                 "Its programs may get dead instances, and miss new ones",
                 "Check that it reaches its servers, as its log says, and run `causeway federation \
                  doctor` there",
+            ),
+            Self::Configuration => Finding::new(
+                Kind::Configuration,
+                Severity::Failure,
+                node,
+                format!("the configuration of {node} is invalid"),
+            )
+            .because(reason)
+            .costs(
+                "It runs with its earlier settings, and would not start again",
+                "`causeway reload` there prints the error. Correct the file, and repeat the command",
             ),
             Self::Certificate => {
                 Finding::certificate(node, "Every command on that machine prints what to renew")

@@ -52,6 +52,20 @@ fn an_agent_that_the_catalog_refuses_is_named_and_stays_in_dns() {
     await_green(&deployment);
 }
 
+/// A signal has no exit code, so `systemctl reload` succeeds.
+#[test]
+fn a_client_whose_reload_has_failed_is_named() {
+    let deployment = start("wrong-client");
+    let agent = deployment.agent("dc1");
+    agent.write_config("wrong.json", &json!({"log_levle": "debug"}));
+    agent.signal("HUP");
+    await_words(&deployment, "the configuration of dc1-agent is invalid");
+
+    fs::remove_file(agent.config_dir.join("wrong.json")).unwrap();
+    agent.signal("HUP");
+    await_green(&deployment);
+}
+
 #[test]
 fn mistakes_in_the_files_of_the_primary_are_named_without_their_values() {
     let deployment = start("wrong-files");

@@ -640,6 +640,10 @@ pub(super) fn rotate(
          command line or HTTPS, and make their certificates anew\n",
         key.display()
     ));
+    eprintln!(
+        "Clients that got their certificates from the servers keep them, because those are of \
+         another CA. `causeway federation token revoke -all` replaces that one."
+    );
     Ok(true)
 }
 

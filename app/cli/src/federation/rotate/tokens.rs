@@ -346,7 +346,15 @@ pub(super) fn rotate(
         .partition(|datacenter| *datacenter == roles.founder);
     let part = |datacenter: &str| replace(api, input, retries, &roles, datacenter);
     let failed = [others, first].map(|datacenters| retries.everywhere(&datacenters, &part));
-    Ok(failed.iter().all(Vec::is_empty))
+    let is_done = failed.iter().all(Vec::is_empty);
+    if is_done && datacenters.contains(&roles.founder) {
+        eprintln!(
+            "The generated management token was replaced too. Update its copies from the file \
+             `token` of a server in {}.",
+            roles.founder
+        );
+    }
+    Ok(is_done)
 }
 
 #[cfg(test)]
