@@ -40,8 +40,6 @@ fn a_person_can_stop_the_restore_of_another_datacenters_snapshot() {
 fn replicas_hold_against_an_empty_primary_until_it_is_accepted() {
     let mut world = World::start("empty-primary");
     let token = world.deployment.create_token("");
-    // Until then, a secondary may know the token only by asking the primary.
-    world.await_replication();
     let [one, three] = ["dc1", "dc3"].map(|name| world.server(name));
 
     // The empty primary accepts writes until it has a link.

@@ -4,6 +4,7 @@
 pub mod dns;
 mod executables;
 pub mod http;
+pub(crate) mod logs;
 mod ports;
 pub mod ready;
 pub mod target;
@@ -24,6 +25,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 pub use self::executables::{causeway, consul, earlier_release, write_script};
+pub use self::logs::wait_for_log;
 pub use self::ports::{free_port, free_ports, free_ports_with_others_at, is_port_free};
 
 /// Whether a gateway shows the link of another gateway in this status of a datacenter, since it has
@@ -98,18 +100,6 @@ pub fn wait_for_exit(what: &str, child: &mut Child) -> ExitStatus {
             .unwrap()
             .ok_or_else(|| "still running".to_owned())
     })
-}
-
-/// Waits until a log contains `text`; `log` reads it.
-pub fn wait_for_log(text: &str, log: impl Fn() -> String) {
-    wait(
-        &format!("`{text}` in the log"),
-        TEST_TIMEOUT,
-        || match log() {
-            log if log.contains(text) => Ok(()),
-            log => Err(log),
-        },
-    );
 }
 
 /// Runs a command of the executable that needs no agent, or names one itself.
@@ -381,7 +371,8 @@ impl Node {
     }
 
     pub fn log(&self) -> String {
-        fs::read_to_string(self.dir.join(format!("log.{}", self.starts))).unwrap_or_default()
+        let file = self.dir.join(format!("log.{}", self.starts));
+        logs::read(&file, self.child.as_ref().map(Child::id))
     }
 
     pub fn get(&self, path: &str) -> http::Answer {
