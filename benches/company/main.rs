@@ -45,7 +45,8 @@ fn until_current(agent: &Machine, datacenter: &str, services: usize) -> f64 {
     seconds_until(|| (0..services).all(|service| is_current(agent, datacenter, service)))
 }
 
-/// Starts the company with one key, and waits until these branches are at rest.
+/// Starts the company with one key, and waits until these branches are at rest. Its rules name dc3,
+/// so it is healthy only with that branch.
 fn start(size: Size, branches: &[&'static str]) -> Company {
     let mut company = Company::start("bench", Size { keys: 1, ..size }, &|_| {});
     for branch in branches {
@@ -157,7 +158,7 @@ fn idle() {
             instances: 2,
             ..Size::at_scale(0.4)
         },
-        &[],
+        &["dc3"],
     );
     let agent = company.deployment.agent("dc1");
     for names in [1, 200] {

@@ -164,7 +164,7 @@ pub(super) fn through_a_drain() {
 
 pub(super) fn without_a_rule() {
     let size = size();
-    let company = start(size, &[]);
+    let company = start(size, &["dc3"]);
     company
         .catalog
         .operator
