@@ -12,7 +12,7 @@ use causeway_util::text;
 use serde_json::Value;
 
 use super::args::{
-    Command, Failure, Flag, Input, NAMESPACE, Outcome, Rest, fail, flag, is_terminal, name, pretty,
+    Command, Flag, Input, NAMESPACE, Outcome, Rest, fail, flag, is_terminal, name, pretty,
     print_out,
 };
 use super::client::{self, escape};
@@ -91,9 +91,17 @@ pub static DELETE: Command = Command {
 };
 
 /// A required flag.
-fn needed<'a>(input: &'a Input, name: &str) -> Result<&'a str, Failure> {
+fn needed<'a>(input: &'a Input, name: &str) -> Result<&'a str, String> {
     let value = input.value(name).filter(|v| !v.is_empty());
-    value.ok_or_else(|| format!("Must specify the -{name} parameter").into())
+    value.ok_or_else(|| format!("Must specify the -{name} parameter"))
+}
+
+/// The error names each flag that is missing.
+fn kind_and_name(input: &Input) -> Result<(&str, &str), String> {
+    match (needed(input, "kind"), needed(input, "name")) {
+        (Err(kind), Err(name)) => Err(format!("{kind}\n{name}")),
+        (kind, name) => Ok((kind?, name?)),
+    }
 }
 
 /// Parses an entry in JSON or HCL.
@@ -177,7 +185,7 @@ fn warn_of_unknown_datacenters(api: &client::Api, routing: &Routing) {
 }
 
 fn read(input: &Input) -> Outcome {
-    let (kind, name) = (needed(input, "kind")?, needed(input, "name")?);
+    let (kind, name) = kind_and_name(input)?;
     client::run(
         input,
         &format!("Error reading config entry {kind}/{name}"),
@@ -210,7 +218,7 @@ fn list(input: &Input) -> Outcome {
 }
 
 fn delete(input: &Input) -> Outcome {
-    let (kind, name) = (needed(input, "kind")?, needed(input, "name")?);
+    let (kind, name) = kind_and_name(input)?;
     client::run(
         input,
         &format!("Error deleting config entry {kind}/{name}"),

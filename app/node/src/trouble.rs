@@ -101,12 +101,11 @@ pub(super) fn start(shared: &Arc<Shared>, agent: Arc<Agent>, notice: Notice, gos
                     names.map(|it| ["lookups", it.local, &it.datacenter, &it.service]),
                 );
             }
-            let mut found = troubles(&agent, &outlook, &own, expires, is_full);
-            if let Some(shared) = &client {
-                let place = shared.failed_reload.lock().clone();
-                found.extend(place.map(|place| (Outcome::Configuration, place)));
-                found.extend(of_secrets(shared));
-            }
+            let invalid_place = client
+                .as_ref()
+                .and_then(|it| it.failed_reload.lock().clone());
+            let mut found = troubles(&agent, &outlook, &own, invalid_place, expires, is_full);
+            found.extend(client.iter().flat_map(|shared| of_secrets(shared)));
             // These two can last for months, and must not hide anything else.
             let ports = outlook.taken_ports.iter();
             found.extend(ports.map(|port| (Outcome::Port, port.to_string())));
@@ -163,6 +162,7 @@ fn troubles(
     agent: &Agent,
     outlook: &Outlook,
     own: &str,
+    invalid_place: Option<String>,
     expires: bool,
     is_full: bool,
 ) -> Vec<(Outcome, String)> {
@@ -186,6 +186,7 @@ fn troubles(
             .into_iter()
             .map(|it| (Outcome::Stranded, it)),
     );
+    all.extend(invalid_place.map(|place| (Outcome::Configuration, place)));
     all.extend(expires.then(|| (Outcome::Certificate, String::new())));
     all.extend(is_full.then(|| (Outcome::Disk, String::new())));
     all.extend(causeway_agent::limits::recent().map(|limit| (Outcome::Limit, limit.to_owned())));

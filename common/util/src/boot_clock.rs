@@ -9,8 +9,9 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 #[cfg(target_os = "linux")]
-use crate::clock::millis;
 use rustix::time::{ClockId, clock_gettime};
+
+use crate::clock::millis;
 
 /// The time by a clock that goes on while the machine is suspended. It is ahead of [`Instant::now`]
 /// by the suspensions since the first call, so it dates data, and sets no deadlines.

@@ -289,12 +289,8 @@ fn replace(
 
     let own = api.token().unwrap_or_default();
     let tokens = api.get("/v1/acl/tokens?dc=")?;
-    let found = successors(
-        api,
-        own,
-        tokens.as_array().map_or(&[][..], Vec::as_slice),
-        &names,
-    )?;
+    let tokens = tokens.as_array().map_or(&[][..], Vec::as_slice);
+    let found = successors(api, own, tokens, &names)?;
     if found.old.is_empty() {
         return Ok("has no token that `federation create` or `join` made".to_owned());
     }
@@ -326,6 +322,12 @@ fn replace(
     deleted.map_err(|reason| {
         reason.with(|reason| format!("the old tokens are still valid: {reason}"))
     })?;
+    if datacenter == founder && matching(tokens, FIRST) != Matches::default() {
+        eprintln!(
+            "The generated management token was replaced too. Update its copies from the file \
+             `token` of a server in {founder}."
+        );
+    }
     Ok(format!(
         "{servers} servers and gateways use new tokens; the old ones are deleted{note}"
     ))
@@ -346,15 +348,7 @@ pub(super) fn rotate(
         .partition(|datacenter| *datacenter == roles.founder);
     let part = |datacenter: &str| replace(api, input, retries, &roles, datacenter);
     let failed = [others, first].map(|datacenters| retries.everywhere(&datacenters, &part));
-    let is_done = failed.iter().all(Vec::is_empty);
-    if is_done && datacenters.contains(&roles.founder) {
-        eprintln!(
-            "The generated management token was replaced too. Update its copies from the file \
-             `token` of a server in {}.",
-            roles.founder
-        );
-    }
-    Ok(is_done)
+    Ok(failed.iter().all(Vec::is_empty))
 }
 
 #[cfg(test)]
