@@ -41,6 +41,11 @@ fn await_rows(caller: &Machine, query: &str, count: usize) -> BTreeMap<String, S
     })
 }
 
+fn is_refused(caller: &Machine, address: SocketAddr) -> bool {
+    let error = caller.within(|| TcpStream::connect(address)).err();
+    error.is_some_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+}
+
 #[track_caller]
 fn assert_always_reaches(caller: &Machine, address: SocketAddr, expected: &str) {
     for _ in 0..20 {
@@ -83,12 +88,17 @@ fn a_row_leads_to_an_instance_with_its_tags() {
 
     set_status(&deployment, nodes[0].1, "a", "pass");
     set_tags(["primary", "replica"]);
-    await_rows(caller, "db?passing&tag=replica", 1);
+    for tag in ["primary", "replica"] {
+        await_rows(caller, &format!("db?passing&tag={tag}"), 1);
+    }
     let rows = await_rows(caller, "db?passing", 2);
     for id in ["a", "b"] {
         assert_always_reaches(caller, rows[id], id);
     }
 
+    // The old primary steps down first, so for a moment there is none.
+    set_tags(["replica", "replica"]);
+    until(true, || Ok(is_refused(caller, rows["a"])));
     // A program that has not seen the promotion yet still gets the primary.
     set_tags(["replica", "primary"]);
     until("b", || ask_by_tcp(caller, rows["a"]));
@@ -194,10 +204,7 @@ fn a_withdrawn_port_leads_to_the_next_instance_and_a_connection_leaves_a_dead_si
     deployment.cut("dc2");
     let ended = by_plain_name.read(&mut [0]).unwrap_err();
     assert_eq!(ended.kind(), ErrorKind::ConnectionReset);
-    until(true, || {
-        let refused = caller.within(|| TcpStream::connect(stored)).err();
-        Ok(refused.is_some_and(|error| error.kind() == ErrorKind::ConnectionRefused))
-    });
+    until(true, || Ok(is_refused(caller, stored)));
 
     deployment.heal("dc2");
     its_service.write_all(b"!").unwrap();

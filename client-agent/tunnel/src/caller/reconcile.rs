@@ -128,7 +128,7 @@ impl ConnectablePorts {
                 .withdrawn
                 .extend(lost.into_iter().map(|port| (port, now + WITHDRAWAL_GRACE)));
         }
-        let may_stay = evaluated.has_peers && self.obstacle.is_none() && exports.allow(service);
+        let may_stay = self.obstacle.is_none() && exports.allow(service);
         remote
             .withdrawn
             .retain(|port, end| may_stay && now < *end && !self.ports.contains_key(port));
@@ -137,7 +137,9 @@ impl ConnectablePorts {
             .roles
             .retain(|port, _| remote.withdrawn.contains_key(port));
         remote.roles.extend(evaluated.roles.clone());
-        for port in remote.withdrawn.keys() {
+        // A port is closed while nothing can stand in for it, but not forgotten: an old primary steps
+        // down before the new one is promoted.
+        for port in remote.withdrawn.keys().filter(|_| evaluated.has_peers) {
             self.ports.insert(*port, service.clone());
             self.further.insert(*port);
         }
