@@ -43,8 +43,10 @@ struct Variant {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct History {
     last: Variant,
-    /// The number of times that the variant has changed.
+    /// The number of turns that this request is ahead of the resolver's.
     changes: u64,
+    /// The resolver's turn in the last index that had one.
+    resolver_turn: u64,
 }
 
 /// A request, and the resolver's decision about it.
@@ -108,19 +110,30 @@ impl History {
 
     fn with(&self, last: Variant) -> Self {
         let changes = self.changes + u64::from(last != self.last);
-        Self { last, changes }
+        Self {
+            last,
+            changes,
+            ..*self
+        }
     }
 
-    fn with_target(&self, asked: &Asked) -> Self {
-        self.with(Variant {
+    fn with_decision(&self, asked: &Asked) -> Self {
+        let mut next = self.with(Variant {
             target: asked.target.clone(),
             ..self.last.clone()
-        })
+        });
+        // The resolver's turn falls if a change of permissions gives the token decisions of its own,
+        // which have not counted the earlier moves. The client's turn must still rise.
+        if asked.turn < self.resolver_turn {
+            next.changes += self.resolver_turn - asked.turn + 1;
+            next.resolver_turn = asked.turn;
+        }
+        next
     }
 
     /// What the client's index stands for. It is valid only in the turn that it came from.
     pub(crate) fn seen(&self, asked: &Asked) -> Seen {
-        let index = match self.with_target(asked).turn(asked) {
+        let index = match self.with_decision(asked).turn(asked) {
             _ if self.last.is_unread => 0,
             Some(turn) if is_of_turn(asked.index, turn) => asked.index & INDEX_MASK,
             Some(_) => 0,
@@ -138,7 +151,7 @@ impl History {
     pub(crate) fn respond(&self, asked: &Asked, seen: Seen, list: List) -> (Self, Index) {
         // Without a turn, the client sees the fall itself, as in Consul.
         let has_fallen = list.index < seen.index && seen.index != asked.index;
-        let mut next = self.with_target(asked).with(Variant {
+        let mut next = self.with_decision(asked).with(Variant {
             target: asked.target.clone(),
             corrections: list.corrections,
             additions: list.additions.or(self.last.additions),
@@ -155,6 +168,9 @@ impl History {
         }
 
         let turn = next.turn(asked).map(turn_bits);
+        if turn.is_some() {
+            next.resolver_turn = asked.turn;
+        }
         let value = turn.map_or(list.index, |turn| {
             turn << INDEX_BITS | list.index & INDEX_MASK
         });

@@ -67,6 +67,12 @@ fn the_index_follows_from_the_history_and_the_list() {
             (back(of(3, 51)), 51, list(51), of(3, 51)),
             (back(0), 0, list(51), 51),
         ]),
+        ("decisions that have counted fewer moves do not lower the index", vec![
+            (diverted(0, 3), 0, list(5), of(4, 5)),
+            (diverted(of(4, 5), 1), 0, list(5), of(5, 5)),
+            (diverted(of(5, 5), 1), 5, list(5), of(5, 5)),
+            (back(of(5, 5)), 0, list(51), of(6, 51)),
+        ]),
         ("corrections of health begin and end a turn", vec![
             (local(5), 5, corrected, of(2, 5)),
             (local(of(2, 5)), 5, corrected, of(2, 5)),
