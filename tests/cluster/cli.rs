@@ -156,6 +156,7 @@ fn commands_say(real: Option<PathBuf>) {
             1,
             "Must specify at least one config file or directory",
         ),
+        (vec!["kv", "export", "a", "b"], 1, "Too many arguments"),
         (vec!["info"], 0, "agent:"),
         (vec!["version"], 0, "Consul v1.8.7"),
         (vec!["no-such-command"], 127, ""),
@@ -199,9 +200,28 @@ fn commands_say(real: Option<PathBuf>) {
         }
     }
 
-    // Consul has no such commands or flags.
+    // A backup that a full disk has cut short must not look like a success.
+    run(&ours, http, &["kv", "put", "saved", "one"]);
+    for command in ["export", "get saved"] {
+        let script = format!("trap '' XFSZ; ulimit -f 0; exec \"$0\" kv {command} >\"$0.out\"");
+        let output = run(
+            Path::new("sh"),
+            http,
+            &["-c", &script, ours.to_str().unwrap()],
+        );
+        if output.code != 1 || !output.err.contains("incomplete") {
+            wrong.push(format!("kv {command}: {output:?}"));
+        }
+    }
+
+    // Consul has no such commands, flags or messages.
     for (args, code, excerpt) in [
         (&["changes", "-kind=key"][..], 0, "removed   key a/b\n"),
+        (
+            &["config", "read"],
+            1,
+            "-kind parameter\nMust specify the -name",
+        ),
         (&["changes", "-kind=value"], 1, "unknown kind \"value\""),
         (
             &["members", "-release"],

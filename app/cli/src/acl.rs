@@ -175,7 +175,7 @@ fn set_agent_token(input: &Input) -> Outcome {
             kind.as_str()
         }
         "master" | "recovery" => "agent_master",
-        _ => return fail("Unknown token type"),
+        _ => return fail("Unknown token type; `causeway acl set-agent-token -help` lists them"),
     };
     client::run(input, &format!("Failed to set ACL token {kind:?}"), |api| {
         api.put(

@@ -16,7 +16,7 @@ use causeway_util::{boolean, duration};
 
 pub use self::help::{beginning, family, help, next_words, overview};
 pub use self::outcome::{Failure, Outcome, fail, report};
-pub use self::output::{columns, is_terminal, name, names, pretty, print_out};
+pub use self::output::{columns, is_terminal, name, names, pretty, print_out, write_out};
 
 pub struct Flag {
     /// Name, without the dash.

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::args::{
     Command, Failure, Input, NAMESPACE, Outcome, Rest, fail, flag, is_terminal, name, names,
-    pretty, print_out,
+    pretty, print_out, write_out,
 };
 use super::client::{self, escape};
 
@@ -122,6 +122,13 @@ fn key_of(input: &Input) -> &str {
         .map_or("", |k| k.strip_prefix('/').unwrap_or(k))
 }
 
+fn refuse_further_keys(input: &Input) -> Result<(), Failure> {
+    match input.operands.len() {
+        0 | 1 => Ok(()),
+        count => fail(&format!("Too many arguments (expected 1, got {count})")),
+    }
+}
+
 fn misuse<T>(text: &str) -> Result<T, Failure> {
     fail(&format!("Error! {text}"))
 }
@@ -135,12 +142,7 @@ fn value_text(entry: &Entry, keep_base64: bool) -> Vec<u8> {
 }
 
 fn get(input: &Input) -> Outcome {
-    if input.operands.len() > 1 {
-        return fail(&format!(
-            "Too many arguments (expected 1, got {})",
-            input.operands.len()
-        ));
-    }
+    refuse_further_keys(input)?;
     let key = key_of(input);
     if key.is_empty() && !input.bool("keys") && !input.bool("recurse") {
         return misuse("Missing KEY argument");
@@ -181,8 +183,7 @@ fn get(input: &Input) -> Outcome {
             with_key: recurse,
             on_terminal: is_terminal(),
         };
-        use std::io::Write;
-        let _ = std::io::stdout().write_all(&listed(&entries, &form));
+        write_out(&listed(&entries, &form));
         Ok(ExitCode::SUCCESS)
     })
 }
@@ -320,12 +321,7 @@ fn success(text: &str) -> Outcome {
 }
 
 fn delete(input: &Input) -> Outcome {
-    if input.operands.len() > 1 {
-        return fail(&format!(
-            "Too many arguments (expected 1, got {})",
-            input.operands.len()
-        ));
-    }
+    refuse_further_keys(input)?;
     let key = key_of(input);
     let recurse = input.bool("recurse");
     if key.is_empty() && !(recurse && input.operands.len() == 1) {
@@ -353,6 +349,7 @@ fn delete(input: &Input) -> Outcome {
 }
 
 fn export(input: &Input) -> Outcome {
+    refuse_further_keys(input)?;
     let key = key_of(input);
     client::run(input, "Error querying Consul agent", |api| {
         let answer = api.request("GET", &format!("/v1/kv/{}?recurse", escape(key, true)), "")?;

@@ -67,21 +67,27 @@ pub fn names<'a>(all: impl Iterator<Item = &'a str>, on_terminal: bool) -> Strin
         .collect()
 }
 
-/// Prints to standard output; on a terminal, control characters are escaped. A closed pipe ends the
-/// process silently.
+/// Prints to standard output; on a terminal, control characters are escaped.
 pub fn print_out(text: &str) {
     let text = if is_terminal() {
         printable(text)
     } else {
         Cow::Borrowed(text)
     };
+    write_out(text.as_bytes());
+}
+
+/// Writes to standard output, or ends the process. Only a closed pipe is no failure: a file that
+/// lacks a part of the output may be a backup.
+pub fn write_out(bytes: &[u8]) {
     let mut out = std::io::stdout().lock();
-    if out
-        .write_all(text.as_bytes())
-        .and_then(|()| out.flush())
-        .is_err()
-    {
-        std::process::exit(0);
+    match out.write_all(bytes).and_then(|()| out.flush()) {
+        Ok(()) => {}
+        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => std::process::exit(0),
+        Err(error) => {
+            eprintln!("Error writing the output, which is incomplete: {error}");
+            std::process::exit(1);
+        }
     }
 }
 
