@@ -210,7 +210,7 @@ impl Federation {
         (Arc::new(rules), known.collect())
     }
 
-    /// Asks the resolver; `None`: the name has no usable answer. The obstacles of `caller` apply.
+    /// Asks the resolver; `None`: the rules refuse the name. The obstacles of `caller` apply.
     fn ask(
         &self,
         (rules, known): &(Arc<Rules>, Vec<KnownDatacenter>),
@@ -252,13 +252,13 @@ impl Federation {
                 equals.insert(one.target.id.clone(), count());
             }
         }
-        (!serving.is_empty()).then(|| Answer {
+        Some(Answer {
             serving,
             equals,
             stays_local: plan.can_fail_over() && plan.stays_local(&view(&plan.first)),
             can_fail_over: plan.can_fail_over(),
             expects_standby: plan.can_fail_over()
-                && (!plan.is_for_all() || found.considered.iter().any(|it| it.is_down)),
+                && (!plan.is_for_all() || found.considered.iter().skip(1).any(|it| it.is_down)),
         })
     }
 
@@ -383,12 +383,27 @@ impl Federation {
                 let Some(mut usual) = self.ask(before, &name, Some(caller)) else {
                     continue;
                 };
+                let is_registered = self.views.contains_key(&(lost.to_owned(), name.clone()));
+                let is_at_home = *caller == lost && is_registered;
+                let needs_standby = *caller == lost && !self.roles.contains(&name);
+                // A rehearsal must not pass because the outage that it is about has begun.
+                if usual.serving.is_empty() {
+                    if is_at_home && needs_standby && usual.expects_standby {
+                        forecast.without_standby.push(name.clone());
+                    }
+                    continue;
+                }
+                let has_left = usual.can_fail_over && !usual.serving.keys().any(is_there);
+                if is_at_home && has_left && self.own == lost {
+                    forecast.trials.extend(usual.serving.keys().cloned());
+                }
                 usual.serving.retain(|id, _| is_there(id));
                 let mut obstacles = Vec::new();
                 if !usual.serving.is_empty() {
                     obstacles = self.in_the_way(after, &name, caller);
                 }
                 let then = self.ask(after, &name, Some(caller));
+                let then = then.filter(|it| !it.serving.is_empty());
                 let stays = then
                     .as_ref()
                     .is_none_or(|it| !it.stays_local && it.serving.keys().any(is_there));
@@ -429,12 +444,11 @@ impl Federation {
                         "it has no failover rule"
                     };
                     forecast.unmoved.push(format!("{name}: {reason}"));
-                    if then.expects_standby && *caller == lost && !self.roles.contains(&name) {
+                    if then.expects_standby && needs_standby {
                         forecast.without_standby.push(name.clone());
                     }
                 } else if !usual.serving.is_empty() && !broken.contains_key(name.as_str()) {
-                    let is_registered = self.views.contains_key(&(lost.to_owned(), name.clone()));
-                    if *caller == lost && is_registered && !after.0.is_listed(&name) {
+                    if is_at_home && !after.0.is_listed(&name) {
                         forecast.unlisted.push(name.clone());
                     }
                     gone.extend(usual.serving);
@@ -566,6 +580,24 @@ mod tests {
             ["not to dc3: no export"]
         );
         assert_eq!(federation.without("dc3").broken.len(), 0);
+    }
+
+    #[test]
+    fn a_service_that_is_down_already_is_rehearsed_too() {
+        let down = ServiceTally {
+            critical: 1,
+            ..ServiceTally::default()
+        };
+        for (elsewhere, trials, without_standby) in [(&[("dc1", "web")][..], 1, 0), (&[], 0, 1)] {
+            let mut federation = federation(elsewhere);
+            federation.own = "dc2".into();
+            federation.add(("dc2".into(), "web".into()), &down);
+            // This one has no rule, and thus needs no standby.
+            federation.add(("dc2".into(), "batch".into()), &down);
+            let found = federation.without("dc2");
+            assert_eq!(found.trials.len(), trials);
+            assert_eq!(found.without_standby.len(), without_standby);
+        }
     }
 
     #[test]
