@@ -152,6 +152,8 @@ fn a_drain_moves_every_way_of_asking_without_a_failed_request() {
         federation(&deployment, "dc3", "drain -service web dc2").0,
         0
     );
+    let (_, text) = federation(&deployment, "dc1", "drain -undo dc2");
+    assert!(text.contains("drain -undo -service web dc2"), "{text}");
     deployment.server("dc2").kill();
     deployment.server("dc2").start();
     await_served_by(own, "dc1");
@@ -170,6 +172,7 @@ fn a_drain_moves_every_way_of_asking_without_a_failed_request() {
         .server("dc1")
         .cli_as(&reader.secret, &["federation", "drain", "dc2"]);
     assert_eq!(refused.status.code(), Some(1), "{}", printed(&refused));
+    assert!(printed(&refused).contains("-token-file"));
     let blind = deployment
         .server("dc1")
         .cli_as(&reader.secret, &["federation", "what-if", "dc2"]);

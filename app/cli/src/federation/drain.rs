@@ -126,7 +126,7 @@ fn ask_all(
     });
     let mut answers = futures::stream::iter(requests).buffer_unordered(MAX_PARALLEL);
 
-    let mut failures = 0;
+    let (mut failures, mut is_denied) = (0, false);
     api.block_on(async {
         while let Some((datacenter, answer, runs_consul)) = answers.next().await {
             if runs_consul {
@@ -136,10 +136,14 @@ fn ask_all(
                 );
             } else if let Err(error) = answer.and_then(|answer| take(datacenter, answer)) {
                 failures += 1;
+                is_denied |= error.is_denied();
                 eprintln!("{}", cell(&format!("{datacenter}: failed: {error}")));
             }
         }
     });
+    if is_denied {
+        eprintln!("Every datacenter checks the token, so pass a global one with -token-file");
+    }
     match failures {
         0 => ExitCode::SUCCESS,
         _ if failures == datacenters.len() => ExitCode::FAILURE,
@@ -169,6 +173,23 @@ fn warn_without_rule(api: &Api, service: &str) {
             "Warning: the token sees no service-resolver for {service:?}; without a failover \
              rule, the drain does not move its name"
         );
+    }
+}
+
+/// Each drain has its own end, so the operator may have ended less than intended.
+fn warn_of_other_drains(api: &Api, drained: &str) {
+    let drains = match api.read::<Vec<Drain>>(PATH) {
+        Ok(drains) => drains,
+        Err(error) => return eprintln!("Warning: cannot check for other drains: {error}"),
+    };
+    for drain in drains.iter().filter(|drain| drain.datacenter == drained) {
+        let (subject, flag) = match drain.service.as_str() {
+            "" => (drained.to_owned(), String::new()),
+            name => (format!("{name} in {drained}"), format!(" -service {name}")),
+        };
+        let command = format!("causeway federation drain -undo{flag} {drained}");
+        let text = format!("Warning: {subject} is still drained; `{command}` ends that");
+        eprintln!("{}", cell(&text));
     }
 }
 
@@ -356,7 +377,9 @@ fn run(input: &Input) -> Outcome {
             Ok(())
         });
         // A datacenter that has failed would hold the command up again.
-        if code == ExitCode::SUCCESS && !input.bool("undo") {
+        if code == ExitCode::SUCCESS && input.bool("undo") {
+            warn_of_other_drains(api, &drained.to_lowercase());
+        } else if code == ExitCode::SUCCESS {
             warn_of_consequences(api, &drained.to_lowercase(), input.value("service"));
         }
         Ok(code)
