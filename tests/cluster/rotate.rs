@@ -162,6 +162,7 @@ fn secrets_of_all_datacenters_are_replaced_from_one_place() {
             .all(|dc| done.contains(&format!("{dc}: {new}"))),
         "{done}"
     );
+    assert!(done.contains("management token was replaced too"), "{done}");
     gone(&old(1));
     for token in old(1) {
         let script = format!(
