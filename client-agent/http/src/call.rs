@@ -2,7 +2,7 @@
 
 pub(crate) mod addresses;
 pub mod backend;
-pub(crate) mod turns;
+pub(crate) mod epochs;
 pub(crate) mod view;
 
 use std::net::IpAddr;

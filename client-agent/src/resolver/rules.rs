@@ -144,9 +144,9 @@ pub struct Rules {
     pub drains: Vec<Drain>,
     /// The locality of the agent that applies them.
     pub locality: Option<Locality>,
-    /// The turn at which lookups start under these rules. A turn numbers a period in which one
+    /// The epoch at which lookups start under these rules. An epoch numbers a period in which one
     /// target answers a lookup, and later rules start at a higher one.
-    pub first_turn: u64,
+    pub first_epoch: u64,
 }
 
 /// A target that takes over from the first one.
@@ -225,7 +225,7 @@ impl Rules {
             imports,
             drains: Vec::new(),
             locality: None,
-            first_turn: 0,
+            first_epoch: 0,
         }
     }
 
@@ -252,7 +252,7 @@ impl Rules {
                 rule.clone_from(same);
             }
         }
-        self.first_turn = old.first_turn;
+        self.first_epoch = old.first_epoch;
         self.locality.clone_from(&old.locality);
     }
 
@@ -695,9 +695,9 @@ impl Plan {
         *self.rules.own == *datacenter
     }
 
-    /// The [`Rules::first_turn`] of its rules.
-    pub fn first_turn(&self) -> u64 {
-        self.rules.first_turn
+    /// The [`Rules::first_epoch`] of its rules.
+    pub fn first_epoch(&self) -> u64 {
+        self.rules.first_epoch
     }
 
     /// Whether both have the same first target, and the same rule for leaving it.

@@ -140,8 +140,8 @@ struct Inner {
     /// Changes with it, unless only round-trip times differ. Those vary all the time. It also changes
     /// with `failures`.
     links_version: Arc<ViewVersion>,
-    /// The highest turn that any choice has reached.
-    last_turn: Arc<AtomicU64>,
+    /// The highest epoch that any choice has reached.
+    last_epoch: Arc<AtomicU64>,
     needs_datacenters: Arc<AtomicBool>,
     wake: Arc<Notify>,
     /// The agent's `dns_config.only_passing`.
@@ -217,7 +217,7 @@ impl Resolver {
             rules_version: Arc::new(ViewVersion::new(started)),
             datacenters_version: Arc::new(ViewVersion::new(started)),
             links_version: Arc::new(ViewVersion::new(started)),
-            last_turn: Arc::default(),
+            last_epoch: Arc::default(),
             needs_datacenters: Arc::default(),
             wake: Arc::default(),
             dns_only_passing: Arc::default(),

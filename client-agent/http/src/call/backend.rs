@@ -26,7 +26,7 @@ use causeway_tunnel::Tunnel;
 use futures::future::BoxFuture;
 use http::HeaderValue;
 
-pub use super::turns::Histories;
+pub use super::epochs::Histories;
 use crate::cache::ResponseCache;
 use crate::message::access::Access;
 use crate::message::params::Reads;

@@ -77,7 +77,7 @@ impl Choice {
             is_fallback: false,
             split: None,
             steering: None,
-            change_count: plan.first_turn(),
+            change_count: plan.first_epoch(),
             inputs: None,
             considered: Vec::new(),
             unknown: Vec::new(),
@@ -127,7 +127,7 @@ impl Choice {
         next.has_local_caller = self.has_local_caller.clone();
         *next.machine.lock() = machine.clone();
         next.decided.store(Arc::new(Decision {
-            change_count: next.plan.first_turn(),
+            change_count: next.plan.first_epoch(),
             inputs: None,
             unknown: Vec::new(),
             awaited_since: None,
@@ -273,7 +273,7 @@ impl Inner {
             *choice.shared.lock() = Some(target.id.clone());
         }
         if has_moved || moves_some {
-            self.last_turn.fetch_max(change_count, Ordering::AcqRel);
+            self.last_epoch.fetch_max(change_count, Ordering::AcqRel);
         }
         if has_moved || is_steered_anew {
             choice.view_version.invalidate();

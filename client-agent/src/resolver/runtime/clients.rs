@@ -91,7 +91,7 @@ impl Inner {
             rules_version: Arc::clone(&self.rules_version),
             datacenters_version: Arc::clone(&self.datacenters_version),
             links_version: Arc::clone(&self.links_version),
-            last_turn: Arc::clone(&self.last_turn),
+            last_epoch: Arc::clone(&self.last_epoch),
             needs_datacenters: Arc::clone(&self.needs_datacenters),
             wake: Arc::clone(&self.wake),
             dns_only_passing: Arc::clone(&self.dns_only_passing),

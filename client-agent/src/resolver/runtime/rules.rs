@@ -28,8 +28,8 @@ const FILTERED_RULES_QUERY_WAIT: Duration = Duration::from_secs(10);
 const FAILURE_LOG_DELAY: Duration = Duration::from_secs(5);
 /// How long an agent that has just started waits for its servers before it uses the saved rules.
 const SAVED_RULES_DELAY: Duration = Duration::from_millis(500);
-/// Number of turns that an agent can start at. Indexes have room for twice as many.
-const STARTING_TURNS: u64 = 480;
+/// Number of epochs that an agent can start at. Indexes have room for twice as many.
+const STARTING_EPOCHS: u64 = 480;
 
 /// How far the agent has come with reading the rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,15 +65,15 @@ impl Inner {
             return;
         }
 
-        let last_turn = self.last_turn.load(Ordering::Acquire).max(old.first_turn);
+        let last_epoch = self.last_epoch.load(Ordering::Acquire).max(old.first_epoch);
         let newest = entries.iter().map(|entry| entry.modify_index).max();
-        new.first_turn = if last_turn > 0 || old.has_routing() {
+        new.first_epoch = if last_epoch > 0 || old.has_routing() {
             // A choice of the old rules may move once more before it is dropped.
-            last_turn + 2
+            last_epoch + 2
         } else if new.has_routing() {
             // The entries may have changed while the agent was stopped, and clients keep their
-            // turn.
-            newest.unwrap_or_default() % STARTING_TURNS
+            // epoch.
+            newest.unwrap_or_default() % STARTING_EPOCHS
         } else {
             0
         };

@@ -62,7 +62,7 @@ impl Selection {
         Self {
             target: plan.first.clone(),
             is_fallback: false,
-            change_count: (plan.is_routed && !plan.can_fail_over()).then(|| plan.first_turn()),
+            change_count: (plan.is_routed && !plan.can_fail_over()).then(|| plan.first_epoch()),
             plan,
             guard,
             split: None,
@@ -153,7 +153,7 @@ impl Selection {
 
     /// The number of the period in which this target answers. It rises when the target or the rules
     /// change.
-    pub fn turn(&self) -> u64 {
-        self.change_count.unwrap_or(self.plan.first_turn())
+    pub fn epoch(&self) -> u64 {
+        self.change_count.unwrap_or(self.plan.first_epoch())
     }
 }

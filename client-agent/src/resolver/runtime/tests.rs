@@ -422,13 +422,13 @@ async fn an_agent_without_servers_uses_its_saved_rules_or_does_not_answer() {
 }
 
 #[tokio::test]
-async fn the_turn_of_a_lookup_rises_with_every_change_of_its_rules_and_its_target() {
+async fn the_epoch_of_a_lookup_rises_with_every_change_of_its_rules_and_its_target() {
     let s = stage();
     s.resolver.define(&[entry("web", &["dc2"], false, "")]);
     s.set("dc1", 81, "critical");
     s.until(plain("web"), "dc2").await;
 
-    let mut turn = s.decide(plain("web")).await.turn();
+    let mut epoch = s.decide(plain("web")).await.epoch();
     let at_index = |modify_index, to| {
         vec![Entry {
             modify_index,
@@ -442,12 +442,12 @@ async fn the_turn_of_a_lookup_rises_with_every_change_of_its_rules_and_its_targe
         vec![],
     ] {
         s.resolver.define(&entries);
-        let next = s.decide(plain("web")).await.turn();
+        let next = s.decide(plain("web")).await.epoch();
         assert!(
-            turn < next && next < 100,
-            "{next} after {turn}: {entries:?}"
+            epoch < next && next < 100,
+            "{next} after {epoch}: {entries:?}"
         );
-        turn = next;
+        epoch = next;
     }
 }
 

@@ -14,7 +14,7 @@ use futures::StreamExt;
 
 use super::names::{Conditions, Names, Tagged, read_names};
 use crate::call::Call;
-use crate::call::turns::{self, Asked, Watcher, fingerprint, has_turn};
+use crate::call::epochs::{self, Asked, Watcher, fingerprint, has_epoch};
 use crate::call::view::now;
 use crate::message::failure::Failure;
 use crate::message::params::Options;
@@ -64,8 +64,8 @@ pub(crate) async fn services(call: &Call<'_>) -> Result<Reply, Failure> {
         return of_catalog().await;
     };
 
-    // A client that has an index with a turn keeps getting them, so that they do not fall.
-    if !has_turn(options.meta.min_index) {
+    // A client that has an index with an epoch keeps getting them, so that they do not fall.
+    if !has_epoch(options.meta.min_index) {
         let plain = async {
             let reply = of_catalog().await?;
             resolver.require_rules(now() + RULES_TIMEOUT).await?;
@@ -121,15 +121,15 @@ impl List<'_> {
             let added = self.additions(&own, Lookups::new()).await;
             let asked = Asked {
                 index: options.meta.min_index,
-                turn: self.resolver.rules().first_turn,
+                epoch: self.resolver.rules().first_epoch,
                 is_diverted: true,
                 target: None,
             };
             let seen = watcher.seen(&asked);
-            let list = turns::List {
+            let list = epochs::List {
                 index: own.index(),
                 additions: Some(fingerprint(&added.names)),
-                ..turns::List::default()
+                ..epochs::List::default()
             };
             if has_waited || seen.index < list.index || seen.additions != list.additions {
                 let reply = own.reply(self.call, self.conditions, &added.names)?;

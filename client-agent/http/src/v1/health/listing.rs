@@ -9,7 +9,7 @@ use causeway_proto::health::ServiceHealthRequest;
 use causeway_proto::meta::Consistency;
 
 use crate::call::Call;
-use crate::call::turns::{Watcher, index_of_parts};
+use crate::call::epochs::{Watcher, index_of_parts};
 use crate::call::view::{Found, Read, now};
 use crate::message::failure::Failure;
 use crate::message::params::Options;

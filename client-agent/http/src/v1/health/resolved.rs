@@ -13,7 +13,7 @@ use http::HeaderName;
 use super::listing::{Listing, Query};
 use super::steering::{for_client, until_steered_elsewhere};
 use crate::call::Call;
-use crate::call::turns::{Asked, List, Seen};
+use crate::call::epochs::{Asked, List, Seen};
 use crate::call::view::now;
 use crate::message::failure::Failure;
 use crate::message::params::Options;
@@ -53,7 +53,7 @@ pub(super) async fn query(
         let (selection, ways) = for_client(call, resolver, &decided, query.is_watch()).await;
         let asked = Asked {
             index: query.options.meta.min_index,
-            turn: selection.turn(),
+            epoch: selection.epoch(),
             is_diverted: selection.is_diverted(),
             target: (selection.target.id != decided.target.id).then(|| selection.target.id.clone()),
         };

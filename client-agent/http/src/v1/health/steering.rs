@@ -9,7 +9,7 @@ use causeway_tunnel::{Addressing, Asker, Prospect, Remote};
 use parking_lot::Mutex;
 
 use crate::call::Call;
-use crate::call::turns::fingerprint;
+use crate::call::epochs::fingerprint;
 use crate::call::view::now;
 
 /// Delay of the response if the address differs as soon as a query begins. That may go on if the

@@ -2,9 +2,9 @@ use super::*;
 
 const DIGITS_14: u64 = 100_000_000_000_000;
 
-/// An index of the turn with these high bits.
-const fn of(turn_bits: u64, index: u64) -> u64 {
-    turn_bits << INDEX_BITS | index
+/// An index of the epoch with these high bits.
+const fn of(epoch_bits: u64, index: u64) -> u64 {
+    epoch_bits << INDEX_BITS | index
 }
 
 fn local(index: u64) -> Asked {
@@ -14,10 +14,10 @@ fn local(index: u64) -> Asked {
     }
 }
 
-fn diverted(index: u64, turn: u64) -> Asked {
+fn diverted(index: u64, epoch: u64) -> Asked {
     Asked {
         index,
-        turn,
+        epoch,
         is_diverted: true,
         target: None,
     }
@@ -50,7 +50,7 @@ fn the_index_follows_from_the_history_and_the_list() {
         ..list(5)
     };
     let back = |index| Asked {
-        turn: 2,
+        epoch: 2,
         ..local(index)
     };
     #[rustfmt::skip]
@@ -73,7 +73,7 @@ fn the_index_follows_from_the_history_and_the_list() {
             (diverted(of(5, 5), 1), 5, list(5), of(5, 5)),
             (back(of(5, 5)), 0, list(51), of(6, 51)),
         ]),
-        ("corrections of health begin and end a turn", vec![
+        ("corrections of health begin and end an epoch", vec![
             (local(5), 5, corrected, of(2, 5)),
             (local(of(2, 5)), 5, corrected, of(2, 5)),
             (local(of(2, 5)), 5, list(5), of(3, 5)),
@@ -88,11 +88,11 @@ fn the_index_follows_from_the_history_and_the_list() {
             (diverted(of(3, 5), 1), 0, list(4), of(4, 4)),
             (diverted(of(4, 4), 1), 4, list(4), of(4, 4)),
         ]),
-        ("a restore raises an index with a turn", vec![
+        ("a restore raises an index with an epoch", vec![
             (diverted(of(2, 9), 1), 9, list(3), of(3, 3)),
             (diverted(of(2, 9), 1), 0, list(3), of(3, 3)),
         ]),
-        ("a turn from before a restart is not used again", vec![
+        ("an epoch from before a restart is not used again", vec![
             (diverted(of(3, 5), 1), 0, at_address(5, 1), of(4, 5)),
             (diverted(of(4, 5), 1), 5, at_address(5, 1), of(4, 5)),
         ]),
@@ -125,7 +125,7 @@ fn clients_that_wait_together_count_a_fall_once() {
 }
 
 #[test]
-fn only_an_index_above_the_agents_turn_is_held_back() {
+fn only_an_index_above_the_agents_epoch_is_held_back() {
     let history = History::default();
     let delay = |index| {
         let asked = diverted(index, 4);
@@ -139,15 +139,18 @@ fn only_an_index_above_the_agents_turn_is_held_back() {
 }
 
 #[test]
-fn every_turn_has_short_indexes_that_no_other_turn_or_release_has() {
+fn every_epoch_has_short_indexes_that_no_other_epoch_or_release_has() {
     let mut last = 0;
-    for turn in 0..TURN_COUNT {
+    for epoch in 0..EPOCH_COUNT {
         let (_, index) =
-            History::default().respond(&diverted(0, turn), Seen::default(), list(u64::MAX));
-        assert!((last + 1..DIGITS_14).contains(&index.value), "turn {turn}");
-        assert!(has_turn(index.value));
-        assert!((0..1 << 13).all(|earlier| !is_of_turn(earlier << 40 | 5, turn)));
+            History::default().respond(&diverted(0, epoch), Seen::default(), list(u64::MAX));
+        assert!(
+            (last + 1..DIGITS_14).contains(&index.value),
+            "epoch {epoch}"
+        );
+        assert!(has_epoch(index.value));
+        assert!((0..1 << 13).all(|earlier| !is_of_epoch(earlier << 40 | 5, epoch)));
         last = index.value;
     }
-    assert_eq!(turn_bits(TURN_COUNT), turn_bits(0));
+    assert_eq!(epoch_bits(EPOCH_COUNT), epoch_bits(0));
 }

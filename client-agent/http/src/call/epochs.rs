@@ -1,9 +1,9 @@
 //! Computes the index of a response that can change without the catalog.
 //!
-//! The low bits of such an index are the catalog's index. The high bits number a *turn*: a period in
-//! which the agent's part of the response stays the same. A turn ends when the resolver changes its
+//! The low bits of such an index are the catalog's index. The high bits number an *epoch*: a period in
+//! which the agent's part of the response stays the same. An epoch ends when the resolver changes its
 //! decision, and when the [`Variant`] of the request changes. A blocking query with an index of
-//! another turn returns at once.
+//! another epoch returns at once.
 //!
 //! An index has 46 bits, and thus at most 14 decimal digits, because Lua rounds longer numbers.
 
@@ -20,9 +20,9 @@ pub(crate) use self::histories::Watcher;
 /// Low bits of an index that hold the catalog's index.
 const INDEX_BITS: u32 = 36;
 const INDEX_MASK: u64 = (1 << INDEX_BITS) - 1;
-/// Number of distinct turns. Their ten bits have 64 more values, which [`turn_bits`] leaves out.
-const TURN_COUNT: u64 = 960;
-/// The indexes with a turn of release 0.6.0 and earlier are below this.
+/// Number of distinct epochs. Their ten bits have 64 more values, which [`epoch_bits`] leaves out.
+const EPOCH_COUNT: u64 = 960;
+/// The indexes with an epoch of release 0.6.0 and earlier are below this.
 const EARLIER_INDEX_LIMIT: u64 = 1 << 53;
 /// Delay of the response to an index that is higher than this agent's, as after its restart. A client
 /// that keeps its highest index must not spin.
@@ -43,10 +43,10 @@ struct Variant {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct History {
     last: Variant,
-    /// The number of turns that this request is ahead of the resolver's.
+    /// The number of epochs that this request is ahead of the resolver's.
     changes: u64,
-    /// The resolver's turn in the last index that had one.
-    resolver_turn: u64,
+    /// The resolver's epoch in the last index that had one.
+    resolver_epoch: u64,
 }
 
 /// A request, and the resolver's decision about it.
@@ -54,7 +54,7 @@ pub(crate) struct History {
 pub(crate) struct Asked {
     /// The client's index, or 0.
     pub(crate) index: u64,
-    pub(crate) turn: u64,
+    pub(crate) epoch: u64,
     /// Whether the response has other data than the catalog that the request names.
     pub(crate) is_diverted: bool,
     /// The target of a client that cannot follow the decision.
@@ -96,16 +96,16 @@ pub(crate) struct Index {
 }
 
 impl History {
-    /// The turn that indexes carry; `None`: they are the catalog's own.
-    fn turn(&self, asked: &Asked) -> Option<u64> {
-        // A client that has followed a failover keeps getting indexes with a turn, so that they do
+    /// The epoch that indexes carry; `None`: they are the catalog's own.
+    fn epoch(&self, asked: &Asked) -> Option<u64> {
+        // A client that has followed a failover keeps getting indexes with an epoch, so that they do
         // not fall when the service comes back.
         let is_needed = asked.is_diverted
-            || has_turn(asked.index)
+            || has_epoch(asked.index)
             || self.last.corrections != 0
             // The first address is no change.
             || self.last.additions.is_some() && self.changes > 1;
-        is_needed.then(|| asked.turn + self.changes)
+        is_needed.then(|| asked.epoch + self.changes)
     }
 
     fn with(&self, last: Variant) -> Self {
@@ -122,20 +122,20 @@ impl History {
             target: asked.target.clone(),
             ..self.last.clone()
         });
-        // The resolver's turn falls if a change of permissions gives the token decisions of its own,
-        // which have not counted the earlier moves. The client's turn must still rise.
-        if asked.turn < self.resolver_turn {
-            next.changes += self.resolver_turn - asked.turn + 1;
-            next.resolver_turn = asked.turn;
+        // The resolver's epoch falls if a change of permissions gives the token decisions of its own,
+        // which have not counted the earlier moves. The client's epoch must still rise.
+        if asked.epoch < self.resolver_epoch {
+            next.changes += self.resolver_epoch - asked.epoch + 1;
+            next.resolver_epoch = asked.epoch;
         }
         next
     }
 
-    /// What the client's index stands for. It is valid only in the turn that it came from.
+    /// What the client's index stands for. It is valid only in the epoch that it came from.
     pub(crate) fn seen(&self, asked: &Asked) -> Seen {
-        let index = match self.with_decision(asked).turn(asked) {
+        let index = match self.with_decision(asked).epoch(asked) {
             _ if self.last.is_unread => 0,
-            Some(turn) if is_of_turn(asked.index, turn) => asked.index & INDEX_MASK,
+            Some(epoch) if is_of_epoch(asked.index, epoch) => asked.index & INDEX_MASK,
             Some(_) => 0,
             None => asked.index,
         };
@@ -149,7 +149,7 @@ impl History {
 
     /// The index of the next response, and the history after it.
     pub(crate) fn respond(&self, asked: &Asked, seen: Seen, list: List) -> (Self, Index) {
-        // Without a turn, the client sees the fall itself, as in Consul.
+        // Without an epoch, the client sees the fall itself, as in Consul.
         let has_fallen = list.index < seen.index && seen.index != asked.index;
         let mut next = self.with_decision(asked).with(Variant {
             target: asked.target.clone(),
@@ -159,22 +159,22 @@ impl History {
             // All clients that wait for the same list count its fall once.
             falls: self.last.falls.max(seen.falls + u64::from(has_fallen)),
         });
-        // The client has this turn from before a restart, when it may have stood for another variant.
+        // The client has this epoch from before a restart, when it may have stood for another variant.
         if self.changes == 0
             && next.changes > 0
-            && is_of_turn(asked.index, asked.turn + next.changes)
+            && is_of_epoch(asked.index, asked.epoch + next.changes)
         {
             next.changes += 1;
         }
 
-        let turn = next.turn(asked).map(turn_bits);
-        if turn.is_some() {
-            next.resolver_turn = asked.turn;
+        let epoch = next.epoch(asked).map(epoch_bits);
+        if epoch.is_some() {
+            next.resolver_epoch = asked.epoch;
         }
-        let value = turn.map_or(list.index, |turn| {
-            turn << INDEX_BITS | list.index & INDEX_MASK
+        let value = epoch.map_or(list.index, |epoch| {
+            epoch << INDEX_BITS | list.index & INDEX_MASK
         });
-        let is_foreign = has_turn(asked.index) && turn < Some(asked.index >> INDEX_BITS);
+        let is_foreign = has_epoch(asked.index) && epoch < Some(asked.index >> INDEX_BITS);
         let delay = if is_foreign {
             FOREIGN_INDEX_DELAY
         } else {
@@ -197,19 +197,19 @@ pub(crate) fn fingerprint(value: impl Hash) -> u64 {
 }
 
 /// Whether an agent has computed this index, and not the catalog.
-pub(crate) fn has_turn(index: u64) -> bool {
+pub(crate) fn has_epoch(index: u64) -> bool {
     (1 << INDEX_BITS..EARLIER_INDEX_LIMIT).contains(&index)
 }
 
-fn is_of_turn(index: u64, turn: u64) -> bool {
-    index >> INDEX_BITS == turn_bits(turn)
+fn is_of_epoch(index: u64, epoch: u64) -> bool {
+    index >> INDEX_BITS == epoch_bits(epoch)
 }
 
-/// The high bits of a turn's indexes. They are never a multiple of 16, as they are in the catalog's
-/// indexes, and in those of release 0.6.0 and earlier, whose turn begins at bit 40.
-fn turn_bits(turn: u64) -> u64 {
-    let turn = turn % TURN_COUNT;
-    1 + turn + turn / 15
+/// The high bits of an epoch's indexes. They are never a multiple of 16, as they are in the catalog's
+/// indexes, and in those of release 0.6.0 and earlier, whose epoch begins at bit 40.
+fn epoch_bits(epoch: u64) -> u64 {
+    let epoch = epoch % EPOCH_COUNT;
+    1 + epoch + epoch / 15
 }
 
 #[cfg(test)]
