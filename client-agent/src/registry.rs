@@ -9,8 +9,8 @@ pub mod state;
 pub mod validate;
 
 pub use causeway_api::definition::{
-    CheckDefinition, CheckKind, CheckTls, CheckType, HttpCheck, ScriptCheck, Secret,
-    ServiceDefinition, Source, Status,
+    CheckDefinition, CheckKind, CheckTls, HttpCheck, ScriptCheck, Secret, ServiceDefinition,
+    Source, Status,
 };
 pub use file::Subdirectory;
 pub use handle::{

@@ -145,9 +145,6 @@ impl ServiceDefinition {
     }
 }
 
-/// A check inside a service definition. The registry fills in its `service_id`.
-pub type CheckType = CheckDefinition;
-
 /// A check to register. `Default` has Consul's values for absent fields, which is an invalid TTL
 /// check without a TTL.
 #[derive(Debug, Clone, PartialEq)]
