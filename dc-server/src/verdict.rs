@@ -166,23 +166,25 @@ impl Inspector {
 
     /// Includes the findings on this process from now on. Until it is dropped, it also compares the
     /// servers' states, notes whether DNS is published, and dates new findings.
-    pub async fn run(&self, process: Process) {
-        self.process.get_or_init(|| process);
-        let parts = &self.primary.parts;
-        let mut dated_at = Instant::now();
-        loop {
-            let is_asked = timeout(UPKEEP_INTERVAL, self.comparison.asked.notified())
-                .await
-                .is_ok();
-            if dated_at.elapsed() >= UPKEEP_INTERVAL {
-                dated_at = Instant::now();
-                Box::pin(self.date_findings()).await;
+    pub fn run(&self, process: Process) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.process.get_or_init(|| process);
+            let parts = &self.primary.parts;
+            let mut dated_at = Instant::now();
+            loop {
+                let is_asked = timeout(UPKEEP_INTERVAL, self.comparison.asked.notified())
+                    .await
+                    .is_ok();
+                if dated_at.elapsed() >= UPKEEP_INTERVAL {
+                    dated_at = Instant::now();
+                    Box::pin(self.date_findings()).await;
+                }
+                self.note_loss().await;
+                self.comparison
+                    .run_if_due(&self.node, &self.consensus, &parts.store, is_asked)
+                    .await;
             }
-            self.note_loss().await;
-            self.comparison
-                .run_if_due(&self.node, &self.consensus, &parts.store, is_asked)
-                .await;
-        }
+        })
     }
 
     /// Notes when the findings began that this server sees by itself. Otherwise the first question
@@ -224,82 +226,87 @@ impl Inspector {
 
     /// The findings of this datacenter, with the worst first. Fails as unimplemented while the
     /// leader runs an earlier release.
-    pub async fn whole(&self, request: ReportRequest) -> Result<ReportReply, Status> {
-        let parts = &self.primary.parts;
-        let ask = |peer: Peer| async move {
-            let mut client =
-                VerdictsClient::new(peer.channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
-            let answer = timeout(PART_TIMEOUT, client.inspect(request)).await;
-            (
-                peer.name,
-                answer.unwrap_or_else(|_| Err(Reason::Deadline.status("no answer in time"))),
-            )
-        };
-        let others = join_all(peers(&self.consensus).into_iter().map(ask));
-        let (mut report, others, (links, datacenters)) = tokio::join!(
-            Box::pin(self.part(request)),
-            others,
-            Box::pin(links::findings(&self.primary))
-        );
-        let members = parts.gateways.members.borrow().clone();
-        let troubles = Box::pin(members::troubles(parts, &members, &datacenters, &links)).await;
-        let lock_outs =
-            crate::access::machines::revocation::unfinished(&parts.store.state(), &members);
-        report.findings.extend(lock_outs);
-        report.datacenters = datacenters;
-        report.standby = self.primary.standby().unwrap_or_default();
-        report.is_standby = report.standby == parts.datacenter;
-
-        let mut outdated = None;
-        for (name, answer) in others {
-            match answer.map(Response::into_inner) {
-                Ok(part) => {
-                    let skew =
-                        skewed_clock(&name, &self.node, part.time_ms.abs_diff(report.time_ms));
-                    report.findings.extend(skew.filter(|_| part.time_ms > 0));
-                    report.findings.extend(part.findings);
-                    report.checks.extend(part.checks);
-                    report.has_leader |= part.has_leader;
-                }
-                Err(status) if status.code() == Code::Unimplemented => {
-                    let summary = format!("the server {name} runs release 0.3.0 or earlier");
-                    report.findings.push(
-                        Finding::new(Kind::Release, Severity::Unknown, &name, summary).costs(
-                            "Its configuration, certificates and state are not checked",
-                            "Upgrade it",
-                        ),
-                    );
-                    outdated = Some(status);
-                }
-                Err(status) => report
-                    .findings
-                    .push(unhealthy_server(&name).because(status.message())),
-            }
-        }
-        if !report.has_leader {
-            if let Some(status) = outdated.filter(|_| self.consensus.live_leader().is_some()) {
-                return Err(status);
-            }
-            report.findings.insert(
-                0,
-                members::no_leader(
-                    &members,
-                    &parts.datacenter,
-                    peers(&self.consensus).len() + 1,
-                ),
+    pub fn whole(&self, request: ReportRequest) -> BoxFuture<'_, Result<ReportReply, Status>> {
+        Box::pin(async move {
+            let parts = &self.primary.parts;
+            let ask = |peer: Peer| async move {
+                let mut client =
+                    VerdictsClient::new(peer.channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
+                let answer = timeout(PART_TIMEOUT, client.inspect(request)).await;
+                (
+                    peer.name,
+                    answer.unwrap_or_else(|_| Err(Reason::Deadline.status("no answer in time"))),
+                )
+            };
+            let others = join_all(peers(&self.consensus).into_iter().map(ask));
+            let (mut report, others, (links, datacenters)) = tokio::join!(
+                Box::pin(self.part(request)),
+                others,
+                Box::pin(links::findings(&self.primary))
             );
-        }
+            let members = parts.gateways.members.borrow().clone();
+            let troubles = Box::pin(members::troubles(parts, &members, &datacenters, &links)).await;
+            let lock_outs =
+                crate::access::machines::revocation::unfinished(&parts.store.state(), &members);
+            report.findings.extend(lock_outs);
+            let exports = self.exports.watch().borrow().clone();
+            let misspelt = readiness::unknown_importers(&exports, &parts.datacenter, &datacenters);
+            report.findings.extend(misspelt);
+            report.datacenters = datacenters;
+            report.standby = self.primary.standby().unwrap_or_default();
+            report.is_standby = report.standby == parts.datacenter;
 
-        report.findings.extend(links.into_iter().chain(troubles));
-        report.findings.extend(members::dead_gateways(&members));
-        report.findings = dates::merge(report.findings);
-        report.findings.sort_by_key(|it| it.severity().rank());
-        self.seen_in_report
-            .date(&mut report.findings, Some(&self.seen_in_upkeep), now_ms());
-        if parts.acls.is_some() {
-            report.primary = self.primary.record().datacenter;
-        }
-        Ok(report)
+            let mut outdated = None;
+            for (name, answer) in others {
+                match answer.map(Response::into_inner) {
+                    Ok(part) => {
+                        let skew =
+                            skewed_clock(&name, &self.node, part.time_ms.abs_diff(report.time_ms));
+                        report.findings.extend(skew.filter(|_| part.time_ms > 0));
+                        report.findings.extend(part.findings);
+                        report.checks.extend(part.checks);
+                        report.has_leader |= part.has_leader;
+                    }
+                    Err(status) if status.code() == Code::Unimplemented => {
+                        let summary = format!("the server {name} runs release 0.3.0 or earlier");
+                        report.findings.push(
+                            Finding::new(Kind::Release, Severity::Unknown, &name, summary).costs(
+                                "Its configuration, certificates and state are not checked",
+                                "Upgrade it",
+                            ),
+                        );
+                        outdated = Some(status);
+                    }
+                    Err(status) => report
+                        .findings
+                        .push(unhealthy_server(&name).because(status.message())),
+                }
+            }
+            if !report.has_leader {
+                if let Some(status) = outdated.filter(|_| self.consensus.live_leader().is_some()) {
+                    return Err(status);
+                }
+                report.findings.insert(
+                    0,
+                    members::no_leader(
+                        &members,
+                        &parts.datacenter,
+                        peers(&self.consensus).len() + 1,
+                    ),
+                );
+            }
+
+            report.findings.extend(links.into_iter().chain(troubles));
+            report.findings.extend(members::dead_gateways(&members));
+            report.findings = dates::merge(report.findings);
+            report.findings.sort_by_key(|it| it.severity().rank());
+            self.seen_in_report
+                .date(&mut report.findings, Some(&self.seen_in_upkeep), now_ms());
+            if parts.acls.is_some() {
+                report.primary = self.primary.record().datacenter;
+            }
+            Ok(report)
+        })
     }
 
     /// This server's part of the report.

@@ -59,7 +59,7 @@ pub(super) fn start(
     };
     reloader.shared.spawn(async move {
         tokio::join!(
-            Box::pin(inspector.run(process)),
+            inspector.run(process),
             Box::pin(keep_metric(&inspector, &metrics_read, is_pushed))
         );
         drop(failovers);

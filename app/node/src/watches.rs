@@ -8,7 +8,7 @@ use causeway_config::plan::Plan;
 use causeway_config::plan::watches::WatchPlans;
 use causeway_http::Api;
 use http::Request;
-use http_body_util::{BodyExt, Full};
+use http_body_util::BodyExt;
 
 /// Starts the watches in the configuration.
 pub fn start(plan: &Plan, api: Api) -> Watches {
@@ -20,9 +20,9 @@ pub fn start(plan: &Plan, api: Api) -> Watches {
                 request = request.header("X-Consul-Token", token);
             }
             let request = request
-                .body(Full::<bytes::Bytes>::default())
+                .body(())
                 .map_err(|e| QueryError::Request(e.into()))?;
-            let (head, body) = api.answer(request).await.into_parts();
+            let (head, body) = api.answer_own(request).await.into_parts();
             let index = head
                 .headers
                 .get("x-consul-index")

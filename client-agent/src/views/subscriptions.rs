@@ -145,20 +145,31 @@ struct Inner {
 
 trait Topic: Content {
     fn table(inner: &Inner) -> &Table<Self::Value>;
+    /// It has no default, because each crate that opens a view would compile the follower again.
+    fn row(follower: Follower<Self>) -> rows::Row;
 }
 impl Topic for ServiceContent {
     fn table(inner: &Inner) -> &Table<ServiceView> {
         &inner.services
+    }
+    fn row(follower: Follower<Self>) -> rows::Row {
+        follower.into_row()
     }
 }
 impl Topic for NodeContent {
     fn table(inner: &Inner) -> &Table<NodeView> {
         &inner.nodes
     }
+    fn row(follower: Follower<Self>) -> rows::Row {
+        follower.into_row()
+    }
 }
 impl Topic for NamesContent {
     fn table(inner: &Inner) -> &Table<NamesView> {
         &inner.names
+    }
+    fn row(follower: Follower<Self>) -> rows::Row {
+        follower.into_row()
     }
 }
 
@@ -701,7 +712,7 @@ impl Views {
         if new {
             let follower = Follower::<C>::new(self.clone(), key, spelled, slot.clone());
             // Once the views have stopped, the follower is dropped, which fails its slot.
-            let _ = inner.opened.send(follower.into_row());
+            let _ = inner.opened.send(C::row(follower));
         }
         Ok(slot)
     }

@@ -3,11 +3,15 @@
 //! The answer follows from the catalog, the exports and the tokens, so no packet goes to a service. It
 //! shows nothing that the caller's token and the exports would hide from a lookup.
 
+use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use causeway_proto::access::{Access, Authorizer, Kind};
+use causeway_proto::findings;
 use causeway_proto::imports::matches_any;
-use causeway_proto::verdict::{Obstacle, ReadinessReply, ReadinessRequest, ServiceReadiness};
+use causeway_proto::verdict::{
+    Finding, Obstacle, ReadinessReply, ReadinessRequest, ServiceReadiness, Severity,
+};
 use causeway_util::network::Network;
 
 use crate::access::exports::{Connect, Family, Op, Policy, Rights};
@@ -140,6 +144,25 @@ impl Question<'_> {
         };
         Some(readiness(name, obstacle))
     }
+}
+
+/// Names the datacenters of `connect` exports that are not among the `others`. The datacenter that
+/// was meant cannot notice such a typo, because it takes the lack of any export for a route. It is
+/// only a note, since a datacenter may join later.
+pub(super) fn unknown_importers(exports: &Policy, own: &str, others: &[String]) -> Option<Finding> {
+    let is_known = |it: &&Connect| it.is_for(own) || others.iter().any(|name| it.is_for(name));
+    let unknown = exports.connect.iter().filter(|it| !is_known(it));
+    let names = BTreeSet::from_iter(unknown.map(|it| it.datacenter.as_str()));
+    // Without a gateway that answers, no other datacenter is known.
+    if names.is_empty() || others.is_empty() {
+        return None;
+    }
+    let summary = format!("{own} exports services to a datacenter that is not in the federation");
+    let finding = Finding::new(findings::Kind::Failover, Severity::Note, own, summary);
+    Some(finding.because(Vec::from_iter(names).join(", ")).costs(
+        "If the name is misspelt, the intended datacenter gets addresses that it may not reach",
+        "Correct \"to\" in the block of \"exports\" on every server, and run `causeway reload`",
+    ))
 }
 
 fn readiness(name: &str, obstacle: Obstacle) -> ServiceReadiness {
@@ -282,6 +305,16 @@ mod tests {
             of(connect(&["other"], &[]), [None; 2], &translating),
             "web ConnectExport"
         );
+    }
+
+    #[test]
+    fn an_export_to_an_unknown_datacenter_is_named() {
+        let named = |others: &[&str]| {
+            let others = Vec::from_iter(others.iter().map(|it| (*it).to_owned()));
+            unknown_importers(&connect(&["web"], &[]), "dc2", &others).map(|it| it.detail)
+        };
+        assert_eq!(named(&["dc11"]).as_deref(), Some("dc1"));
+        assert_eq!([named(&["dc1", "dc3"]), named(&[])], [None, None]);
     }
 
     #[test]

@@ -419,11 +419,11 @@ impl Gateway {
 
     /// Checks the requirements of links to all known datacenters, or to one, from this end and,
     /// over existing links, from the other. Changes nothing.
-    pub async fn doctor(
+    pub fn doctor(
         &self,
         datacenter: Option<String>,
-    ) -> Result<Vec<Finding>, UnknownDatacenter> {
-        self.examiner().examine(datacenter).await
+    ) -> BoxFuture<'_, Result<Vec<Finding>, UnknownDatacenter>> {
+        Box::pin(async move { self.examiner().examine(datacenter).await })
     }
 
     fn examiner(&self) -> Examiner {

@@ -9,10 +9,13 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use causeway_proto::trace::Trace;
 use causeway_util::clock::millis;
 use causeway_util::response_budget::ResponseBudget;
+use futures::future::BoxFuture;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
+use http_body_util::Full;
 use metrics::{Counter, Histogram};
 use tracing::{Instrument, debug};
 
@@ -94,6 +97,12 @@ impl Api {
                 refused
             }
         }
+    }
+
+    /// Answers a request of this process that has no body. The future is boxed, so that the
+    /// caller's crate does not compile the router again.
+    pub fn answer_own(&self, request: Request<()>) -> BoxFuture<'_, Response<ResponseBody>> {
+        Box::pin(self.answer(request.map(|()| Full::<Bytes>::default())))
     }
 
     /// Answers one request.
