@@ -166,6 +166,8 @@ fn traefik_follows_a_drain_of_500_services_with_its_own_token() {
         ..Size::at_scale(1.0)
     };
     let mut company = Company::start("traefik", size, &|_| {});
+    // The company's rules lead from dc2 to this branch.
+    company.open_branch("dc3", &|_| {});
     let token = company.deployment.create_token(READS_CATALOG).secret;
     let host = company.deployment.agent("dc1");
     let mut traefik = host.command(installed_in("traefik/bin", "traefik"));
