@@ -209,7 +209,8 @@ impl Survey {
         for flaw in &flaws {
             let is_intended = flaw.severity.rank() > Severity::Warning.rank();
             if is_whole || !is_intended {
-                let key = (is_intended, &flaw.datacenter, flaw.cause);
+                let rank = is_intended.then(|| flaw.severity.rank());
+                let key = (rank, &flaw.datacenter, flaw.cause);
                 by_cause.entry(key).or_default().push(flaw);
             }
         }
@@ -262,6 +263,14 @@ impl Survey {
         self.catalogs
             .get(datacenter)
             .is_some_and(|it| it.is_open(service))
+    }
+
+    /// Whether `federation quorum` has defined this service without an export. Programs use the
+    /// member of their own datacenter, and only the members connect to each other.
+    fn is_local_part_of_quorum(&self, service: &str) -> bool {
+        let has_peers = |quorum: &str| self.is_open(&self.own, &format!("{quorum}-peer"));
+        service.starts_with("quorum-")
+            && (has_peers(service) || service.strip_suffix("-health").is_some_and(has_peers))
     }
 
     /// The obstacles on the ways of one name.
@@ -333,6 +342,10 @@ impl Survey {
             };
             flaws.push(Flaw {
                 address: &found.address,
+                severity: match plan.is_for_all() && self.is_local_part_of_quorum(name) {
+                    true => Severity::Planned,
+                    false => severity(is_fault),
+                },
                 ..flaw(cause, datacenter, service, is_fault)
             });
         }

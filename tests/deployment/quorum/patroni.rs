@@ -123,6 +123,12 @@ fn an_empty_primary_and_drains_fail_no_write_and_no_lookup() {
     let _database = start_member(&quorum, two, directory.path());
     let rule = json!({ "Kind": "service-resolver", "Name": "*", "Failover": { "*": { "Nearest": true } } });
     one.put("/v1/config", root, &rule.to_string()).ok().unwrap();
+    // That rule also applies to `web`, which has no route to the other datacenters.
+    let export = json!({"exports": {"to": "*", "services": ["web"], "operations": ["connect"]}});
+    for server in DATACENTERS.map(|name| deployment.server(name)) {
+        server.write_config("web-export.json", &export);
+        server.signal("HUP");
+    }
     one.shell("mkdir backups; causeway snapshot save -retain 1 backups")
         .unwrap();
 

@@ -122,6 +122,18 @@ fn one_cause_is_one_finding_with_the_line_to_add() {
 }
 
 #[test]
+fn the_rule_for_all_services_expects_no_export_of_a_quorum() {
+    let mut services = vec![("dc1", "quorum-a-peer", OPEN)];
+    for name in ["quorum-a", "quorum-a-health", "quorum-b"] {
+        services.extend([("dc1", name, OPEN), ("dc2", name, ConnectExport)]);
+    }
+    let of = |rule, is_whole| brief(&survey(rule, &nearest(), &services), is_whole);
+    assert_eq!(of("*", false), "warning dc2 quorum-b");
+    assert!(of("*", true).ends_with("planned dc2 quorum-a+quorum-a-health"));
+    assert_eq!(of("quorum-a", false), "warning dc2 quorum-a");
+}
+
+#[test]
 fn only_a_service_that_this_datacenter_uses_can_have_a_fault() {
     let here = ("dc1", "web", OPEN);
     let [forgotten, other] = [("dc2", "web", ConnectExport), ("dc3", "web", OPEN)];
