@@ -2,10 +2,27 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use causeway_proto::federation::v1::GatewayState;
+use causeway_proto::federation::v1::{GatewayRecord, GatewayState};
 
 use super::network::end_of;
 use super::{Process, World};
+
+/// Describes the records that the others lack.
+fn only_in(records: &[GatewayRecord], others: &[GatewayRecord]) -> Vec<String> {
+    let describe = |it: &GatewayRecord| {
+        format!(
+            "{}/{} {}.{} of identity {:.8}, linked to [{}]",
+            it.datacenter,
+            it.gateway,
+            it.incarnation,
+            it.version,
+            it.identity,
+            it.neighbours.join(" ")
+        )
+    };
+    let lacking = records.iter().filter(|it| !others.contains(it));
+    lacking.map(describe).collect()
+}
 
 /// Gateways whose paths one check follows.
 const CALLERS_PER_CHECK: usize = 9;
@@ -145,7 +162,11 @@ impl World {
                 return Some(format!("{i} does not run"));
             }
             if gateway.directory().digest() != reference.directory().digest() {
-                return Some(format!("{i} knows other things than {first}"));
+                let [own, other] = [gateway, reference].map(|it| it.directory().all_records());
+                let (own, other) = (only_in(&own, &other), only_in(&other, &own));
+                return Some(format!(
+                    "{i} knows other things than {first}: {own:?} against {other:?}"
+                ));
             }
             if **gateway.context.removed.load() != removed {
                 return Some(format!("{i} does not know the removals"));
