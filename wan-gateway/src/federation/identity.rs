@@ -54,6 +54,9 @@ const MIN_ANSWER_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_ANSWER_INTERVAL: Duration = Duration::from_secs(10);
 /// Time for which an unproven claim is ignored afterwards.
 const UNPROVEN_CLAIM_TTL: Duration = Duration::from_secs(3600);
+/// Stands for the time since which a refused datacenter is known, so that the linked one always
+/// counts as known before it.
+pub(crate) const REFUSED_SINCE: u64 = u64::MAX;
 
 /// Expiry of a proof signed now, in Unix seconds. Constant until the next renewal.
 pub(crate) fn proven_until(time: u64) -> u64 {
@@ -356,7 +359,8 @@ impl Contests {
     }
 
     /// The rightful holder of a contested name: the first known one that is alive. If only one is
-    /// alive, and an older one may be gone, that is undecided.
+    /// alive, and an older one may be gone, that is undecided. One that nobody is linked with never
+    /// holds the name, because its refusal is still reported for a while after it is gone.
     pub(crate) fn first(&self, name: &str) -> Option<&Holder> {
         let holders = &self.0.get(name).filter(|contest| contest.settled)?.holders;
         let alive: BTreeSet<&str> = holders
@@ -366,6 +370,7 @@ impl Contests {
             .collect();
         let first = holders
             .iter()
+            .filter(|holder| holder.since != REFUSED_SINCE)
             .find(|holder| alive.contains(holder.identity.as_str()))?;
         let is_oldest = holders
             .first()
@@ -497,6 +502,14 @@ mod tests {
         );
         contests.update(later, found(&[one]));
         assert!(contests.first("dc2").is_none() && !contests.is_second("dc2", "one", "dc1"));
+
+        // A datacenter started empty, was refused for a moment, and now returns from a backup.
+        let [empty, restored] = ["empty", "restored"].map(|it| holder(REFUSED_SINCE, it, "dc1"));
+        for at in [now, later] {
+            contests.update(at, found(&[empty.clone(), restored.clone()]));
+        }
+        assert!(contests.is_contested("dc2"));
+        assert_eq!(contests.first("dc2"), None, "neither of them is linked");
     }
 
     #[test]

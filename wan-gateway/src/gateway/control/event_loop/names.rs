@@ -24,7 +24,8 @@ use super::saving::SavedFile;
 use crate::diagnostics::doctor::{CLONE_ADVICE, RENAME_ADVICE, WAIT_ADVICE};
 use crate::directory::Directory;
 use crate::federation::identity::{
-    self, Claim, Contests, Disputes, Holder, LastLinked, Names, Presence, UnprovenClaims,
+    self, Claim, Contests, Disputes, Holder, LastLinked, Names, Presence, REFUSED_SINCE,
+    UnprovenClaims,
 };
 use crate::federation::signed_record::{RecordError, RecordSigner, fingerprint, is_timely};
 use crate::link::connection::handle::Link;
@@ -40,9 +41,6 @@ const CLONE_DISPLAY_TIME: Duration = Duration::from_secs(30);
 const REVIEW_INTERVAL: Duration = Duration::from_secs(5);
 /// That interval while a name is disputed.
 const DISPUTE_REVIEW_INTERVAL: Duration = Duration::from_secs(1);
-/// Stands for the time since which a refused datacenter is known, so that the linked one always
-/// counts as known before it.
-const REFUSED_SINCE: u64 = u64::MAX;
 
 /// A name claimed by two datacenters.
 struct Conflict {
