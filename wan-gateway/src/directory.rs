@@ -582,6 +582,7 @@ impl Directory {
         for entry in self.records.values_mut() {
             any |= entry.distrust(certificates);
         }
+        self.digest.take();
         any
     }
 
@@ -808,12 +809,24 @@ impl Directory {
     }
 
     /// Equal for directories with the same records, in whatever order these arrived.
+    ///
+    /// It leaves out a record that has lost its signature, as in a restart, while another gateway
+    /// of its datacenter signs. Peers ignore such a record, so they would synchronise in vain until
+    /// it expires. A peer that still has the signature counts the record, and therefore sends it.
     pub fn digest(&self) -> u64 {
         *self.digest.get_or_init(|| self.compute_digest())
     }
 
     fn compute_digest(&self) -> u64 {
-        let all = std::iter::once(&self.own).chain(self.records.values().map(Entry::newest));
+        // Only a gateway that signs gives its record an expiry. Peers see our signature too.
+        let we_sign = self.own.until > 0 && !self.own.left;
+        let signs = |dc: &str| we_sign && dc == self.own.datacenter || self.signs(dc);
+        let counts = |entry: &&Entry| {
+            let record = entry.newest();
+            entry.proof().is_some() || record.until == 0 || !signs(&record.datacenter)
+        };
+        let others = self.records.values().filter(counts).map(Entry::newest);
+        let all = std::iter::once(&self.own).chain(others);
         all.fold(0, |sum, record| sum ^ fingerprint(record))
     }
 

@@ -150,7 +150,8 @@ impl Entry {
     ) -> RecordChange {
         let (sources, proof) = from.parts();
         let rank = |record: &GatewayRecord| rank(record, unix_ms);
-        let order = |record: &GatewayRecord| (record.incarnation, record.version);
+        // All that the digest depends on, besides the signature.
+        let state = |it: &GatewayRecord| (it.incarnation, it.version, it.until, it.left);
         let first_hand = sources.is_empty();
 
         // A first-hand record competes with the last first-hand one, and hearsay with the newest of
@@ -195,7 +196,8 @@ impl Entry {
                 RecordChange::Here
             }
             Ordering::Greater => {
-                let catalog = order(&record) == order(&self.newest);
+                let catalog = state(&record) == state(&self.newest)
+                    && proof.is_some() == self.proof.is_some();
                 let spoke = self.is_confirmed();
                 let before = std::mem::replace(&mut self.newest, record);
                 if first_hand {

@@ -158,6 +158,11 @@ fn invariants_hold_for_records_of_any_origin() {
             let record = GatewayRecord {
                 left: rng.random_bool(0.2),
                 neighbours: vec![format!("n{step}")],
+                until: rng.random_range(0..2),
+                catalog: Some(CatalogSummary {
+                    number: step,
+                    ..CatalogSummary::default()
+                }),
                 ..gateway_record(datacenter, &gateway, 1, step / 10 + rng.random_range(1..5))
             };
 
@@ -901,4 +906,47 @@ fn the_links_of_a_gateway_that_its_sibling_gave_up_are_no_paths() {
         let graph = directory.graph_without_failed();
         assert_eq!(graph.edges["hub"].keys().collect::<Vec<_>>(), expected);
     }
+}
+
+/// Nobody has the signature any longer, so peers that do not know the gateway refuse its record.
+#[test]
+fn a_dead_gateway_that_only_a_file_remembers_does_not_keep_digests_apart() {
+    let now = Instant::now_for_tests();
+    let learn = |directory: &mut Directory, record: &GatewayRecord| {
+        let signed = vec![(record.clone(), SignedRecord::default())];
+        directory.merge_signed(now, HUB.unix_ms, signed);
+    };
+    let dead = GatewayRecord {
+        until: HUB.unix_ms / 1000,
+        ..gateway_record("b", "dead", 1, 1)
+    };
+    let mut before = Directory::new("hub", "g", 5, vec![]);
+    learn(&mut before, &dead);
+    let mut restarted = Directory::new("hub", "g", 6, vec![]);
+    restarted.restore(now, HUB.unix_ms, before.saved());
+    let mut other = Directory::new("c", "g", 7, vec![]);
+    learn(&mut other, restarted.own());
+    learn(&mut restarted, other.own());
+    assert_ne!(restarted.digest(), other.digest(), "it would learn of b");
+
+    let mut successor = Directory::new("b", "new", 2, vec![]);
+    successor.renew(dead.until);
+    for directory in [&mut restarted, &mut other] {
+        learn(directory, successor.own());
+        learn(&mut successor, directory.own());
+    }
+    for directory in [&mut other, &mut successor] {
+        directory.merge(now, HUB, restarted.missing_from(&directory.inventory()));
+        assert_eq!(directory.digest(), restarted.digest());
+    }
+    assert_eq!(
+        [&restarted, &other, &successor].map(Directory::size),
+        [3, 2, 3]
+    );
+
+    // A peer that has the signature has something to send.
+    learn(&mut other, &dead);
+    assert_ne!(restarted.digest(), other.digest());
+    learn(&mut restarted, &dead);
+    assert_eq!(restarted.digest(), other.digest());
 }
