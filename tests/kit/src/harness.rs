@@ -428,19 +428,17 @@ impl Node {
         )
     }
 
-    /// Waits until the agent has found a server that answers. `token` needs the right to read
-    /// nodes; an empty one is not sent.
+    /// Waits until the agent has found a server that answers, and the leader has registered the
+    /// agent's gossip check, which sessions need. `token` needs the right to read nodes; an empty
+    /// one is not sent.
     pub fn wait_until_serving(&self, token: &str) {
+        let path = format!("/v1/health/node/{}", self.name);
         wait(
-            &format!("{} to find a server", self.name),
+            &format!("{} to be registered", self.name),
             TEST_TIMEOUT,
             || {
-                let nodes = self.request("GET", "/v1/catalog/nodes", token, "").json()?;
-                if nodes == json!([]) {
-                    Err("no nodes".to_owned())
-                } else {
-                    Ok(())
-                }
+                let checks = self.request("GET", &path, token, "").json()?.to_string();
+                checks.contains("serfHealth").then_some(()).ok_or(checks)
             },
         );
     }
