@@ -26,7 +26,7 @@ use super::log::Options;
 use super::network::{Addresses, Channels};
 use super::node::{Consensus, Leadership, Settings};
 use super::service::RaftService;
-use super::types::{Peer, vote_out};
+use super::types::{LogId, Peer, vote_out};
 use crate::feature;
 use crate::leader::peers::membership::{change, configuration};
 use crate::leader::peers::{Change, Rules, Tracker};
@@ -275,6 +275,18 @@ impl Lan {
                 .has("the first write", |seen| seen.committed >= last)
                 .await;
         }
+        // A gate sees a message before its member has stored it.
+        let has_stored = |matched: &Option<LogId>| matched.is_some_and(|id| id.index >= last);
+        let wait = members[0].consensus.raft().wait(Some(TEST_TIMEOUT));
+        wait.metrics(
+            |metrics| {
+                let replication = metrics.replication.as_ref();
+                replication.is_some_and(|members| members.values().all(has_stored))
+            },
+            "every member has stored the first write",
+        )
+        .await
+        .unwrap();
         allow_candidates(true);
         members
             .try_into()
