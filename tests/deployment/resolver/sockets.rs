@@ -249,20 +249,24 @@ fn connections_behave_like_the_network() {
 fn a_udp_service_on_any_address_answers() {
     let deployment = &super::start("udp-any");
     let (caller, host) = (deployment.agent("dc1"), deployment.agent("dc2"));
-    // The host's agent listens at the ports that other datacenters export, so only dc2 has this one.
-    let (server, port) = (deployment.server("dc2"), PORT + 1);
-    server.edit_config("exports.json", |it| {
-        it["exports"]["udp_ports"] = json!([port])
-    });
-    server.run(&["reload"]);
-    let service = host.within(|| UdpSocket::bind(("0.0.0.0", port))).unwrap();
+    // The host's agent has the port at a virtual address, until a local service registers it.
+    let elsewhere = deployment.server("dc1");
     register(
         deployment,
-        host,
-        "echo",
+        elsewhere,
+        "other",
         "passing",
-        json!({"ID": "echo", "Port": port}),
+        json!({"ID": "other"}),
     );
+    wait("a virtual address", TEST_TIMEOUT, || {
+        virtual_address(host, "other.service.dc1.consul")
+    });
+    let bind = || host.within(|| UdpSocket::bind(("0.0.0.0", PORT)));
+    assert!(bind().is_err());
+    register(deployment, host, "echo", "passing", json!({"ID": "echo"}));
+    let service = wait("the port", TEST_TIMEOUT, || {
+        bind().map_err(|error| error.to_string())
+    });
     service.set_read_timeout(Some(ATTEMPT_TIMEOUT)).unwrap();
     let (stranger, program) = (udp_socket(host), udp_socket(caller));
 

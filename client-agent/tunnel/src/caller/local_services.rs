@@ -7,11 +7,13 @@
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
+use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
 
 use causeway_util::files;
 
 use super::{LocalPorts, sockets};
+use crate::address::PROBE_ADDRESS;
 
 /// State of the local services that are registered with a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,12 +28,26 @@ enum UsedBy {
     Stopped,
 }
 
-fn used_by(local: &LocalPorts, port: u16) -> UsedBy {
+/// Binds a port at an address, and releases it again.
+type Probe = fn(IpAddr, u16) -> Result<(), ErrorKind>;
+
+fn probe_tcp(ip: IpAddr, port: u16) -> Result<(), ErrorKind> {
+    sockets::open(ip, port).map(drop).map_err(|it| it.kind())
+}
+
+fn probe_udp(ip: IpAddr, port: u16) -> Result<(), ErrorKind> {
+    UdpSocket::bind((ip, port))
+        .map(drop)
+        .map_err(|it| it.kind())
+}
+
+fn used_by(local: &LocalPorts, port: u16, probe: Probe) -> UsedBy {
+    let is_used_everywhere = || probe(PROBE_ADDRESS.into(), port) == Err(ErrorKind::AddrInUse);
     let mut by = UsedBy::Nobody;
     for ip in local.get(&port).into_iter().flatten() {
-        match sockets::open(*ip, port).map_err(|error| error.kind()) {
-            Ok(_) => return UsedBy::Stopped,
-            Err(ErrorKind::AddrInUse) if sockets::is_used_everywhere(port) => {
+        match probe(*ip, port) {
+            Ok(()) => return UsedBy::Stopped,
+            Err(ErrorKind::AddrInUse) if is_used_everywhere() => {
                 by = UsedBy::AllAddresses;
             }
             Err(ErrorKind::AddrInUse) => by = UsedBy::OneAddress,
@@ -49,14 +65,24 @@ pub(super) struct SharedPorts(BTreeSet<u16>);
 impl SharedPorts {
     /// Whether a local service may need this port on all addresses when it starts.
     pub(super) fn is_reserved(&mut self, local: &LocalPorts, port: u16) -> bool {
-        self.record(port, used_by(local, port))
+        self.record(port, used_by(local, port, probe_tcp))
+    }
+
+    /// The same for a UDP port. A registration does not name its protocol, so a service has stopped
+    /// only if it has neither port.
+    pub(super) fn is_reserved_for_udp(&mut self, local: &LocalPorts, port: u16) -> bool {
+        let by = match used_by(local, port, probe_tcp) {
+            UsedBy::Stopped => used_by(local, port, probe_udp),
+            by => by,
+        };
+        self.record(port, by)
     }
 
     /// Looks at all local services, and forgets those that are gone.
     pub(super) fn observe(&mut self, local: &LocalPorts) {
         self.0.retain(|port| local.contains_key(port));
         for port in local.keys() {
-            self.record(*port, used_by(local, *port));
+            self.record(*port, used_by(local, *port, probe_tcp));
         }
     }
 

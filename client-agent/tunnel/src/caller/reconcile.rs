@@ -27,6 +27,11 @@ use crate::host::{Host, Kind};
 /// restarting.
 const PORT_HOLD_OFF_TIME: Duration = Duration::from_secs(60);
 
+/// Why the agent does not listen at a reserved port.
+fn left_free(port: u16) -> String {
+    format!("port {port} is left to a service that is registered on this machine and does not run")
+}
+
 /// Ports of a service or node that currently accept connections.
 #[derive(Default)]
 struct ConnectablePorts {
@@ -280,7 +285,7 @@ impl Reconciliation<'_> {
             remote.udp.ports.clear();
         }
 
-        self.adjust_udp(remote);
+        self.adjust_udp(remote, &mut state.shared_ports);
         let shared = is_known.then_some(&mut state.shared_ports);
         self.adjust_tcp(remote, shared, &mut state.in_use);
 
@@ -388,11 +393,7 @@ impl Reconciliation<'_> {
             all.partition(|port| !self.is_redirected && shared.is_reserved(self.local, *port));
 
         for port in reserved {
-            let text = format!(
-                "port {port} is left to a service that is registered on this machine and does not \
-                 run"
-            );
-            if remote.tcp.failed.insert(port, text).is_none() {
+            if remote.tcp.failed.insert(port, left_free(port)).is_none() {
                 tracing::warn!(%host, port, "a service that is registered on this machine may start at this port; run `causeway reach enable`");
             }
         }
@@ -437,24 +438,32 @@ impl Reconciliation<'_> {
 
     /// Opens and closes UDP sockets. A firewall rule cannot replace them, since it would hide the
     /// destination of a datagram.
-    fn adjust_udp(&self, remote: &mut Name) {
+    fn adjust_udp(&self, remote: &mut Name, shared: &mut SharedPorts) {
         let Self { host, address, .. } = *self;
         let Listening {
             ports,
             open,
             failed,
         } = &mut remote.udp;
+        let all = ports.keys().copied();
+        let (reserved, free): (BTreeSet<u16>, BTreeSet<u16>) =
+            all.partition(|port| shared.is_reserved_for_udp(self.local, *port));
         open.retain(|port, stop| {
-            let is_exported = ports.contains_key(port);
-            if !is_exported {
+            let is_free = free.contains(port);
+            if !is_free {
                 stop.cancel();
             }
-            is_exported
+            is_free
         });
         failed.retain(|port, _| ports.contains_key(port));
+        for port in reserved {
+            if failed.insert(port, left_free(port)).is_none() {
+                tracing::warn!(%host, port, "not listening on a UDP port, because a service that is registered on this machine may start there");
+            }
+        }
 
         let is_missing = |port: &u16| !open.contains_key(port);
-        let missing: Vec<u16> = ports.keys().copied().filter(is_missing).collect();
+        let missing: Vec<u16> = free.into_iter().filter(is_missing).collect();
         for port in missing {
             match sockets::bind_udp(address, port) {
                 Ok(socket) => {
