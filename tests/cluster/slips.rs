@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use causeway_testkit::harness::target::Target;
-use causeway_testkit::harness::{Dir, Node, TEST_TIMEOUT, causeway, printed, wait};
+use causeway_testkit::harness::{Dir, Node, TEST_TIMEOUT, causeway, printed, run_cli, wait};
 use serde_json::{Value, json};
 
 /// Asserts the exit code, and that there is a warning only if one is expected.
@@ -23,6 +23,176 @@ fn write_rule(node: &Node, name: &str, mut entry: Value) -> (Option<i32>, String
     let file = node.dir.join("rule.json");
     fs::write(&file, entry.to_string()).unwrap();
     node.cli(&["config", "write", file.to_str().unwrap()])
+}
+
+/// Slips in files: the command that reads the file, its text, and the exit code and words expected.
+const IN_FILES: &[(&str, &str, i32, &str)] = &[
+    ("validate", "verify_outgoing = true", 1, "verify_outgoing"),
+    (
+        "validate",
+        r#"acl { default_policy = "deny" }"#,
+        1,
+        "acl.enabled",
+    ),
+    (
+        "validate",
+        r#"exports { to = "*" kv = [""] }"#,
+        1,
+        "exports.kv",
+    ),
+    (
+        "validate",
+        r#"exports { to = "*" services = ["web,db"] }"#,
+        1,
+        "web,db",
+    ),
+    (
+        "validate",
+        r#"federation { routed_datacenters = ["hub,dr"] }"#,
+        1,
+        "hub,dr",
+    ),
+    (
+        "validate",
+        r#"{"service": {"name": "a"}, "service": {"name": "b"}}"#,
+        1,
+        "\"service\"",
+    ),
+    (
+        "validate",
+        r#"services = [{ name = "a" port = 1 }, { name = "a" port = 2 }]"#,
+        1,
+        "the ID \"a\"",
+    ),
+    (
+        "validate",
+        r#"service { name = "a" checks = [{ id = "c" ttl = "1s" }, { id = "c" ttl = "2s" }] }"#,
+        1,
+        "the ID \"c\"",
+    ),
+    (
+        "validate",
+        r#"service { name = "a" address = "10.1.0.11:80" }"#,
+        1,
+        "has a port",
+    ),
+    (
+        "validate",
+        r#"service { name = "a" address = "http://10.1.0.11" }"#,
+        1,
+        "is a URL",
+    ),
+    (
+        "validate",
+        r#"service { name = "a" address = "10.1.0.300" }"#,
+        1,
+        "10.1.0.300",
+    ),
+    (
+        "validate",
+        r#"check { name = "a" http = "http://a/" tcp = "a:1" interval = "9s" }"#,
+        1,
+        "HTTP and TCP",
+    ),
+    (
+        "validate",
+        r#"check { name = "a" tcp = "a:1" method = "HEAD" interval = "9s" }"#,
+        0,
+        "\"check.method\" has no effect",
+    ),
+    (
+        "validate",
+        r#"check { name = "a" alias_service = "wbe" }"#,
+        0,
+        "\"alias_service\" is \"wbe\"",
+    ),
+    (
+        "config write",
+        r#"Kind = "service-resolver" Name = "a" Kind = "service-resolver" Name = "b""#,
+        1,
+        "Name",
+    ),
+    (
+        "config write",
+        r#"Kind = "service-resolver" Name = "a" Meta { causeway-min-healty = "2" }"#,
+        1,
+        "causeway-min-healty",
+    ),
+    (
+        "config write",
+        r#"Kind = "service-resolver" Name = "web-*""#,
+        1,
+        "is a pattern",
+    ),
+    (
+        "config write",
+        r#"Kind = "service-resolver" Name = "web.service.consul""#,
+        1,
+        "is a DNS name",
+    ),
+    (
+        "config write",
+        r#"Kind = "service-resolver" Name = "wbe""#,
+        0,
+        "found no service",
+    ),
+    (
+        "services register",
+        r#"{"service": {"name": "a"}, "service": {"name": "b"}}"#,
+        1,
+        "\"service\"",
+    ),
+    (
+        "services register",
+        r#"service { name = "a" check { tcp = "127.0.0.1:1" method = "HEAD" interval = "1h" } }"#,
+        0,
+        "has no effect",
+    ),
+];
+
+#[test]
+fn each_slip_in_a_file_is_refused_or_named() {
+    let target = Target::start("file-slips", None);
+    let node = &target.node;
+    let own = node.config_path();
+    let mut unnoticed = Vec::new();
+    for &(command, text, expected, words) in IN_FILES {
+        let extension = if text.starts_with('{') { "json" } else { "hcl" };
+        let file = node.dir.join("slip").with_extension(extension);
+        fs::write(&file, text).unwrap();
+        let (code, shown) = if command == "validate" {
+            let output = run_cli(&[command, own.to_str().unwrap(), file.to_str().unwrap()]);
+            (output.status.code(), printed(&output))
+        } else {
+            node.cli_line(&format!("{command} {}", file.display()))
+        };
+        if code != Some(expected) || !shown.contains(words) {
+            unnoticed.push(format!("{command} of {text}: {code:?} {shown}"));
+        }
+    }
+    assert!(unnoticed.is_empty(), "{}", unnoticed.join("\n"));
+}
+
+#[test]
+fn a_request_is_told_of_the_options_that_its_check_does_not_have() {
+    let target = Target::start("check-options", None);
+    let notice = |path: &str, body: Value| {
+        let answer = target.node.put(path, &body.to_string()).ok().unwrap();
+        answer.header("x-causeway-notice").map(str::to_owned)
+    };
+    let mut check = json!({"Name": "a", "TCP": "127.0.0.1:1", "Interval": "1h",
+        "Method": "", "Header": null, "GRPCUseTLS": false, "TLSSkipVerify": true});
+    assert_eq!(notice("/v1/agent/check/register", check.clone()), None);
+
+    (check["Method"], check["GRPCUseTLS"]) = (json!("HEAD"), json!(true));
+    let service = json!({"Name": "web", "Checks": [check]});
+    for (path, body) in [
+        ("/v1/agent/check/register", check),
+        ("/v1/agent/service/register", service),
+    ] {
+        let text = notice(path, body).unwrap_or_default();
+        assert!(text.starts_with("GRPCUseTLS, Method have no"), "{text}");
+    }
 }
 
 #[test]

@@ -160,6 +160,49 @@ pub fn one_kind(check: &impl DefinitionFields) -> Result<(), ValueError> {
     }
 }
 
+/// The reason why the result of [`unused_options`] has no effect.
+pub const OTHER_KIND: &str = "only another kind of check has such an option";
+
+/// The options of a check that its kind does not have. They get a warning instead of a refusal,
+/// because clients such as Nomad pass them on, and the check still does what its kind says.
+pub fn unused_options(check: &impl DefinitionFields) -> Vec<&'static str> {
+    // The decoders report fields of a wrong type.
+    let has = |name: &str| check.text(name).is_ok_and(|text| !text.is_empty());
+    let lists = |name: &str| check.texts(name).is_ok_and(|list| !list.is_empty());
+    let is_on = |name: &str| check.flag(name).is_ok_and(|is_on| is_on);
+    let has_header = |_: &str| check.header().is_ok_and(|header| !header.is_empty());
+    let runs_program = lists("Args") || lists("ScriptArgs") || has("Script");
+    let can_use_tls = ["HTTP", "TCP", "GRPC", "H2PING"].into_iter().any(has);
+
+    let mut unused = Vec::new();
+    let mut option = |name, is_given: &dyn Fn(&str) -> bool, applies: bool| {
+        if is_given(name) && !applies {
+            unused.push(name);
+        }
+    };
+    option("Method", &has, has("HTTP"));
+    option("Header", &has_header, has("HTTP"));
+    option("Body", &has, has("HTTP"));
+    option("DisableRedirects", &is_on, has("HTTP"));
+    option("TCPUseTLS", &is_on, has("TCP"));
+    option("GRPCUseTLS", &is_on, has("GRPC"));
+    option("H2PingUseTLS", &is_on, has("H2PING"));
+    option("TLSSkipVerify", &is_on, can_use_tls);
+    option("TLSServerName", &has, can_use_tls);
+    option("DockerContainerID", &has, runs_program);
+    option("Shell", &has, has("DockerContainerID"));
+    unused
+}
+
+/// The checks in the body of a request that has been decoded as a service.
+pub fn checks_in(service: &Value) -> Vec<&Value> {
+    let Ok(fields) = Fields::of(service, true) else {
+        return Vec::new();
+    };
+    let listed = fields.list("Checks").unwrap_or_default();
+    fields.get("Check").into_iter().chain(listed).collect()
+}
+
 /// Applies [`one_kind`] to the body of a request that has been decoded as a check.
 pub fn check_body(check: &Value) -> Result<(), ValueError> {
     Fields::of(check, true).map_or(Ok(()), |fields| one_kind(&fields))
@@ -167,12 +210,7 @@ pub fn check_body(check: &Value) -> Result<(), ValueError> {
 
 /// Applies [`one_kind`] to the checks in the body of a request that has been decoded as a service.
 pub fn service_body(service: &Value) -> Result<(), ValueError> {
-    let Ok(fields) = Fields::of(service, true) else {
-        return Ok(());
-    };
-    let listed = fields.list("Checks").unwrap_or_default();
-    let mut checks = fields.get("Check").into_iter().chain(listed);
-    checks.try_for_each(check_body)
+    checks_in(service).into_iter().try_for_each(check_body)
 }
 
 /// Whether lookups return the tagged address of this name. Frameworks keep URLs under other names.

@@ -1,7 +1,7 @@
 //! Parses services and checks in configuration files, as Consul spells them: `service`, `services`,
 //! `check`, `checks`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 use causeway_api::definition::fields::{self, DefinitionFields};
@@ -9,7 +9,7 @@ use causeway_api::definition::{
     CheckDefinition, CheckKind, Locality, ServiceAddress, ServiceDefinition, ServicePort, Status,
     Weights,
 };
-use causeway_api::service_ports;
+use causeway_api::{service_ports, values};
 use causeway_proto::config::Entry;
 use causeway_proto::kinds::WITHOUT_EFFECT;
 use serde_json::Value;
@@ -35,7 +35,7 @@ pub struct Definitions {
 
 /// The values of an option. A file counts once, even if it was named beside its directory.
 fn once_per_file<'a>(settings: &'a Settings, option: &'a Def) -> Vec<(&'a Value, &'a str)> {
-    let mut seen = std::collections::HashSet::new();
+    let mut seen = HashSet::new();
     let is_new = |(value, origin): &(&Value, &str)| {
         let file = std::fs::canonicalize(origin).unwrap_or_else(|_| origin.into());
         seen.insert((file, value.to_string()))
@@ -54,6 +54,10 @@ pub fn read(settings: &Settings) -> Result<Definitions, ConfigError> {
                 let service = reader.service()?;
                 inspection.service(origin, &reader, &service)?;
                 out.services.push(service);
+                for key in ["check", "checks"] {
+                    let unused = reader.blocks(key, |check| Ok(check.unused_options()))?;
+                    out.warnings.extend(unused.concat());
+                }
                 for (key, reason) in WITHOUT_EFFECT_IN_SERVICES
                     .iter()
                     .filter(|(key, _)| reader.get(key).is_some())
@@ -75,6 +79,7 @@ pub fn read(settings: &Settings) -> Result<Definitions, ConfigError> {
                 let check = reader.check(false)?;
                 inspection.check(origin, &reader, &check);
                 out.checks.push(check);
+                out.warnings.extend(reader.unused_options());
                 Ok(())
             })?;
         }
@@ -82,11 +87,35 @@ pub fn read(settings: &Settings) -> Result<Definitions, ConfigError> {
 
     let is_script =
         |c: &CheckDefinition| matches!(c.kind, CheckKind::Script(_) | CheckKind::Docker { .. });
+    out.warnings.extend(unknown_aliases(&out));
     out.warnings.dedup();
     out.mistakes.extend(inspection.mistakes);
     out.scripts = out.checks.iter().any(is_script)
         || out.services.iter().flat_map(|s| &s.checks).any(is_script);
     Ok(out)
+}
+
+/// Warnings for aliases of local services that no file defines. A request may still register those.
+fn unknown_aliases(all: &Definitions) -> Vec<String> {
+    let mut ids = HashSet::new();
+    for service in &all.services {
+        let has_id = !service.id.is_empty();
+        ids.insert(if has_id { &service.id } else { &service.name });
+    }
+    let mut warnings = Vec::new();
+    let of_services = all.services.iter().flat_map(|service| &service.checks);
+    for check in all.checks.iter().chain(of_services) {
+        let CheckKind::Alias { node, service } = &check.kind else {
+            continue;
+        };
+        if node.is_empty() && !ids.contains(service) {
+            warnings.push(format!(
+                "\"alias_service\" is {service:?}, but no file defines a service with that ID; the \
+                 check is critical until one is registered"
+            ));
+        }
+    }
+    warnings
 }
 
 /// The configured location of this node.
@@ -220,6 +249,16 @@ impl Reader<'_> {
             self.path
         );
         Err(ConfigError::new(self.origin, text))
+    }
+
+    /// Warnings for the keys of a check that its kind does not have.
+    fn unused_options(&self) -> Vec<String> {
+        let text = format!("has no effect: {}", values::OTHER_KIND);
+        let warning = |name| self.error(key_of(name), &text).to_string();
+        values::unused_options(self)
+            .into_iter()
+            .map(warning)
+            .collect()
     }
 
     fn service(&self) -> Result<ServiceDefinition, ConfigError> {

@@ -3,8 +3,11 @@
 //!
 //! The notice is a header, since clients parse the body. Commands print it as a warning.
 
+use std::collections::BTreeSet;
+
 use causeway_api::config_entry::routing::Routing;
 use causeway_api::decode::Fields;
+use causeway_api::values;
 use causeway_proto::config::Entry;
 use causeway_proto::kinds;
 use causeway_proto::operator::Autopilot;
@@ -116,6 +119,13 @@ pub(super) fn of_service(service: &Value) -> Option<String> {
         })
         .collect();
     listed(&unused, NO_MESH)
+}
+
+/// The notice for the definitions of checks.
+pub(super) fn of_checks(checks: &[&Value]) -> Option<String> {
+    let fields = checks.iter().filter_map(|it| Fields::of(it, true).ok());
+    let unused = BTreeSet::from_iter(fields.flat_map(|it| values::unused_options(&it)));
+    listed(&Vec::from_iter(unused), values::OTHER_KIND)
 }
 
 /// The notice for a configuration of autopilot.

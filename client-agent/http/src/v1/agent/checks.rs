@@ -12,6 +12,7 @@ use serde::Serialize;
 use crate::call::{Call, filtered_by_name};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
+use crate::v1::no_effect;
 
 pub(crate) fn list(call: &Call<'_>) -> Result<Reply, Failure> {
     let options = call.options()?;
@@ -88,8 +89,10 @@ pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
     if check.token.get().is_none() {
         check.token = token;
     }
+    let name = check.name.clone();
     call.ctx.registry.add_check(check).await?;
-    Ok(Reply::empty())
+    let notice = no_effect::of_checks(&[&body]);
+    Ok(no_effect::report(Reply::empty(), &name, notice))
 }
 
 pub(crate) async fn deregister(call: &Call<'_>) -> Result<Reply, Failure> {

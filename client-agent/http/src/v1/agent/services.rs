@@ -202,7 +202,6 @@ pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
     values::service(&service)
         .and_then(|()| values::service_body(&body))
         .map_err(|error| Failure::bad(format!("Invalid service: {error}")))?;
-    let notice = no_effect::of_service(&body);
 
     tag_addresses(&mut service);
     if service.token.get().is_none() {
@@ -227,7 +226,9 @@ pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
     let replace = call.params.flag("replace-existing-checks")?;
     let name = service.name.clone();
     call.ctx.registry.add_service(service, replace).await?;
-    Ok(no_effect::report(Reply::empty(), &name, notice))
+    let reply = no_effect::report(Reply::empty(), &name, no_effect::of_service(&body));
+    let notice = no_effect::of_checks(&values::checks_in(&body));
+    Ok(no_effect::report(reply, &name, notice))
 }
 
 pub(crate) async fn deregister(call: &Call<'_>) -> Result<Reply, Failure> {
