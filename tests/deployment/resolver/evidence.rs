@@ -244,6 +244,24 @@ fn a_plain_name_never_leads_to_an_unrelated_local_machine() {
         "resolve db",
         "A route to dc2 is assumed",
     );
+
+    // A waiting query loses a row when a machine with that address joins.
+    let path = "/v1/health/service/db?passing";
+    caller.terminate();
+    let mut index = wait("both rows", TEST_TIMEOUT, || {
+        let answer = here.get(path, "");
+        let ids = rows(&answer)?;
+        ids.contains("db").then(|| answer.index()).ok_or(ids)
+    });
+    std::thread::scope(|scope| {
+        scope.spawn(|| caller.start());
+        wait("the shorter list", TEST_TIMEOUT, || {
+            let answer = here.get(&format!("{path}&index={index}&wait=10m"), "");
+            let ids = rows(&answer)?;
+            index = answer.index();
+            (ids == "apart").then_some(()).ok_or(ids)
+        });
+    });
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //! The private networks of two datacenters may overlap. Without a declared route, the address of a
 //! remote instance that a live member of this datacenter has too leads to that member.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -92,7 +92,31 @@ impl Tunnel {
     }
 }
 
-impl Asker<'_> {
+impl<'a> Asker<'a> {
+    /// The tunnel, if the agent has chosen this target and gives the addresses of its catalog.
+    fn guessing(&self, to: &Selection, addressing: &Addressing) -> Option<&'a Tunnel> {
+        let is_guess = to.is_chosen() && *addressing == Addressing::Direct;
+        let tunnel = self.tunnel.filter(|_| is_guess)?;
+        tunnel.0.update_neighbours();
+        Some(tunnel)
+    }
+
+    /// The addresses of a target's instances that [`Self::without_neighbours`] leaves out.
+    pub fn omitted_addresses(&self, to: &Selection, addressing: &Addressing) -> BTreeSet<String> {
+        let mut omitted = BTreeSet::new();
+        let Some(tunnel) = self.guessing(to, addressing) else {
+            return omitted;
+        };
+        let (id, views) = (&to.target.id, &tunnel.0.parts.views);
+        let view = views.peek_service(&id.datacenter, &id.service);
+        for one in view.iter().flat_map(|view| &view.instances) {
+            if tunnel.leads_to_neighbour(&id.datacenter, one, self.translates) == Some(true) {
+                omitted.insert(address(one, self.translates).to_owned());
+            }
+        }
+        omitted
+    }
+
     /// The instances of a target without those that would lead this caller to an unrelated machine.
     /// `None`: no member has the address of any. Any other result also depends on the local catalog,
     /// and must not be cached.
@@ -102,9 +126,7 @@ impl Asker<'_> {
         view: &ServiceView,
         addressing: &Addressing,
     ) -> Option<Result<ServiceView, Overlap>> {
-        let is_guess = to.is_chosen() && *addressing == Addressing::Direct;
-        let (tunnel, datacenter) = (self.tunnel.filter(|_| is_guess)?, &to.target.id.datacenter);
-        tunnel.0.update_neighbours();
+        let (tunnel, datacenter) = (self.guessing(to, addressing)?, &to.target.id.datacenter);
         let judge =
             |one: &ServiceHealth| tunnel.leads_to_neighbour(datacenter, one, self.translates);
         view.instances.iter().find_map(|one| judge(one))?;

@@ -132,8 +132,10 @@ impl Query<'_> {
             reply = reply.reason(NO_ADDRESS);
         }
         let decides = there.is_chosen || there.translates && !there.is_inventory;
-        let fingerprint = |addressing| address_fingerprint(call, selection, addressing);
-        Ok((reply, offered.filter(|_| decides).map(fingerprint)))
+        if !is_remote || !decides {
+            return Ok((reply, None));
+        }
+        Ok((reply, address_fingerprint(call, selection, offered)))
     }
 }
 

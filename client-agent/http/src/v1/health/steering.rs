@@ -29,13 +29,25 @@ pub(crate) async fn addressing(
     Some(Remote::decide(Some(remote), call.tunnel_deadline()).await)
 }
 
-/// The fingerprint of the addresses at which the client gets the rows of a target.
-pub(super) fn address_fingerprint(call: &Call<'_>, to: &Selection, addressing: Addressing) -> u64 {
+/// The fingerprint of the addresses at which the client gets the rows of a remote target, and of the
+/// rows that it does not get. `offered`: the result of [`addressing`].
+pub(super) fn address_fingerprint(
+    call: &Call<'_>,
+    to: &Selection,
+    offered: Option<Addressing>,
+) -> Option<u64> {
     let asker = call.asker();
     let tunnel = asker.tunnel_to(&to.target.id.datacenter);
+    let addressing = match offered {
+        Some(addressing) => addressing,
+        // A client on another machine gets the catalog's addresses, unless they lead to neighbours.
+        None if tunnel.is_none() && to.is_chosen() => Addressing::Direct,
+        None => return None,
+    };
     let host = asker.host(to);
     let rows = tunnel.map(|tunnel| (tunnel.displaced_rows(&host), tunnel.refusing_rows(&host)));
-    fingerprint((addressing, rows))
+    let omitted = asker.omitted_addresses(to, &addressing);
+    Some(fingerprint((addressing, rows, omitted)))
 }
 
 pub(crate) async fn way(
@@ -107,9 +119,8 @@ async fn current_address(call: &Call<'_>, resolver: &Resolver, to: &Selection) -
         return None;
     };
     let is_current = live.age(now()).is_none();
-    addressing(call, call.asker(), to, &live.value, is_current)
-        .await
-        .map(|addressing| address_fingerprint(call, to, addressing))
+    let offered = addressing(call, call.asker(), to, &live.value, is_current).await;
+    address_fingerprint(call, to, offered)
 }
 
 /// Completes when the client no longer gets `selection` for this decision, or gets it at another
