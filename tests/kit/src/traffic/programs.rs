@@ -32,12 +32,13 @@ impl Program {
         Self::Prometheus,
     ];
 
-    pub(super) fn port(self) -> u16 {
+    /// The port on loopback at which the program takes requests.
+    pub fn port(self) -> u16 {
         9000 + self as u16
     }
 
     /// Starts the program on a machine whose agent has the address `agent`.
-    pub(super) fn start(self, machine: &Machine, agent: &str, token: &str) -> Daemon {
+    pub fn start(self, machine: &Machine, agent: &str, token: &str) -> Daemon {
         Daemon::start(
             machine,
             self.command(machine, agent, token),
