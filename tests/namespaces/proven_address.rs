@@ -169,6 +169,20 @@ fn clients_move_no_server_to_a_bridge_or_a_vpn() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_server_moves_to_a_vpn_if_its_clients_reach_nothing_else() {
+    lab::require();
+    let (dir, router) = (Dir::new("only-vpn"), Space::router("switch"));
+    let (hub, branch) = (routed(1, &router), Space::new("branch"));
+    cable(&branch, "wg0", "10.8.0.2/24", &hub, "wg0", "10.8.0.1/24");
+    let server = Machine::start("server", &dir, hub, &server());
+    let agent = Machine::start("box", &dir, branch, &json!({"retry_join": ["10.8.0.1"]}));
+    agent.register("web");
+    server.resolves("web", &["10.8.0.2"]);
+    server.proves("10.8.0.1");
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_gateway_announces_its_configuration_or_the_current_address() {
     const ANNOUNCED: &str = "/Tags/gw_wan";
     lab::require();

@@ -10,7 +10,7 @@ use causeway_agent::registry::Registry;
 use causeway_agent::sync::AntiEntropy;
 use causeway_config::plan::advertise::records::{MACHINE_FILE, PROOFS_FILE, proofs_text};
 use causeway_config::plan::advertise::{self, Basis, Hints};
-use causeway_config::plan::{GatewayPlan, Plan};
+use causeway_config::plan::{GatewayPlan, Plan, literal_addresses};
 use causeway_gateway::Gateway;
 use causeway_gossip::Gossip;
 use causeway_gossip::runtime::join;
@@ -125,9 +125,14 @@ impl Announcer {
 
     async fn set_default(&self, ip: IpAddr) {
         let mut plan = self.plan.lock().await;
-        if std::mem::replace(&mut plan.default_ip, ip) != ip {
-            self.gateway.move_to(plan.advertised()).await;
+        let before = std::mem::replace(&mut plan.default_ip, ip);
+        if before == ip {
+            return;
         }
+        if literal_addresses(&plan.configured_addresses).contains(&before) {
+            tracing::warn!(%before, now = %ip, "gateway.advertise names the address that this node has left; if that is for good, change the key and reload");
+        }
+        self.gateway.move_to(plan.advertised()).await;
     }
 }
 
@@ -147,8 +152,9 @@ pub async fn follow(
         let members = gossip.members().borrow().clone();
         set_witnesses(&mut hints, &members, &plan.node_name);
         let (before, visitors) = (plan.advertise, gossip.take_visitors().await);
+        let is_unreached = gossip.unreached_address() == Some(before);
         let reviewed = tokio::task::spawn_blocking(move || {
-            review(&mut plan, &mut hints, &visitors);
+            review(&mut plan, &mut hints, &visitors, is_unreached);
             (plan, hints)
         });
         // It fails when the runtime shuts down.
@@ -159,7 +165,8 @@ pub async fn follow(
             announcer.set_default(gateway.default_ip).await;
         }
         if plan.advertise != before {
-            tracing::warn!(%before, now = %plan.advertise, "advertise address changed");
+            let why = plan.detection.as_ref().map(|it| it.choice.basis.reason());
+            tracing::warn!(%before, now = %plan.advertise, why, "advertise address changed");
             gossip.move_to(plan.advertise).await;
             let node = agent::node(&plan, &node_id);
             sync.set_address(node.address, node.tagged_addresses);
@@ -179,7 +186,7 @@ fn set_witnesses(hints: &mut Hints, members: &[Member], own: &str) {
 }
 
 /// Reads the host, chooses anew, and saves what the next start must know. It blocks.
-fn review(plan: &mut Plan, hints: &mut Hints, visitors: &[IpAddr]) {
+fn review(plan: &mut Plan, hints: &mut Hints, visitors: &[IpAddr], is_unreached: bool) {
     let Some(before) = plan.detection.as_ref().map(|it| it.choice.clone()) else {
         return;
     };
@@ -191,10 +198,14 @@ fn review(plan: &mut Plan, hints: &mut Hints, visitors: &[IpAddr]) {
         }
     };
     let (proofs, host) = (hints.proofs.clone(), hints.read_host(visitors));
+    hints.note_reach(&before, is_unreached, &host);
     let choice = hints.review(&before, visitors, &host);
     if hints.proofs != proofs {
         save(PROOFS_FILE, proofs_text(&hints.proofs));
         tracing::info!(address = %before.ip, "the datacenter has reached this address, so the node keeps it");
+    }
+    if choice.is_awaited && !before.is_awaited {
+        tracing::warn!(address = %choice.ip, "this host has lost its address, and waits for it; to choose another one, set advertise_addr");
     }
     if (choice.ip, choice.basis) != (before.ip, before.basis) {
         let text = datadir::machine_record(choice.ip, Some(choice.basis));

@@ -3,7 +3,7 @@
 //!
 //! An address is a guess until a member on another host has reached it while it was the source of the
 //! route to that member. A guess follows the routes. A proven address is left only while the host does not
-//! have it. Nothing in this file does I/O.
+//! have it, or while the members fail to reach it. Nothing in this file does I/O.
 
 mod host;
 pub mod records;
@@ -17,6 +17,8 @@ use super::sockaddr;
 
 /// The number of proven addresses that a node remembers. Each new lease of DHCP adds one.
 const MAX_PROOFS: usize = 4;
+/// Stands for the interface of an address that this run has not seen.
+const UNKNOWN_INTERFACE: &str = "?";
 
 /// The evidence for an address, with the weakest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -89,6 +91,9 @@ pub struct Hints {
     pub named_late: Vec<IpAddr>,
     /// The proven addresses. Each was proven while those before it were absent.
     pub proofs: Vec<Proof>,
+    /// An address that the members have failed to reach. It counts as absent while the routes to them
+    /// have other sources.
+    pub unreached: Option<IpAddr>,
     /// The last choice that was no makeshift.
     pub previous: Option<(IpAddr, Basis)>,
     /// The addresses that the configuration says to join.
@@ -109,7 +114,28 @@ impl Hints {
     pub fn begin(&mut self, choice: &Choice, host: &Host) {
         let named = std::mem::take(&mut self.named).into_iter();
         (self.named, self.named_late) = named.partition(|ip| host.address(*ip).is_some());
+        // Release 0.7.0 saved no proofs, and its address may only come late in this boot.
+        if let Some((ip, _)) = self.previous
+            && self.proofs.is_empty()
+            && host.address(ip).is_none()
+        {
+            let interface = UNKNOWN_INTERFACE.to_owned();
+            self.proofs.push(Proof { ip, interface });
+        }
         self.remember(choice, host);
+    }
+
+    /// Notes whether the members answer this node although nothing arrives at its current address.
+    /// That moves it only if none of its routes to them has that address, so a firewall moves nothing.
+    pub fn note_reach(&mut self, current: &Choice, is_unreached: bool, host: &Host) {
+        if is_unreached && current.basis <= Basis::Proven {
+            self.unreached.get_or_insert(current.ip);
+        }
+        let members = self.servers.iter().chain(&self.clients);
+        let sources = Vec::from_iter(members.filter_map(|ip| host.source_for(*ip)));
+        let is_bypassed =
+            |ip: &IpAddr| !sources.is_empty() && sources.iter().all(|it| it.ip != *ip);
+        self.unreached = self.unreached.filter(is_bypassed);
     }
 
     /// Chooses anew for a node that runs. `visitors`: the members whose packets have arrived at the current
@@ -134,7 +160,8 @@ impl Hints {
         // Only the absent addresses that ranked higher keep their claim, so a stand-in is forgotten.
         let earlier = std::mem::take(&mut self.proofs).into_iter();
         let higher = earlier.take_while(|it| it.ip != reached.ip);
-        self.proofs = higher.filter(|it| host.address(it.ip).is_none()).collect();
+        let is_absent = |ip| host.address(ip).is_none() || self.unreached == Some(ip);
+        self.proofs = higher.filter(|it| is_absent(it.ip)).collect();
         self.proofs.push(Proof {
             ip: reached.ip,
             interface: reached.interface.clone(),
@@ -150,7 +177,7 @@ impl Hints {
     }
 
     fn can_receive(&self, ip: IpAddr) -> bool {
-        ip.is_ipv4() || !self.is_ipv4_only
+        (ip.is_ipv4() || !self.is_ipv4_only) && self.unreached != Some(ip)
     }
 }
 
@@ -228,6 +255,8 @@ fn by_route(hints: &Hints, host: &Host, allows_makeshift: bool) -> Option<(IpAdd
     // One stale entry among the witnesses must not decide.
     let majority = |witnesses: &[IpAddr], allows_tunnel: bool| {
         let counts = |source: &Address| match source.kind {
+            // The only way on which the members are known to answer is better than none.
+            _ if hints.unreached.is_some() => true,
             Kind::Stable => true,
             Kind::Tunnel => allows_tunnel || hints.previous.is_some_and(|(ip, _)| ip == source.ip),
             Kind::Temporary | Kind::Bridge | Kind::Shared => allows_makeshift,
@@ -276,11 +305,16 @@ pub fn for_gateway(node: &Choice, peers: &[IpAddr], host: &Host) -> IpAddr {
     if node.basis >= Basis::Named || !sockaddr::is_private(node.ip) {
         return node.ip;
     }
-    let public = host.outward(peers).filter(|it| {
+    let is_public = |it: &&Address| {
         it.kind == Kind::Stable
             && !sockaddr::is_private(it.ip)
             && (it.ip.is_ipv4() || node.ip.is_ipv6())
-    });
+    };
+    let public = match host.outward(peers) {
+        Some(source) => Some(source).filter(is_public),
+        // The route may be gone only for a moment.
+        None => host.addresses.iter().find(is_public),
+    };
     public.map_or(node.ip, |it| it.ip)
 }
 

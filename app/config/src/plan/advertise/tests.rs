@@ -69,16 +69,20 @@ fn with_clients(text: &str) -> Hints {
 }
 
 /// Starts a node on the first host, and reviews its address on each of the others. A host that ends with
-/// `!` is one on which the packets of all members arrive at the address of the step before.
+/// `!` is one on which the packets of all members arrive at the address of the step before. With `?`, the
+/// members answer, but none of their packets arrives.
 #[track_caller]
 fn check(mut hints: Hints, steps: &[(&str, &str)]) {
     let mut current: Option<Choice> = None;
     for (number, (text, expected)) in steps.iter().enumerate() {
-        let host = host_for(&hints, text.trim_end_matches('!'));
+        let host = host_for(&hints, text.trim_end_matches(['!', '?']));
         let mut visitors = witnesses(&hints);
         visitors.retain(|_| text.ends_with('!'));
         let choice = match &current {
-            Some(current) => hints.review(current, &visitors, &host),
+            Some(current) => {
+                hints.note_reach(current, text.ends_with('?'), &host);
+                hints.review(current, &visitors, &host)
+            }
             None => {
                 let first = choose(&hints, &host).unwrap();
                 hints.begin(&first, &host);
@@ -233,6 +237,42 @@ fn a_node_waits_for_a_lost_address_or_returns_to_it() {
 
 #[test]
 #[rustfmt::skip]
+fn an_address_that_the_members_fail_to_reach_is_left_while_the_routes_bypass_it() {
+    // The host drops packets that arrive at another interface than its answer would take.
+    check(with_servers("10.1.0.1"), &[
+        ("*10.2.0.9", "10.2.0.9"),
+        ("*10.2.0.9!", "10.2.0.9"),
+        ("*10.2.0.9 10.3.0.9@eth2?", "10.2.0.9"),
+        ("*10.2.0.9 10.1.0.9@eth1", "10.2.0.9"),
+        ("*10.2.0.9 10.1.0.9@eth1?", "10.1.0.9"),
+        ("*10.2.0.9 10.1.0.9@eth1?", "10.1.0.9"),
+        ("*10.2.0.9 10.1.0.9@eth1!", "10.1.0.9"),
+        ("*10.2.0.9>10.1.0.1 10.1.0.9@eth1", "10.2.0.9"),
+    ]);
+    // All clients come through a VPN, and the public address is closed to them.
+    let hub = "*8.8.4.4 10.8.0.1@wg0";
+    check(with_clients("10.8.0.9"), &[(hub, "8.8.4.4"), (hub, "8.8.4.4"), (&format!("{hub}?"), "10.8.0.1")]);
+    check(with_clients("10.8.0.9 9.9.9.9"), &[(hub, "8.8.4.4"), (&format!("{hub}?"), "8.8.4.4")]);
+    // The servers are virtual machines in an isolated network.
+    let host = "*10.2.0.9 10.7.0.1@virbr0";
+    check(with_servers("10.7.0.2"), &[(host, "10.2.0.9"), (&format!("{host}?"), "10.7.0.1"), (host, "10.7.0.1")]);
+    let named = Hints { named: ips("10.2.0.9"), ..with_servers("10.7.0.2") };
+    check(named, &[(host, "10.2.0.9"), (&format!("{host}?"), "10.2.0.9")]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn the_address_of_an_upgraded_node_may_come_late() {
+    let upgraded = Hints { previous: Some((ips("10.1.0.9")[0], Remembered)), ..with_servers("10.1.0.1") };
+    check(upgraded, &[
+        ("*10.2.0.9", "10.2.0.9"),
+        ("*10.2.0.9!", "10.2.0.9"),
+        ("*10.2.0.9 10.1.0.9@eth1", "10.1.0.9"),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
 fn a_renumbering_is_followed() {
     check(with_servers("10.1.0.1"), &[
         ("*10.2.0.9", "10.2.0.9"),
@@ -312,6 +352,7 @@ fn a_gateway_announces_the_address_of_its_node_or_a_public_one() {
     for (text, basis, peers, expected) in [
         ("10.1.0.9 *8.8.4.4", Proven, "9.9.9.9", "8.8.4.4"),
         ("10.1.0.9 *8.8.4.4", Proven, "", "8.8.4.4"),
+        ("10.1.0.9 8.8.4.4", Proven, "9.9.9.9", "8.8.4.4"),
         ("10.1.0.9 *8.8.4.4", Proven, "10.1.0.1", "10.1.0.9"),
         ("10.1.0.9 *8.8.4.4", Named, "9.9.9.9", "10.1.0.9"),
         ("10.1.0.9 *10.2.0.9", Proven, "9.9.9.9", "10.1.0.9"),
