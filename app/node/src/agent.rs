@@ -260,6 +260,7 @@ pub(super) async fn start(
             // Only a gateway's certificate lets it stand in for another gateway.
             super::gateway::own_dialer(shared).unwrap_or_else(|| shared.dialer.clone()),
             &plan.node_name,
+            plan.detection.is_some(),
             &plan.datacenter,
         ),
     );

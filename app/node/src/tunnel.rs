@@ -108,9 +108,9 @@ pub(super) fn with_token(gateways: Gateways, acl: Acl, node: String) -> Gateways
 }
 
 /// Distributes calls to a gateway over several connections, round-robin.
-fn round_robin(dialer: &Dialer, addr: SocketAddr) -> Channel {
+fn round_robin(dialer: &Dialer, source: Option<IpAddr>, addr: SocketAddr) -> Channel {
     let connections: Arc<[Channel]> = (0..CONNECTIONS_PER_GATEWAY)
-        .map(|_| dialer.dedicated_channel(addr, Role::Gateway))
+        .map(|_| dialer.dedicated_channel_from(source, addr, Role::Gateway))
         .collect();
     let counter = Arc::new(AtomicUsize::new(0));
     Channel::from_fn(move |request| {
@@ -121,25 +121,32 @@ fn round_robin(dialer: &Dialer, addr: SocketAddr) -> Channel {
 }
 
 /// Returns the other gateways of this datacenter.
+///
+/// They recognise a node by the address that it advertises, which need not be the source of its route to
+/// them. So it dials from that address if it `is_detected`. A configured one may belong to a NAT.
 pub(super) fn other_gateways(
     members: watch::Receiver<Members>,
     dialer: Dialer,
     own: &str,
+    is_detected: bool,
     datacenter: &str,
 ) -> GatewaysByName {
     let own = own.to_owned();
     let datacenter = datacenter.to_owned();
-    let channels: Mutex<HashMap<SocketAddr, Channel>> = Mutex::default();
+    let channels: Mutex<HashMap<(Option<IpAddr>, SocketAddr), Channel>> = Mutex::default();
     Arc::new(move || {
         let members = members.borrow().clone();
         let alive = members
             .iter()
             .filter(|m| m.is_alive() && m.tag(tag::DC) == datacenter && m.name != own);
+        let this_node = members.iter().find(|m| m.name == own);
+        let source = this_node.filter(|_| is_detected).map(|m| m.ip());
         let mut channels = channels.lock();
+        channels.retain(|(from, _), _| *from == source);
         let mut channel = |addr| {
             channels
-                .entry(addr)
-                .or_insert_with(|| round_robin(&dialer, addr))
+                .entry((source, addr))
+                .or_insert_with(|| round_robin(&dialer, source, addr))
                 .clone()
         };
         alive

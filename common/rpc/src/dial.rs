@@ -6,7 +6,7 @@ pub mod target;
 
 use std::collections::HashMap;
 use std::error::Error;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use causeway_proto::channel::Channel;
 use causeway_proto::peer::{Identity, Role};
 use parking_lot::Mutex;
 use rustls_pki_types::ServerName;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::runtime::Handle;
 use tokio_rustls::TlsConnector;
 
@@ -109,6 +110,16 @@ impl Dialer {
         self.new_channel(addr, role)
     }
 
+    /// As [`Dialer::dedicated_channel`], from this address of the host instead of the route's source.
+    pub fn dedicated_channel_from(
+        &self,
+        source: Option<IpAddr>,
+        addr: SocketAddr,
+        role: Role,
+    ) -> Channel {
+        self.new_channel_with(source, addr, role, true, tls_config::rpc_client)
+    }
+
     /// Drops the channels to all other addresses.
     pub fn retain(&self, addrs: &[SocketAddr]) {
         self.0
@@ -120,10 +131,9 @@ impl Dialer {
     /// A channel to a server's signing service for agents ([`causeway_certs::agents`]), on its own
     /// connection; `None` without TLS.
     pub fn signing_channel(&self, addr: SocketAddr) -> Option<Channel> {
-        self.0
-            .tls
-            .is_some()
-            .then(|| self.new_channel_with(addr, Role::Server, false, tls_config::signing_client))
+        self.0.tls.is_some().then(|| {
+            self.new_channel_with(None, addr, Role::Server, false, tls_config::signing_client)
+        })
     }
 
     /// A channel to the same service that does not verify the server, so it must carry no secret.
@@ -135,6 +145,7 @@ impl Dialer {
             presents_certificate: false,
         };
         Ok(pool::channel(Target {
+            source: None,
             addr,
             name: format!("server.{}.{}", self.0.datacenter, self.0.domain),
             tls: Some(tls),
@@ -144,11 +155,12 @@ impl Dialer {
     }
 
     fn new_channel(&self, addr: SocketAddr, role: Role) -> Channel {
-        self.new_channel_with(addr, role, true, tls_config::rpc_client)
+        self.new_channel_with(None, addr, role, true, tls_config::rpc_client)
     }
 
     fn new_channel_with(
         &self,
+        source: Option<IpAddr>,
         addr: SocketAddr,
         role: Role,
         presents_certificate: bool,
@@ -184,6 +196,7 @@ impl Dialer {
             },
         };
         pool::channel(Target {
+            source,
             addr,
             name,
             tls,
@@ -195,6 +208,8 @@ impl Dialer {
 
 /// Address and identity of a server to dial.
 struct Target {
+    /// The address to dial from; `None`: the source of the route.
+    source: Option<IpAddr>,
     addr: SocketAddr,
     /// `server.dc1.consul`, for error messages.
     name: String,
@@ -217,6 +232,17 @@ struct Tls {
 const RUSTLS_MANUAL_LINK: &str = ": https://docs.rs/rustls/";
 
 impl Target {
+    async fn connect(&self) -> std::io::Result<TcpStream> {
+        let socket = match self.addr {
+            SocketAddr::V4(_) => TcpSocket::new_v4()?,
+            SocketAddr::V6(_) => TcpSocket::new_v6()?,
+        };
+        if let Some(source) = self.source.filter(|it| it.is_ipv4() == self.addr.is_ipv4()) {
+            socket.bind(SocketAddr::new(source, 0))?;
+        }
+        socket.connect(self.addr).await
+    }
+
     /// Error message: the failed operation, the peer, the causes, and a hint.
     fn error_message(&self, operation: &str, error: &(dyn Error + 'static), hint: &str) -> String {
         let how = if self.tls.is_some() {
@@ -286,6 +312,7 @@ mod tests {
     #[test]
     fn a_text_names_the_address_and_the_cause() {
         let target = Target {
+            source: None,
             addr: "10.0.0.1:8300".parse().unwrap(),
             name: "server.dc1.consul".to_owned(),
             tls: None,

@@ -27,7 +27,6 @@ use http_body_util::BodyExt;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use parking_lot::Mutex;
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::error::Elapsed;
 use tonic::body::Body;
@@ -342,7 +341,7 @@ impl Connector {
         let failed = |e: std::io::Error| {
             TransportError::unsent(self.target.error_message("connecting to", &e, ""))
         };
-        let tcp = TcpStream::connect(self.target.addr).await.map_err(failed)?;
+        let tcp = self.target.connect().await.map_err(failed)?;
         tcp.set_nodelay(true).map_err(failed)?;
 
         match &self.target.tls {
