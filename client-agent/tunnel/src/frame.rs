@@ -146,11 +146,12 @@ struct RefuseMessage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Miss {
     /// The machine has refused the connection.
-    Closed = 0,
+    Closed = 1,
     /// The machine has not answered. It may be dead, or the backlog of the port may be full.
-    Silent = 1,
-    /// No instance could be tried, or the flow has never reached the sought holder.
-    Untried = 2,
+    Silent = 2,
+    /// No instance could be tried, the flow has never reached the sought holder, or the other side
+    /// gives no reason.
+    Untried = 0,
 }
 
 /// Why a flow was refused.

@@ -99,6 +99,8 @@ pub(super) struct Name {
     pub(super) exception: Option<(bool, Instant)>,
     /// Why no port is listened on, if that is a fault.
     pub(super) obstacle: Option<String>,
+    /// Whether an instance has accepted a TCP connection, so that the service does not only use UDP.
+    pub(super) has_accepted_tcp: bool,
 }
 
 impl Name {
@@ -123,6 +125,7 @@ impl Name {
             files: Vec::new(),
             exception: None,
             obstacle: None,
+            has_accepted_tcp: false,
         }
     }
 

@@ -94,6 +94,11 @@ impl Tunnel {
 impl Inner {
     /// Records the fate of a program's connection to a port of a name.
     pub(super) fn record_connection(self: &Arc<Self>, host: &Host, port: u16, fate: Fate<'_>) {
+        if matches!(fate, Fate::Accepted)
+            && let Some(name) = self.state.lock().hosts.get_mut(&host.with_row(None))
+        {
+            name.has_accepted_tcp = true;
+        }
         let is_usual = matches!(fate, Fate::Accepted) && self.outliers.0.lock().is_empty();
         if is_usual || !self.uses.is_fallback(host) {
             return;
@@ -115,10 +120,8 @@ impl Inner {
             Fate::Slow => self.suspect(pool, host.with_row(None), Duration::ZERO),
             Fate::Failed(target, ended) => {
                 let exports = self.exports_of(&host.datacenter).unwrap_or_default();
-                if !matches!(
-                    Evidence::of(ended.clone(), target, &exports),
-                    Evidence::Failed(_)
-                ) {
+                let evidence = Evidence::of(ended.clone(), target, &exports);
+                if !matches!(self.weigh(host, evidence), Evidence::Failed(_)) {
                     return;
                 }
                 self.suspect(pool, host.with_row(None), FIRST_TRIAL_DELAY);
@@ -126,6 +129,17 @@ impl Inner {
                     self.suspect(row, host.clone(), FIRST_TRIAL_DELAY);
                 }
             }
+        }
+    }
+
+    /// Many services have a port for both protocols. Only one that has never accepted TCP is excused.
+    fn weigh(&self, host: &Host, evidence: Evidence) -> Evidence {
+        let state = self.state.lock();
+        let name = state.hosts.get(&host.with_row(None));
+        let uses_tcp = name.is_some_and(|name| name.has_accepted_tcp);
+        match evidence {
+            Evidence::OnlyUdp(ended) if uses_tcp => Evidence::Failed(ended),
+            other => other,
         }
     }
 
@@ -214,8 +228,9 @@ impl Inner {
         loop {
             let exports = self.exports_of(&host.datacenter).unwrap_or_default();
             let targets = self.trial_targets(&suspect, &host);
-            match self.make_trial(&host.datacenter, &exports, &targets).await {
-                None | Some(Evidence::Accepted | Evidence::OnlyUdp) => {
+            let evidence = self.make_trial(&host.datacenter, &exports, &targets).await;
+            match evidence.map(|it| self.weigh(&host, it)) {
+                None | Some(Evidence::Accepted | Evidence::OnlyUdp(_)) => {
                     return self.acquit(&suspect);
                 }
                 // A fault of the path is not the row's.

@@ -203,7 +203,7 @@ impl Tunnel {
             .await
         {
             Some(Evidence::Accepted) => Ok(None),
-            Some(Evidence::OnlyUdp) => Ok(Some(Doubt::Udp)),
+            Some(Evidence::OnlyUdp(_)) => Ok(Some(Doubt::Udp)),
             Some(Evidence::Inconclusive(ended) | Evidence::Failed(ended)) => {
                 let reason = ended.reason().unwrap_or("the connection ended early");
                 Err(RehearsalError::Tunnel(reason.to_owned()))

@@ -36,7 +36,7 @@ const SPARE_ROUND_TRIPS: u32 = 3;
 pub(super) enum Evidence {
     Accepted,
     /// A machine refuses TCP at a port that is exported for UDP.
-    OnlyUdp,
+    OnlyUdp(Outcome),
     /// A limit says nothing about the path, and neither does a program that gives up.
     Inconclusive(Outcome),
     Failed(Outcome),
@@ -51,7 +51,7 @@ impl Evidence {
         };
         match ended {
             Outcome::Refused(Refusal::NoInstance(Miss::Closed), _) if is_udp_port() => {
-                Self::OnlyUdp
+                Self::OnlyUdp(ended)
             }
             Outcome::Refused(Refusal::Limit | Refusal::Unknown, _)
             | Outcome::Regular
@@ -64,7 +64,7 @@ impl Evidence {
     fn rank(&self) -> u8 {
         match self {
             Self::Accepted => 0,
-            Self::OnlyUdp => 1,
+            Self::OnlyUdp(_) => 1,
             Self::Inconclusive(_) => 2,
             // The other side's reason tells an operator more than a silent path.
             Self::Failed(Outcome::Refused(..)) => 3,
@@ -259,7 +259,7 @@ mod tests {
             Evidence::of(Outcome::Refused(refusal, String::new()), &target, &exports)
         };
         let [closed, silent] = [Miss::Closed, Miss::Silent].map(Refusal::NoInstance);
-        assert!(matches!(judged(closed, 53), Evidence::OnlyUdp));
+        assert!(matches!(judged(closed, 53), Evidence::OnlyUdp(_)));
         assert!(matches!(judged(closed, 54), Evidence::Failed(_)));
         assert!(matches!(judged(silent, 53), Evidence::Failed(_)));
         assert!(matches!(
