@@ -40,17 +40,17 @@ pub struct Source {
     pub guard: Option<Guard>,
     /// Addressing of services in other datacenters, with its version when the reply was made.
     pub addressing: Option<(std::sync::Arc<ViewVersion>, u64)>,
+    /// The same for the local view of a service, if a member has the address of a remote instance.
+    pub local: Option<(std::sync::Arc<ViewVersion>, u64)>,
 }
 
 impl Source {
     /// Whether the reply is still valid.
     pub fn is_current(&self) -> bool {
+        let mut others = self.addressing.iter().chain(&self.local);
         self.view_version.version() == self.version
             && self.guard.as_ref().is_none_or(Guard::is_valid)
-            && self
-                .addressing
-                .as_ref()
-                .is_none_or(|(addressing, version)| addressing.version() == *version)
+            && others.all(|(other, version)| other.version() == *version)
     }
 
     /// Whether the view's stream is silent, so that a reply must say how old it is.
@@ -63,6 +63,9 @@ impl Source {
         self.view_version.touch(now);
         if let Some(guard) = &self.guard {
             guard.touch(now);
+        }
+        if let Some((local, _)) = &self.local {
+            local.touch(now);
         }
     }
 }
@@ -166,6 +169,7 @@ fn from_live<T>(
         orders,
         guard: None,
         addressing: None,
+        local: None,
     });
     ImmediateReply { reply, source }
 }
@@ -191,8 +195,19 @@ fn service(
     let matcher = selection
         .plan
         .answer_matcher(&selection.target, &live.value);
+    // Read first, so that a change during the following step invalidates the reply.
+    let local = resolver
+        .filter(|_| selection.is_chosen())
+        .and_then(|resolver| {
+            let (own, id) = (resolver.datacenter(), &selection.target.id);
+            match resolver.views().cached_service(own, &id.service) {
+                Lookup::Warm(local) => Some((local.view_version, local.version)),
+                Lookup::Failed(_) | Lookup::Cold => None,
+            }
+        });
     let usable = asker(setup, context).without_neighbours(selection, &live.value, addressing);
-    let is_cacheable = usable.is_none();
+    let local = local.filter(|_| usable.is_some());
+    let is_cacheable = usable.is_none() || local.is_some();
     match usable {
         Some(Ok(rest)) => live.value = rest.into(),
         Some(Err(overlap)) => return answer::unavailable(&overlap).into(),
@@ -211,7 +226,8 @@ fn service(
         reply.by_client |= selection.steering.is_some();
         by_client(setup, lookup.dc, reply)
     });
-    ready.source = ready.source.filter(|_| is_cacheable);
+    let source = ready.source.filter(|_| is_cacheable);
+    ready.source = source.map(|source| Source { local, ..source });
     if ready.reply.code != ResponseCode::NXDomain || !selection.plan.can_fail_over() {
         return ready;
     }
@@ -256,6 +272,9 @@ fn cached_service(
         Ok(live) => live,
         Err(error) => return Some(answer::failed(setup, context, &error).into()),
     };
+    if client.asker().awaits_local_view(&selection, &live.value) {
+        return None;
+    }
     let remote = remote_service(setup, context, &selection, &live, now);
     let version = exports.or_else(|| remote.as_ref().map(Remote::version));
     let addressing = remote.map_or(Some(Addressing::Direct), |remote| remote.cached())?;
@@ -552,6 +571,8 @@ async fn resolve_step(
                 };
             let remote = remote_service(setup, context, &selection, &live, clock());
             let addressing = Remote::decide(remote, deadline).await;
+            let asker = asker(setup, context);
+            asker.read_local_view(&selection, &live.value).await;
             service(
                 setup,
                 context,

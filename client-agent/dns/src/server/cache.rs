@@ -213,6 +213,7 @@ mod tests {
             orders: 1,
             guard: None,
             addressing: None,
+            local: None,
         };
         cache.insert(
             CacheMiss {
@@ -248,6 +249,7 @@ mod tests {
                     orders: 3,
                     guard: None,
                     addressing: None,
+                    local: None,
                 };
                 cache.insert(
                     CacheMiss {

@@ -2,20 +2,22 @@
 //!
 //! The private networks of two datacenters may overlap. Without a declared route, the address of a
 //! remote instance that a live member of this datacenter has too leads to that member.
+#![allow(clippy::disallowed_methods, reason = "reads the clock")]
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use causeway_agent::resolver::runtime::Selection;
-use causeway_agent::views::ServiceView;
+use causeway_agent::views::{Lookup, ServiceView};
 use causeway_proto::catalog::ServiceHealth;
 use causeway_proto::member::{Members, lan_addresses};
 
 use super::ways::address;
-use super::{Addressing, Asker, Inner, Tunnel};
+use super::{Addressing, Asker, EXPORTS_TIMEOUT, Inner, Tunnel};
 
 /// The live members of this datacenter.
 #[derive(Default)]
@@ -35,7 +37,8 @@ struct Table {
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(
     "its address {address} in {datacenter} belongs to a machine of this datacenter; export it with \
-     \"connect\" in {datacenter}"
+     \"connect\" in {datacenter}, or add {datacenter} to \"federation.routed_datacenters\" if that is the \
+     same machine"
 )]
 pub struct Overlap {
     datacenter: Arc<str>,
@@ -66,6 +69,32 @@ impl Inner {
 }
 
 impl Tunnel {
+    /// Whether a member has the address of one of these instances, and it is not known yet whether it
+    /// registers their service.
+    pub(super) fn awaits_local_view<'a>(
+        &self,
+        datacenter: &str,
+        service: &str,
+        mut instances: impl Iterator<Item = &'a ServiceHealth>,
+        translates: bool,
+    ) -> bool {
+        let views = &self.0.parts.views;
+        matches!(
+            views.cached_service(views.datacenter(), service),
+            Lookup::Cold
+        ) && instances.any(|one| {
+            self.leads_to_neighbour(datacenter, one, translates)
+                .is_some()
+        })
+    }
+
+    /// Opens the local view of a service. If that fails, no member counts as registering it.
+    pub(super) async fn read_local_view(&self, service: &str) {
+        let deadline = Instant::now() + EXPORTS_TIMEOUT;
+        // Boxed to keep the future of other queries small.
+        let _ = Box::pin(self.0.parts.views.service(None, service, deadline)).await;
+    }
+
     /// Whether the address of an instance leads to a member that does not register its service.
     /// `None`: no member has that address, or a route to its datacenter is declared.
     pub(super) fn leads_to_neighbour(
@@ -101,6 +130,23 @@ impl<'a> Asker<'a> {
         Some(tunnel)
     }
 
+    /// Whether [`Self::without_neighbours`] depends on a local view that has not been read yet.
+    pub fn awaits_local_view(&self, to: &Selection, view: &ServiceView) -> bool {
+        let id = &to.target.id;
+        let instances = view.instances.iter().map(|one| &**one);
+        self.guessing(to, &Addressing::Direct)
+            .is_some_and(|tunnel| {
+                tunnel.awaits_local_view(&id.datacenter, &id.service, instances, self.translates)
+            })
+    }
+
+    /// Waits for that view, if it is needed.
+    pub async fn read_local_view(&self, to: &Selection, view: &ServiceView) {
+        if let Some(tunnel) = self.tunnel.filter(|_| self.awaits_local_view(to, view)) {
+            tunnel.read_local_view(&to.target.id.service).await;
+        }
+    }
+
     /// The addresses of a target's instances that [`Self::without_neighbours`] leaves out.
     pub fn omitted_addresses(&self, to: &Selection, addressing: &Addressing) -> BTreeSet<String> {
         let mut omitted = BTreeSet::new();
@@ -118,8 +164,8 @@ impl<'a> Asker<'a> {
     }
 
     /// The instances of a target without those that would lead this caller to an unrelated machine.
-    /// `None`: no member has the address of any. Any other result also depends on the local catalog,
-    /// and must not be cached.
+    /// `None`: no member has the address of any. Any other result also depends on the local view of
+    /// the service.
     pub fn without_neighbours(
         &self,
         to: &Selection,

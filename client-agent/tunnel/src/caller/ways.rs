@@ -86,7 +86,8 @@ struct Means {
 }
 
 impl Asker<'_> {
-    /// The way to an answer; `None`: its datacenter has not been asked for its exports yet.
+    /// The way to an answer; `None`: its datacenter has not been asked for its exports yet, or this one
+    /// for the service.
     pub fn cached_way(&self, to: &Prospect<'_>) -> Option<Way> {
         let is_needed =
             |tunnel: &&Tunnel| to.datacenter != self.own && !tunnel.has_route(to.datacenter);
@@ -106,7 +107,10 @@ impl Asker<'_> {
         };
         let is_direct = *to.addressing == Addressing::Direct && !to.instances.is_empty();
         if is_direct && to.instances.iter().all(is_lost) {
-            return Some(Way::Closed);
+            let instances = to.instances.iter().copied();
+            let is_early =
+                tunnel.awaits_local_view(to.datacenter, to.service, instances, self.translates);
+            return (!is_early).then_some(Way::Closed);
         }
         let means = Means {
             route: match &exports {
@@ -126,6 +130,10 @@ impl Asker<'_> {
         if let Some(tunnel) = self.tunnel {
             let deadline = Instant::now() + EXPORTS_TIMEOUT;
             tunnel.0.await_exports(to.datacenter, deadline, false).await;
+            let instances = to.instances.iter().copied();
+            if tunnel.awaits_local_view(to.datacenter, to.service, instances, self.translates) {
+                tunnel.read_local_view(to.service).await;
+            }
         }
         self.cached_way(to).unwrap_or(Way::Doubtful)
     }

@@ -40,6 +40,7 @@ impl Query<'_> {
             };
             offered = addressing(call, call.asker(), selection, &view, serving.is_current()).await;
             let addressing = offered.as_ref().unwrap_or(&Addressing::Direct);
+            call.asker().read_local_view(selection, &view).await;
             usable = call
                 .asker()
                 .without_neighbours(selection, &view, addressing);

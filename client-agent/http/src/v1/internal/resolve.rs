@@ -495,9 +495,9 @@ async fn add_addresses(
     let addressing = Remote::decide(remote, deadline).await;
     match addressing {
         Addressing::Direct => {
-            let usable = call
-                .local_asker()
-                .without_neighbours(selection, &live.value, &addressing);
+            let asker = call.local_asker();
+            asker.read_local_view(selection, &live.value).await;
+            let usable = asker.without_neighbours(selection, &live.value, &addressing);
             let usable = match usable.transpose() {
                 Ok(usable) => usable.map_or_else(|| live.value.clone(), Into::into),
                 Err(overlap) => return resolution.error = overlap.to_string(),
