@@ -260,11 +260,37 @@ impl Survey {
             let (catalog, service) = (self.catalogs.get(&target.id.datacenter), &target.id.service);
             catalog.is_some_and(|it| it.find(service).is_some() && !it.is_open(service))
         };
-        let works = |one: &&Assessment| one.may_work() && !is_blocked(&one.target);
-        let mut working = Vec::from_iter(considered.iter().filter(works));
-        working.sort_by_key(|one| Reverse(one.availability));
+        let mut ranked = Vec::from_iter(considered.iter().filter(|one| one.may_work()));
+        ranked.sort_by_key(|one| Reverse(one.availability));
+        let (mut working, mut follows_doubt) = (Vec::new(), false);
+        for one in ranked {
+            let is_outranked = follows_doubt && self.is_assumed(&one.target);
+            if !is_blocked(&one.target) && !is_outranked {
+                working.push(&*one.target);
+            }
+            follows_doubt |= self.is_doubtful(&one.target);
+        }
         let is_known = !working.is_empty() || considered.iter().all(|it| it.availability.is_some());
-        is_known.then(|| working.into_iter().map(|one| &*one.target).collect())
+        is_known.then_some(working)
+    }
+
+    fn find(&self, target: &Target) -> Option<&ServiceReadiness> {
+        let catalog = self.catalogs.get(&target.id.datacenter)?;
+        catalog.find(&target.id.service)
+    }
+
+    /// Whether callers get the addresses of a target although no route to them is known.
+    fn is_doubtful(&self, target: &Target) -> bool {
+        let found = self.find(target);
+        found.is_some_and(|it| it.obstacle() == Obstacle::ConnectExport)
+    }
+
+    /// Whether the route to a target is assumed. Only then does another datacenter list addresses.
+    fn is_assumed(&self, target: &Target) -> bool {
+        let found = self
+            .find(target)
+            .filter(|_| target.id.datacenter != self.own);
+        found.is_some_and(|it| it.obstacle() == Obstacle::None && !it.addresses.is_empty())
     }
 
     /// Whether an agent reports that its connections to a target fail.
@@ -348,17 +374,20 @@ impl Survey {
         // A datacenter may join later, so an unknown one is a fault only if the rule has no other.
         let is_lost = remote.iter().all(|it| !self.is_known(&it.id.datacenter));
 
-        let mut flaws = Vec::new();
+        let (mut flaws, mut follows_doubt) = (Vec::new(), false);
         for target in &remote {
             let (datacenter, service) = (&target.id.datacenter, &target.id.service);
             if !self.is_known(datacenter) {
                 flaws.push(flaw(Cause::Unknown, datacenter, service, is_lost));
             }
-            let found = self
-                .catalogs
-                .get(datacenter)
-                .and_then(|it| it.find(service));
-            let Some(found) = found.filter(|it| it.obstacle() != Obstacle::None) else {
+            if follows_doubt && self.is_assumed(target) {
+                flaws.push(flaw(Cause::Outranked, datacenter, service, true));
+            }
+            follows_doubt |= self.is_doubtful(target);
+            let Some(found) = self
+                .find(target)
+                .filter(|it| it.obstacle() != Obstacle::None)
+            else {
                 continue;
             };
             let is_fault = match found.obstacle() {

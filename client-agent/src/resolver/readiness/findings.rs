@@ -19,6 +19,8 @@ pub(super) enum Cause {
     Obstacle(Obstacle),
     /// The same for only some instances.
     SomeInstances(Obstacle),
+    /// Its route is only assumed, and an earlier target without a known way keeps the callers.
+    Outranked,
     /// The federation has no datacenter of its name.
     Unknown,
     /// This datacenter's `imports` leave it out.
@@ -58,7 +60,7 @@ pub(super) fn of_cause(own: &str, flaws: &[&Flaw<'_>]) -> Option<Finding> {
     };
     let or_route = format!(
         ". If {own} has a route to {there}, set `federation {{ routed_datacenters = [{there:?}] }}` \
-         on its agents instead"
+         on its agents instead, and restart them"
     );
     let grant = |rule: &str, whose: &str| {
         format!(
@@ -107,6 +109,10 @@ pub(super) fn of_cause(own: &str, flaws: &[&Flaw<'_>]) -> Option<Finding> {
         Cause::Obstacle(Obstacle::OwnToken) => (
             format!("the DNS token of {there} lacks service:read or node:read"),
             grant(&service_rule, there),
+        ),
+        Cause::Outranked => (
+            format!("a route to {there} is only assumed, so callers keep to an earlier target"),
+            export("") + &or_route,
         ),
         Cause::Unknown => (
             "the federation has no such datacenter".to_owned(),

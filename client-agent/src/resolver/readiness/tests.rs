@@ -123,6 +123,25 @@ fn one_cause_is_one_finding_with_the_line_to_add() {
 }
 
 #[test]
+fn an_assumed_route_serves_nothing_behind_a_doubtful_one() {
+    let services = [
+        ("dc1", "web", OPEN),
+        ("dc2", "web", ConnectExport),
+        ("dc3", "web", OPEN),
+    ];
+    let mut survey = survey("web", &listed(), &services);
+    take_down(&mut survey, &["dc2", "dc3"]);
+    assert_eq!(substitutes(&survey), ["dc3"]);
+
+    let without_exports = Arc::make_mut(survey.catalogs.get_mut("dc3").unwrap());
+    without_exports.listed.get_mut("web").unwrap().addresses = vec!["10.3.0.1".into()];
+    assert_eq!(substitutes(&survey), [""; 0]);
+    assert_eq!(brief(&survey, false), "failure dc2 web, failure dc3 web");
+    take_down(&mut survey, &["dc3"]);
+    assert_eq!(substitutes(&survey), ["dc3"]);
+}
+
+#[test]
 fn the_rule_for_all_services_expects_no_export_of_a_quorum() {
     let mut services = vec![("dc1", "quorum-a-peer", OPEN)];
     for name in ["quorum-a", "quorum-a-health", "quorum-b"] {
