@@ -3,12 +3,16 @@
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 
 use causeway_testkit::deployment::{Deployment, Machine, Options, printed};
-use causeway_testkit::harness::{TEST_TIMEOUT, http, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, http, wait, wait_for_log};
+use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 
 use super::callers::{rows, until};
-use super::{PORT, ask_by_udp, register, set_status, start_with, udp_socket, write_resolver};
+use super::{
+    PORT, Responder, ask_by_tcp, ask_by_udp, register, set_status, start_with, udp_socket,
+    write_resolver,
+};
 use crate::manual::virtual_address;
 
 fn fail_over(deployment: &Deployment, service: &str, datacenters: &[&str]) {
@@ -142,6 +146,19 @@ fn a_tcp_connection_does_not_eject_a_udp_service(deployment: &Deployment) {
     });
 }
 
+fn a_dead_service_with_both_protocols_is_left(deployment: &Deployment) {
+    let caller = deployment.agent("dc1");
+    for datacenter in ["dc2", "dc3"] {
+        let machine = deployment.server(datacenter);
+        machine.listen_at("dns", PORT);
+        register(deployment, machine, "dns", "passing", json!({"ID": "dns"}));
+    }
+    fail_over(deployment, "dns", &["dc2", "dc3"]);
+    until("dc2-server-1", || caller.connect("dns.service.consul"));
+    deployment.server("dc2").stop_listening("dns");
+    until("dc3-server-1", || caller.connect("dns.service.consul"));
+}
+
 fn health_calls_no_blocked_name_served(deployment: &Deployment) {
     let caller = deployment.agent("dc1");
     let names = ["one", "two", "three"];
@@ -179,6 +196,7 @@ fn only_a_failed_trial_moves_lookups() {
     one_dead_instance_fails_no_request_and_undoes_no_drain(deployment);
     a_row_without_a_substitute_is_left_out_while_it_refuses(deployment);
     a_tcp_connection_does_not_eject_a_udp_service(deployment);
+    a_dead_service_with_both_protocols_is_left(deployment);
     health_calls_no_blocked_name_served(deployment);
 }
 
@@ -245,6 +263,33 @@ fn a_plain_name_never_leads_to_an_unrelated_local_machine() {
         "A route to dc2 is assumed",
     );
 
+    // The first lookup of a service that is only redirected waits for its local registrations.
+    for machine in [caller, there] {
+        register(
+            deployment,
+            machine,
+            "mail",
+            "passing",
+            json!({"ID": "mail"}),
+        );
+    }
+    let redirect = json!({"Service": "mail", "Datacenter": "dc2"});
+    write_resolver(deployment, json!({"Name": "post", "Redirect": redirect}));
+    until("mail", || {
+        rows(&here.get("/v1/health/service/mail?dc=dc2", ""))
+    });
+    until(true, || {
+        let local = here.get("/v1/catalog/service/mail", "").text();
+        let rule = here.get("/v1/config/service-resolver/post", "");
+        Ok(local.contains("mail") && rule.code == 200)
+    });
+    let first = wait("the rule", TEST_TIMEOUT, || {
+        let reply = here.dig("post.service.consul", RecordType::A)?;
+        let is_known = reply.code != ResponseCode::NXDomain;
+        is_known.then_some(reply).ok_or_else(String::new)
+    });
+    assert_eq!(first.answers.len(), 1, "{first:?}");
+
     // A waiting query loses a row when a machine with that address joins.
     let path = "/v1/health/service/db?passing";
     caller.terminate();
@@ -297,4 +342,77 @@ fn a_fallback_without_servers_accepts_connections_until_its_gateway_restarts() {
     assert!(request(caller, address).is_err());
     server.start();
     until("dc2-agent", || request(caller, address));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn gateways_without_servers_stand_in_for_one_that_dies_or_restarts() {
+    let mut deployment = start_with("two-serverless", |_| {});
+    let [a, b, c, _] = deployment.server("dc2").address.octets();
+    let names = ["dc2-gateway-1", "dc2-gateway-2"];
+    for (name, last) in names.into_iter().zip(77..) {
+        deployment.add_machine(name, "dc2", Ipv4Addr::new(a, b, c, last));
+    }
+    let [first, second] = names.map(|name| deployment.machine(name));
+    deployment.join_gateway(first, &Options::default());
+    let (caller, server) = (deployment.agent("dc1"), deployment.server("dc2"));
+    server.terminate();
+    server.edit_config("server.json", |config| {
+        config.as_object_mut().unwrap().remove("gateway");
+    });
+    server.start();
+    let name = "web.service.dc2.consul";
+    until("dc2-agent", || caller.connect(name));
+    let address = caller.resolve(name).unwrap();
+
+    // Only the instance's agent has served the service, and not this gateway.
+    deployment.join_gateway(second, &Options::default());
+    first.kill();
+    run(
+        &deployment,
+        deployment.agent("dc2"),
+        "other",
+        json!({"ID": "other"}),
+    );
+    until("dc2-agent", || caller.connect("other.service.dc2.consul"));
+    server.kill();
+    until("dc2-agent", || request(caller, address));
+
+    // The callers may choose the gateway that has forgotten everything.
+    first.start();
+    for news in ["link established", "member alive member=dc2-gateway-2"] {
+        wait_for_log(news, || {
+            let log = first.log();
+            log.rsplit("starting").next().unwrap().to_owned()
+        });
+    }
+    for _ in 0..20 {
+        assert_eq!(request(caller, address).as_deref(), Ok("dc2-agent"));
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_agent_that_keeps_its_address_takes_connections_when_its_route_has_another_source() {
+    let deployment = &start_with("other-source", |_| {});
+    let (caller, host) = (deployment.agent("dc1"), deployment.agent("dc2"));
+    // Only its own agent can reach this instance.
+    let _running = Responder::start(host, Ipv4Addr::LOCALHOST, "local");
+    let fields = json!({"ID": "local", "Address": "127.0.0.1"});
+    register(deployment, host, "local", "passing", fields);
+    wait_for_log("so the node keeps it", || host.log());
+
+    host.terminate();
+    let (space, server) = (host.space.as_ref().unwrap(), deployment.server("dc2"));
+    let [a, b, c, _] = host.address.octets();
+    let other = Ipv4Addr::new(a, b, c, 77);
+    space.ip(&format!("addr add {other}/32 dev eth0"));
+    space.ip(&format!(
+        "route add {} dev eth0 src {other}",
+        server.address
+    ));
+    host.start();
+    until("local", || {
+        ask_by_tcp(caller, virtual_address(caller, "local.service.dc2.consul")?)
+    });
 }

@@ -125,7 +125,8 @@ impl ExportsCache {
         self.last_known(from).ok_or(ExportsError::NoServer)
     }
 
-    fn is_in_outage(&self) -> bool {
+    /// Whether neither this node nor a gateway has reached a server lately.
+    pub(super) fn is_in_outage(&self) -> bool {
         let seen_at = *self.outage_seen_at.lock();
         seen_at.is_some_and(|at| at.elapsed() < OUTAGE_MAX_AGE)
     }

@@ -30,7 +30,11 @@ impl FlowServer {
         let may_pass = origin == Origin::Link
             && match unserved.1.sought_holder() {
                 // A deputy that does not know the node ends the flow, so only a hopeless one goes there.
-                Some(holder) => !self.agents.is_registered(holder) && !self.is_starting(),
+                // Without servers, a gateway that starts cannot verify the certificates of agents.
+                Some(holder) => {
+                    let may_register = self.is_starting() && !self.exports.is_in_outage();
+                    !self.agents.is_registered(holder) && !may_register
+                }
                 None => true,
             };
         let mut deputy = may_pass.then(|| self.agents.draw_deputy()).flatten();
@@ -60,6 +64,7 @@ impl FlowServer {
         let from_now = || has_deputy.then(|| Instant::now() + PATIENCE);
         let mut attempts = None;
         let (chooses, mut is_awaited) = (origin != Origin::Gateway, false);
+        let mut is_uninformed = false;
         let sought = first.sought_holder().map(str::to_owned);
         let node = match &first {
             _ if sought.is_some() => sought.clone(),
@@ -69,10 +74,12 @@ impl FlowServer {
                 Some(target.node.clone())
             }
             Frame::Open(_, target, _) => {
-                let may_be_cut_off = self.is_starting() || origin == Origin::Sibling;
                 match attempts.insert(Box::pin(self.connector.prepare(from, target)).await) {
-                    // The caller retries when the stream ends without an answer.
-                    Err(error) if error.is_transient && may_be_cut_off => return Ok(()),
+                    Err(error) if error.is_transient => {
+                        let is_drawn = chooses && Box::pin(self.draws_agent(from, target)).await;
+                        is_uninformed = !is_drawn;
+                        is_drawn.then(|| target.drawn_node.clone())
+                    }
                     Err(_) => None,
                     Ok(attempts) => {
                         let chosen = attempts.candidates.first().filter(|_| chooses);
@@ -83,6 +90,15 @@ impl FlowServer {
             }
             _ => None,
         };
+
+        // Another gateway may reach a server, or still know what this one has lost in a restart.
+        if is_uninformed && has_deputy {
+            return Err((stream, first));
+        }
+        // The caller retries when the stream ends without an answer.
+        if is_uninformed && (self.is_starting() || origin == Origin::Sibling) {
+            return Ok(());
+        }
 
         // No deputy is needed for an instance on this machine, or where there is no instance.
         let node = node.filter(|node| !self.is_own(node));
@@ -172,6 +188,16 @@ impl FlowServer {
             }
         }
         self.agents.is_registered(node)
+    }
+
+    /// Whether the caller has drawn a node with a registered agent, for a service that is exported. That
+    /// agent may have the view that this gateway cannot open without servers.
+    async fn draws_agent(&self, from: &str, target: &Target) -> bool {
+        if !self.agents.is_registered(&target.drawn_node) {
+            return false;
+        }
+        let exports = self.exports.get(from, EXPORTS_MAX_AGE).await;
+        exports.is_ok_and(|exports| exports.allow(&target.service.to_lowercase()))
     }
 
     /// Leaves the instances that other agents should connect to out of the attempts of this node.
