@@ -93,6 +93,10 @@ pub struct Target {
     /// continues the flow if it is there.
     #[prost(string, tag = "12")]
     pub sought_holder: String,
+    /// Whether the drawn instance is the only one to try. A trial has further flows for the others, and
+    /// must not wait for one after another.
+    #[prost(bool, tag = "13")]
+    pub is_trial: bool,
 }
 
 /// What the holder of a new flow tells its caller.
@@ -537,6 +541,7 @@ mod tests {
             avoided_nodes: vec!["db-2".into()],
             is_vouched: true,
             drawn_node: "db-1".into(),
+            is_trial: true,
             early_holders: vec!["db-1".into()],
             sought_holder: "db-1".into(),
         };

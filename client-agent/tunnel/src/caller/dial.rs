@@ -314,7 +314,7 @@ impl StreamSource for Dial {
     }
 
     fn set_slow(&mut self) {
-        self.report(Fate::Slow);
+        self.report(Fate::Slow(self.started));
     }
 
     fn set_accepted(&mut self) {

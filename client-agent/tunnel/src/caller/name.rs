@@ -99,8 +99,8 @@ pub(super) struct Name {
     pub(super) exception: Option<(bool, Instant)>,
     /// Why no port is listened on, if that is a fault.
     pub(super) obstacle: Option<String>,
-    /// Whether an instance has accepted a TCP connection, so that the service does not only use UDP.
-    pub(super) has_accepted_tcp: bool,
+    /// When an instance has last accepted a TCP connection.
+    pub(super) accepted_at: Option<Instant>,
 }
 
 impl Name {
@@ -125,7 +125,7 @@ impl Name {
             files: Vec::new(),
             exception: None,
             obstacle: None,
-            has_accepted_tcp: false,
+            accepted_at: None,
         }
     }
 

@@ -36,8 +36,8 @@ const MAX_TRIAL_DELAY: Duration = Duration::from_secs(16);
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Fate<'a> {
     Accepted,
-    /// It has had no answer for much longer than is usual.
-    Slow,
+    /// It began at this time, and has had no answer for much longer than is usual.
+    Slow(Instant),
     /// The flow to this target has found no instance.
     Failed(&'a Target, &'a Outcome),
 }
@@ -97,7 +97,7 @@ impl Inner {
         if matches!(fate, Fate::Accepted)
             && let Some(name) = self.state.lock().hosts.get_mut(&host.with_row(None))
         {
-            name.has_accepted_tcp = true;
+            name.accepted_at = Some(Instant::now());
         }
         let is_usual = matches!(fate, Fate::Accepted) && self.outliers.0.lock().is_empty();
         if is_usual || !self.uses.is_fallback(host) {
@@ -117,7 +117,9 @@ impl Inner {
                 self.acquit(&pool);
                 self.acquit(&row);
             }
-            Fate::Slow => self.suspect(pool, host.with_row(None), Duration::ZERO),
+            // Answers still arrive, so the line is only busy, and trials would add to its load.
+            Fate::Slow(began) if self.accepted_at(host).is_some_and(|at| at > began) => {}
+            Fate::Slow(_) => self.suspect(pool, host.with_row(None), Duration::ZERO),
             Fate::Failed(target, ended) => {
                 let exports = self.exports_of(&host.datacenter).unwrap_or_default();
                 let evidence = Evidence::of(ended.clone(), target, &exports);
@@ -132,11 +134,15 @@ impl Inner {
         }
     }
 
+    /// When any row of a name has last accepted a TCP connection.
+    fn accepted_at(&self, host: &Host) -> Option<Instant> {
+        let state = self.state.lock();
+        state.hosts.get(&host.with_row(None))?.accepted_at
+    }
+
     /// Many services have a port for both protocols. Only one that has never accepted TCP is excused.
     fn weigh(&self, host: &Host, evidence: Evidence) -> Evidence {
-        let state = self.state.lock();
-        let name = state.hosts.get(&host.with_row(None));
-        let uses_tcp = name.is_some_and(|name| name.has_accepted_tcp);
+        let uses_tcp = self.accepted_at(host).is_some();
         match evidence {
             Evidence::OnlyUdp(ended) if uses_tcp => Evidence::Failed(ended),
             other => other,
@@ -267,7 +273,11 @@ impl Inner {
             }
             Suspect::Row(_, port) => places.retain(|place| place.port == *port),
         }
-        spread(places, |port| self.destination(host, port, false)?.ok())
+        spread(places, |port| {
+            let mut target = self.destination(host, port, false)?.ok()?;
+            target.is_trial = true;
+            Some(target)
+        })
     }
 }
 

@@ -352,6 +352,9 @@ impl Connector {
         let drawn = candidates.iter().position(|one| is_drawn(one.node()));
         if let Some(index) = drawn.filter(|_| is_eligible) {
             let drawn = candidates.remove(index);
+            if target.is_trial {
+                candidates.clear();
+            }
             candidates.insert(0, drawn);
         }
         Ok(Attempts {
