@@ -31,6 +31,8 @@ use crate::instances::Place;
 /// one doubles it, up to the limit.
 const FIRST_TRIAL_DELAY: Duration = Duration::from_millis(250);
 const MAX_TRIAL_DELAY: Duration = Duration::from_secs(16);
+/// The head start of each connection of a trial. It is a part of the gap after a fault.
+const HEAD_START: Duration = Duration::from_millis(200);
 
 /// What has become of a program's connection.
 #[derive(Debug, Clone, Copy)]
@@ -234,7 +236,9 @@ impl Inner {
         loop {
             let exports = self.exports_of(&host.datacenter).unwrap_or_default();
             let targets = self.trial_targets(&suspect, &host);
-            let evidence = self.make_trial(&host.datacenter, &exports, &targets).await;
+            let evidence = self
+                .make_trial(&host.datacenter, &exports, &targets, HEAD_START)
+                .await;
             match evidence.map(|it| self.weigh(&host, it)) {
                 None | Some(Evidence::Accepted | Evidence::OnlyUdp(_)) => {
                     return self.acquit(&suspect);

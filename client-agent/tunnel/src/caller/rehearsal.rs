@@ -197,9 +197,10 @@ impl Tunnel {
                 ..frame::Target::default()
             })
         });
+        // No program waits, and a service such as MySQL counts each connection without data as an error.
         match self
             .0
-            .make_trial(&target.id.datacenter, exports, &flows)
+            .make_trial(&target.id.datacenter, exports, &flows, CONNECT_TIMEOUT)
             .await
         {
             Some(Evidence::Accepted) => Ok(None),

@@ -26,8 +26,6 @@ use crate::instances::Place;
 
 /// The maximum number of connections in one trial.
 pub(super) const MAX_TRIAL_CONNECTIONS: usize = 3;
-/// The head start of each connection over the next, so that a service that works usually sees only one.
-const HEAD_START: Duration = Duration::from_millis(200);
 /// The further round trips that the other side gets for its answer. They cover a lost packet.
 const SPARE_ROUND_TRIPS: u32 = 3;
 
@@ -101,12 +99,14 @@ pub(super) fn spread(
 }
 
 impl Inner {
-    /// Opens these flows, until one is accepted. `None`: there is none.
+    /// Opens these flows, until one is accepted. `None`: there is none. Each has a head start over the
+    /// next, so that a service that answers in that time sees only one.
     pub(super) async fn make_trial(
         &self,
         datacenter: &str,
         exports: &Exports,
         targets: &[Target],
+        head_start: Duration,
     ) -> Option<Evidence> {
         // One gateway that does not work must not decide, even if there is only one instance.
         let gateways = (self.parts.gateways)().len().min(MAX_TRIAL_CONNECTIONS);
@@ -120,7 +120,7 @@ impl Inner {
                     Err(ended) => Evidence::of(ended, target, exports),
                 }
             }));
-            match timeout(HEAD_START, running.next()).await {
+            match timeout(head_start, running.next()).await {
                 Ok(Some(Evidence::Accepted)) => return Some(Evidence::Accepted),
                 Ok(Some(result)) => results.push(result),
                 Ok(None) => return results.into_iter().min_by_key(Evidence::rank),
