@@ -41,9 +41,6 @@ use self::faults::Row;
 use self::judge::Expectation;
 use self::trial::{Outcome, Trials};
 
-/// The number of times that a row must be worse than with the previous release.
-const COMPARISONS: usize = 3;
-
 /// The rows that run before every change. Each has caused an outage or a needless move.
 const KNOWN_ROWS: [&str; 8] = [
     "drained: the LAN packets of dc2-external are dropped (external instance)",
@@ -126,11 +123,14 @@ fn run_all(rows: &[Row], observed: u32) {
     };
     let mut outcomes = trials.run_all(rows);
     if let Some(previous) = std::env::var_os("CAUSEWAY_OLD") {
-        let previous = Trials {
-            executable: previous.into(),
-            ..trials
-        };
-        compare(&mut outcomes, &trials, &previous);
+        let executable = previous.into();
+        compare(
+            &mut outcomes,
+            &Trials {
+                executable,
+                ..trials
+            },
+        );
     }
     let figures = Vec::from_iter(outcomes.iter().flat_map(|it| &it.figures));
     println!("{}", figures::summary(&figures));
@@ -147,11 +147,7 @@ fn run_all(rows: &[Row], observed: u32) {
 }
 
 /// Runs the rows with many failed requests again with the previous release, and judges the difference.
-///
-/// The first comparison is not between equals. A row then follows other rows than it did before, and a bulk
-/// transfer slows the probes of a link for the next row. Chance also decides which gateway carries the
-/// traffic. So a row that seems worse runs again with both releases, and fails if it is worse each time.
-fn compare(outcomes: &mut [Outcome<'_>], current: &Trials, previous: &Trials) {
+fn compare(outcomes: &mut [Outcome<'_>], previous: &Trials) {
     // Without a working target, the number of failures only says how long the judge has watched.
     let is_suspect = |it: &&mut Outcome<'_>| {
         it.failed().is_some_and(judge::may_be_worse) && !Expectation::of(it.row).working.is_empty()
@@ -159,42 +155,21 @@ fn compare(outcomes: &mut [Outcome<'_>], current: &Trials, previous: &Trials) {
     let mut suspects = Vec::from_iter(outcomes.iter_mut().filter(is_suspect));
     // Rows of one shape share a federation if they follow each other.
     suspects.sort_by_key(|it| it.row.shape.differences());
+    let rows = Vec::from_iter(suspects.iter().map(|it| it.row.clone()));
+    println!(
+        "The previous release runs {} rows. It need not pass them.",
+        rows.len()
+    );
+    let earlier = previous.run_all(&rows);
 
-    for round in 1..=COMPARISONS {
-        let rows = Vec::from_iter(suspects.iter().map(|it| it.row.clone()));
-        let mut repeated = Vec::new();
-        if round > 1 {
-            println!("This release runs {} rows again.", rows.len());
-            repeated = current.run_all(&rows);
-        }
-        println!(
-            "The previous release runs {} rows. It need not pass them.",
-            rows.len()
-        );
-        let earlier = previous.run_all(&rows);
-
-        suspects.retain_mut(|outcome| {
-            let name = outcome.row.to_string();
-            let mut failed = outcome.failed();
-            if let Some(again) = repeated.iter_mut().find(|it| it.row.to_string() == name) {
-                failed = again.failed();
-                outcome.violations.append(&mut again.violations);
-            }
-            let before = earlier.iter().find(|it| it.row.to_string() == name);
-            // A release that cannot even begin a row is no better.
-            let (Some(failed), Some(before)) = (failed, before.and_then(Outcome::failed)) else {
-                return false;
-            };
-            let Some(violation) = judge::check_regression(failed, before) else {
-                return false;
-            };
-            if round == COMPARISONS {
-                outcome.violations.push(violation);
-            }
-            true
-        });
-        if suspects.is_empty() {
-            return;
+    for outcome in suspects {
+        let is_same = |it: &&Outcome<'_>| it.row.to_string() == outcome.row.to_string();
+        let before = earlier.iter().find(is_same).and_then(Outcome::failed);
+        // A release that cannot even begin a row is no better.
+        if let (Some(failed), Some(before)) = (outcome.failed(), before) {
+            outcome
+                .violations
+                .extend(judge::check_regression(failed, before));
         }
     }
 }
