@@ -21,6 +21,9 @@ use crate::instances::{has_agent, registered_ports};
 
 /// Maximum number of services of one datacenter in [`Holders::held_by_gateways`].
 const MAX_SERVICES: usize = 4096;
+/// The longest time without a receipt in which flows name the gateways. If one of those has crashed, all
+/// these flows are reset, whereas a flow that names none only loses a round trip.
+const MAX_UNANSWERED_TIME: Duration = Duration::from_millis(250);
 
 /// What a draw needs of an instance, so that its view need not stay decoded.
 pub(super) struct Drawable {
@@ -101,7 +104,8 @@ impl Holders {
         }
         // A gateway may have crashed. It could never say whether it has taken the bytes, and the flow
         // would have to be reset.
-        if now > *self.unanswered_since.get_or_insert(now) + 2 * usual_wait {
+        let patience = MAX_UNANSWERED_TIME.min(2 * usual_wait);
+        if now > *self.unanswered_since.get_or_insert(now) + patience {
             return Vec::new();
         }
         self.gateways.clone()
@@ -197,6 +201,10 @@ mod tests {
             holders.expected("db", Some(&member), overdue, wait),
             ["db-1"]
         );
+
+        let (later, slow_line) = (now + 2 * MAX_UNANSWERED_TIME, Duration::from_secs(2));
+        let named = holders.expected("db", Some(&external), later, slow_line);
+        assert!(named.is_empty(), "{named:?}");
 
         holders.learn("db", true, &from_gateway);
         assert_eq!(
