@@ -583,6 +583,7 @@ impl Flow {
                 | Frame::Resume(..)
                 | Frame::Receipt(_)
                 | Frame::Holder(_)
+                | Frame::Uptime(_)
                 | Frame::Accept(_)
                 | Frame::Refuse(..)
                 | Frame::Datagram(_),

@@ -2,6 +2,8 @@
 //!
 //! Unknown kinds are skipped, so that later releases can add some.
 
+use std::time::Duration;
+
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use causeway_proto::selector::Selector;
 use prost::Message;
@@ -30,6 +32,7 @@ const BLOCKED: u8 = 10;
 const DATAGRAM: u8 = 11;
 const EARLY: u8 = 12;
 const RECEIPT: u8 = 13;
+const UPTIME: u8 = 14;
 
 /// Identifies a flow. Random and known only to its two ends, since it is sufficient to resume the
 /// flow.
@@ -237,6 +240,9 @@ pub enum Frame {
     Holder(String),
     /// Precedes the [`Frame::Holder`] of a new TCP flow.
     Receipt(Receipt),
+    /// Precedes the [`Frame::Refuse`] of a sought holder that has not taken the early bytes. It speaks
+    /// only for the time for which its process has run.
+    Uptime(Duration),
     /// Accepts [`Frame::Open`] or [`Frame::Resume`].
     Accept(Position),
     /// Refuses them; nothing follows.
@@ -341,6 +347,10 @@ impl Frame {
                 out.put_slice(node.as_bytes());
             }
             Self::Receipt(receipt) => put_control(out, RECEIPT, receipt),
+            Self::Uptime(time) => {
+                let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+                put_control(out, UPTIME, &millis);
+            }
             Self::Accept(at) => put_position(out, ACCEPT, *at),
             Self::Refuse(refusal, text) => {
                 let max_len = text
@@ -413,6 +423,9 @@ impl Frame {
             }
             HOLDER => Self::Holder(String::from_utf8(payload.to_vec()).map_err(|_| bad)?),
             RECEIPT => Self::Receipt(Receipt::decode(payload).map_err(|_| bad)?),
+            UPTIME => Self::Uptime(Duration::from_millis(
+                u64::decode(payload).map_err(|_| bad)?,
+            )),
             DATAGRAM => Self::Datagram(payload),
             BLOCKED => Self::Blocked,
             FIN => Self::Fin,
@@ -565,6 +578,7 @@ mod tests {
                 gateways: vec!["gateway-1".into()],
             }),
             Frame::Holder("db-1".into()),
+            Frame::Uptime(Duration::from_millis(2500)),
             Frame::Accept(at),
             Frame::Refuse(Refusal::NoInstance(Miss::Silent), "nothing healthy".into()),
             Frame::Reset,

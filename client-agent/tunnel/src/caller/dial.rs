@@ -32,8 +32,8 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of nodes that a flow passes over at one port, and of substitutes that it tries.
 const MAX_AVOIDED_NODES: usize = 3;
-/// A flow is slow after twice the usual wait for an answer, but not before this time. That starts a
-/// trial, so it is a part of the gap after a fault.
+/// A flow is slow if it waits a quarter longer than any recent one, but not before this time. That starts
+/// a trial, so it is a part of the gap after a fault.
 const MIN_SLOW_TIME: Duration = Duration::from_millis(500);
 
 /// Channels to the gateways of this datacenter, in the order to try them.
@@ -218,7 +218,21 @@ impl Dial {
     ) -> Result<Result<ReplacementStream, Outcome>, StreamError> {
         let mut stream = TunnelStream::open(channel, &self.datacenter, &self.target.service, first);
         let sent = Instant::now();
-        let answer = first_answer(&mut stream, *patience, |node| self.set_holder(node)).await;
+        let mut uptime = None;
+        let note = |frame| match frame {
+            Frame::Holder(node) => self.set_holder(node),
+            Frame::Uptime(time) => uptime = Some(time),
+            _ => {}
+        };
+        let answer = first_answer(&mut stream, *patience, note).await;
+        if uptime.is_some_and(|it| it <= self.started.elapsed()) {
+            let holder = first.sought_holder().unwrap_or_default();
+            let text = format!(
+                "{holder} has restarted while the connection was being opened, and its first bytes \
+                 may have reached an instance, so they are not sent again"
+            );
+            return Ok(Err(Outcome::Refused(Refusal::Unknown, text)));
+        }
         if sent.elapsed() >= *patience {
             *patience = OPEN_TIMEOUT.min(2 * *patience);
         }
@@ -310,7 +324,7 @@ impl StreamSource for Dial {
 
     fn slow_at(&self) -> Option<Instant> {
         let usual = *self.path.usual_wait.lock();
-        Some(self.started + (2 * usual).clamp(MIN_SLOW_TIME, ACCEPT_TIMEOUT))
+        Some(self.started + (usual * 5 / 4).clamp(MIN_SLOW_TIME, ACCEPT_TIMEOUT))
     }
 
     fn set_slow(&mut self) {

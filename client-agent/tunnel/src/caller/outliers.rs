@@ -38,7 +38,7 @@ const HEAD_START: Duration = Duration::from_millis(200);
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Fate<'a> {
     Accepted,
-    /// It began at this time, and has had no answer for much longer than is usual.
+    /// It began at this time, and has had no answer for longer than is usual.
     Slow(Instant),
     /// The flow to this target has found no instance.
     Failed(&'a Target, &'a Outcome),

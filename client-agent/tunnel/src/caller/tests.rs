@@ -5,7 +5,9 @@
 )]
 
 mod churn;
+mod lone_caller;
 mod named_nodes;
+mod opening;
 mod selections;
 
 use std::io::ErrorKind;

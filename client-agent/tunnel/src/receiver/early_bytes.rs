@@ -24,19 +24,12 @@ struct Entry {
     until: Instant,
 }
 
+#[derive(Default)]
 pub(super) struct EarlyBytes {
-    started: Instant,
     by_datacenter: HashMap<String, HashMap<FlowId, Entry>>,
 }
 
 impl EarlyBytes {
-    pub(super) fn new(now: Instant) -> Self {
-        Self {
-            started: now,
-            by_datacenter: HashMap::new(),
-        }
-    }
-
     /// Returns whether this node may deliver the early bytes of a flow.
     pub(super) fn take(&mut self, now: Instant, from: &str, id: FlowId) -> bool {
         let flows = self.by_datacenter.entry(from.to_owned()).or_default();
@@ -51,12 +44,8 @@ impl EarlyBytes {
         true
     }
 
-    /// Returns whether this node has certainly not taken the early bytes of a flow, and never will.
+    /// Returns whether this process has certainly not taken the early bytes of a flow, and never will.
     pub(super) fn renounce(&mut self, now: Instant, from: &str, id: FlowId) -> bool {
-        // The process that ran here before may have taken them.
-        if now < self.started + TAKEN_TIME {
-            return false;
-        }
         let flows = self.by_datacenter.entry(from.to_owned()).or_default();
         if let Some(entry) = flows.get(&id) {
             return !entry.is_taken;
@@ -87,12 +76,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn early_bytes_are_either_taken_once_or_renounced() {
-        let start = Instant::now();
+        let now = Instant::now();
         let (taken, late) = (FlowId([1; 16]), FlowId([2; 16]));
-        let mut early = EarlyBytes::new(start);
-        assert!(!early.renounce(start + OPEN_TIMEOUT, "dc1", late));
-
-        let now = start + TAKEN_TIME;
+        let mut early = EarlyBytes::default();
         assert!(early.take(now, "dc1", taken));
         assert!(early.renounce(now, "dc1", late));
         early.expire(now + OPEN_TIMEOUT);

@@ -167,7 +167,7 @@ impl TunnelServer {
             exports,
             agents: FlowAgents::default(),
             flows: Mutex::default(),
-            early_bytes: Mutex::new(EarlyBytes::new(Instant::now())),
+            early_bytes: Mutex::default(),
             metrics: Mutex::default(),
             budgets: Budgets::default(),
             started: Instant::now(),

@@ -1,101 +1,15 @@
 //! Selections at the calling agent: their rules, their files and their lifetime.
 
 use bytes::Bytes;
-use causeway_api::config_entry::config_entry;
 use serde_json::{Value, json};
-use tokio::sync::mpsc;
-use tokio_util::sync::DropGuard;
 
 use causeway_proto::selector::Selector;
 
+use super::lone_caller::{Caller, define, next_flow, recording_gateway};
 use super::*;
 use crate::caller::life::{IDLE_TIMEOUT, RENEWAL_INTERVAL, UNUSED_TIMEOUT};
 use crate::carrier::flow_task::OPEN_TIMEOUT;
 use crate::carrier::outcome::Outcome;
-use crate::carrier::stream::{Incoming, outgoing};
-
-/// An agent of dc1 that listens for the services of dc2.
-struct Caller {
-    tunnel: Tunnel,
-    /// The TCP port of all instances, which is also the UDP port of `mail`.
-    port: u16,
-    /// Keeps other tests from being given that port.
-    _reserved: TcpListener,
-    _stop: DropGuard,
-}
-
-impl Caller {
-    /// `db` and `mail` have one instance each, with the tags `a` to `d`.
-    async fn start(resolver: Resolver, files: usize, gateways: Gateways) -> Self {
-        let reserved = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let port = reserved.local_addr().unwrap().port();
-        let (stop, servers, fake) = (CancellationToken::new(), Servers::default(), Fake::new());
-        servers.exported.store(true, Ordering::SeqCst);
-        servers
-            .further_port
-            .store(u32::from(port), Ordering::SeqCst);
-        servers.udp_port.store(u32::from(port), Ordering::SeqCst);
-        for name in ["db", "mail"] {
-            let mut one = instance("db-1", "127.0.0.1", name, name, i32::from(port));
-            one.service.as_mut().unwrap().tags = ["a", "b", "c", "d"].map(str::to_owned).into();
-            fake.put("dc2", one);
-        }
-
-        let parts = TunnelParts {
-            views: Views::start(
-                fake.channel(),
-                "dc1".to_owned(),
-                views::Limits::default(),
-                stop.clone(),
-            ),
-            channel: Channel::new(StatusServer::new(servers)),
-            gateways,
-            node: "app-1".to_owned(),
-            routed: Vec::new(),
-            listeners: Vec::new(),
-            names_file: None,
-            resolver,
-            files: FileBudget::new(files),
-            members: tokio::sync::watch::channel(Arc::default()).1,
-            local_ports: Arc::new(LocalPorts::new),
-        };
-        let tunnel = Tunnel::start(parts, stop.clone());
-        // As without the firewall rule, where each name has listeners of its own.
-        tunnel.0.redirect_rule_detected.set(()).unwrap();
-        Self {
-            tunnel,
-            port,
-            _reserved: reserved,
-            _stop: stop.drop_guard(),
-        }
-    }
-
-    async fn look_up(&self, host: &Host) -> Addressing {
-        let deadline = std::time::Instant::now() + TEST_TIMEOUT;
-        self.tunnel.decide(host, &demand(self.port), deadline).await
-    }
-
-    /// Looks a name up, and returns the accept loop at its address.
-    async fn listen(&self, host: &Host) -> Arc<AcceptLoop> {
-        let address = address::of(host);
-        assert_eq!(self.look_up(host).await, Addressing::Virtual(address));
-        let at = SocketAddrV4::new(address, self.port);
-        self.tunnel.0.accepting_at(at).unwrap()
-    }
-
-    fn names(&self) -> Vec<Host> {
-        self.tunnel
-            .list()
-            .into_iter()
-            .map(|status| status.host)
-            .collect()
-    }
-
-    async fn until_closed(&self, host: &Host) {
-        let at = (address::of(host), self.port);
-        until(&self.tunnel, async || TcpListener::bind(at).await.is_ok()).await;
-    }
-}
 
 fn tagged(tag: &str) -> Host {
     let selector = Selector {
@@ -205,12 +119,6 @@ async fn a_slow_filter_does_not_hold_up_other_names() {
     });
 }
 
-/// Replaces the rules with one `service-resolver` entry.
-fn define(resolver: &Resolver, mut entry: Value) {
-    entry["Kind"] = "service-resolver".into();
-    resolver.define(&[config_entry(&entry).unwrap()]);
-}
-
 /// An entry whose subsets `a` and `b` select by those tags.
 fn with_default_subset(service: &str, default: &str) -> Value {
     let subset = |tag| json!({"Filter": format!("{tag} in Service.Tags")});
@@ -221,27 +129,6 @@ fn with_default_subset(service: &str, default: &str) -> Value {
 fn describe(target: &Target) -> String {
     let selector = target.selector.as_deref().cloned().unwrap_or_default();
     format!("{} ({selector})", target.service)
-}
-
-/// A gateway that hands its streams to the test.
-fn recording_gateway() -> (Gateways, mpsc::Receiver<TunnelStream>) {
-    let (streams, opened) = mpsc::channel(16);
-    let channel = Channel::from_fn(move |request: Request| {
-        let (out, body) = outgoing();
-        let incoming = Incoming::from_body(request.into_body());
-        assert!(streams.try_send(TunnelStream { out, incoming }).is_ok());
-        async move { Ok(http::Response::new(body)) }
-    });
-    (Arc::new(move || vec![channel.clone()]), opened)
-}
-
-/// The next flow that arrives at the gateway, with the description of its target.
-async fn next_flow(opened: &mut mpsc::Receiver<TunnelStream>) -> (TunnelStream, String) {
-    let mut stream = timeout(TEST_TIMEOUT, opened.recv()).await.unwrap().unwrap();
-    match stream.incoming.next().await {
-        Ok(Frame::Open(_, target, _)) => (stream, describe(&target)),
-        other => panic!("{other:?}"),
-    }
 }
 
 #[tokio::test]
@@ -255,7 +142,7 @@ async fn a_udp_session_follows_a_new_default_subset_and_a_redirect() {
     let to = (address::of(&host), caller.port);
     program.send_to(b"line", to).await.unwrap();
     let (mut old, target) = next_flow(&mut opened).await;
-    assert_eq!(target, "mail (filter a in Service.Tags)");
+    assert_eq!(describe(&target), "mail (filter a in Service.Tags)");
 
     let mut redirect = with_default_subset("mail", "");
     redirect["Redirect"] = json!({"ServiceSubset": "a"});
@@ -276,7 +163,7 @@ async fn a_udp_session_follows_a_new_default_subset_and_a_redirect() {
         })
         .await;
         let (new, target) = next_flow(&mut opened).await;
-        assert_eq!(target, expected);
+        assert_eq!(describe(&target), expected);
         let ended = async { while old.incoming.next().await.is_ok() {} };
         timeout(TEST_TIMEOUT, ended).await.unwrap();
         old = new;
@@ -311,7 +198,7 @@ async fn a_stored_address_follows_a_redirect_to_another_service() {
             .await
             .unwrap();
         let (stream, target) = next_flow(&mut opened).await;
-        assert_eq!(target, expected);
+        assert_eq!(describe(&target), expected);
         stream.send_now(&Frame::Refuse(Refusal::Other, "test".to_owned()));
     }
     // Only `mail` has a UDP port.

@@ -160,6 +160,8 @@ impl FlowServer {
         at: Position,
     ) {
         if self.is_own(holder) && self.early_bytes.lock().renounce(Instant::now(), from, id) {
+            // Only the caller knows whether the flow is older, so that an earlier process may have had it.
+            stream.send_now(&Frame::Uptime(self.started.elapsed()));
             let text = format!("the connection has not reached {holder}");
             return refuse(stream, Refusal::NoInstance(Miss::Untried), text).await;
         }
