@@ -17,6 +17,21 @@ use super::topology::{CHECK, FURTHER_NAMES, Topology};
 /// The number of requests for which a blackout lasts. That is longer than a caller waits for a first answer.
 const BLACKOUT_REQUESTS: usize = 40;
 
+/// Makes sure that a fault of one separate gateway hits the one that carries the connections. Otherwise,
+/// chance would decide what a row tests, and which of two releases gets the harder case.
+pub(super) fn prepare(fault: Fault, topology: &Topology) {
+    let (Fault::Process(victim @ Host::Gateway(_), _) | Fault::Blocked(victim)) = fault else {
+        return;
+    };
+    for gateway in topology.shape.gateways(Datacenter::Dc2) {
+        if gateway != victim {
+            topology.machine(gateway).terminate();
+            topology.await_arrivals();
+            topology.machine(gateway).start();
+        }
+    }
+}
+
 /// Causes a fault. A restart or a blackout is over when this returns.
 pub(super) fn apply(fault: Fault, topology: &mut Topology, program: &Program) {
     let shape = topology.shape;

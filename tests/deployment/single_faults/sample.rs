@@ -52,7 +52,7 @@ fn faults(shape: Shape, situation: Situation) -> Vec<Vec<Fault>> {
     }
     let mut singles = Vec::new();
     if shape.targets(situation) == [Dc2] {
-        events.extend([Event::Burst, Event::Probe, Event::Bulk]);
+        events.extend([Event::Burst, Event::Probe]);
         if shape.instances == Instances::Five {
             events.extend([Event::InstanceDies, Event::MachineDies]);
         }
@@ -71,6 +71,11 @@ fn faults(shape: Shape, situation: Situation) -> Vec<Vec<Fault>> {
     if shape.way == Way::Gateways && shape.gateways == Gateways::Separate {
         let last_server = Fault::Process(Host::Server(Dc2, 1), Fate::Killed);
         all.push(vec![Fault::Power(Dc3), last_server]);
+    }
+    // Links remember the long round trips, and would notice the next fault later than in the previous
+    // release's run, which leaves most rows out.
+    if shape.targets(situation) == [Dc2] {
+        all.push(vec![Fault::Harmless(Event::Bulk)]);
     }
     all
 }

@@ -294,6 +294,15 @@ impl Topology {
 
     /// Waits until every part of the federation works, as far as the shape allows.
     pub(super) fn await_readiness(&self) {
+        self.await_arrivals();
+        // The other ways deserve a warning.
+        if matches!(self.shape.way, Way::Gateways | Way::DeclaredRoute) {
+            self.await_health();
+        }
+    }
+
+    /// Waits until each datacenter that should serve the caller does so.
+    pub(super) fn await_arrivals(&self) {
         for datacenter in Datacenter::ALL {
             let has_crashed =
                 datacenter == Datacenter::Dc1 && self.situation == Situation::FailedOver;
@@ -305,10 +314,6 @@ impl Topology {
                     request.check_arrival(datacenter)
                 });
             }
-        }
-        // The other ways deserve a warning.
-        if matches!(self.shape.way, Way::Gateways | Way::DeclaredRoute) {
-            self.await_health();
         }
     }
 

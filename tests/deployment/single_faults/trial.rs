@@ -108,6 +108,7 @@ impl Trials {
             let mut topology = reusable.take().unwrap_or_else(start);
             let program = topology.start_program();
             topology.arrange(outcome.row.situation);
+            injection::prepare(outcome.row.faults[0], &topology);
             await_rest(outcome, &topology, &program, self.patience);
             has_begun = true;
             self.run(outcome, &mut topology, &program);
