@@ -96,8 +96,8 @@ pub struct Target {
     /// continues the flow if it is there.
     #[prost(string, tag = "12")]
     pub sought_holder: String,
-    /// Whether the drawn instance is the only one to try. A trial has further flows for the others, and
-    /// must not wait for one after another.
+    /// Whether only the instances of the drawn node are tried, all at once. A trial has further flows for
+    /// the other nodes.
     #[prost(bool, tag = "13")]
     pub is_trial: bool,
 }

@@ -19,6 +19,7 @@ use causeway_proto::tunnel;
 use causeway_util::network::Network;
 use causeway_util::quota::{QuotaGuard, Quotas};
 use causeway_util::rate::{Bucket, Rate};
+use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, lookup_host};
@@ -353,7 +354,7 @@ impl Connector {
         if let Some(index) = drawn.filter(|_| is_eligible) {
             let drawn = candidates.remove(index);
             if target.is_trial {
-                candidates.clear();
+                candidates.retain(|one| is_drawn(one.node()));
             }
             candidates.insert(0, drawn);
         }
@@ -414,13 +415,12 @@ impl Connector {
         let networks = exports.networks(&name);
         let (mut tries, mut miss) = (0, Miss::Untried);
 
-        for Candidate { instance, endpoint } in candidates {
+        let (networks, exports) = (&networks, &exports);
+        let attempt = |candidate: Candidate| async move {
+            let Candidate { instance, endpoint } = &candidate;
             let tried = async {
                 let mut error = AttemptError::Refused(DestinationError::Unconfirmed);
-                for (at, basis) in self
-                    .resolve(&instance, &endpoint, &networks, &exports)
-                    .await?
-                {
+                for (at, basis) in self.resolve(instance, endpoint, networks, exports).await? {
                     match self.open(at, from, target, wants_header).await {
                         Ok(socket) => return Ok((socket, basis)),
                         Err(failure) => error = failure.into(),
@@ -429,7 +429,14 @@ impl Connector {
                 Err(error)
             };
             let tried = timeout(CONNECT_TIMEOUT, tried).await;
+            (candidate, tried)
+        };
+        // A trial does not wait for one timeout after another.
+        let at_once = if target.is_trial { MAX_ATTEMPTS } else { 1 };
+        let attempts = futures::stream::iter(candidates).map(attempt);
+        let mut results = attempts.buffer_unordered(at_once);
 
+        while let Some((Candidate { instance, endpoint }, tried)) = results.next().await {
             // A refused IP address takes no time, and must not keep the allowed instances from
             // being tried.
             let is_free = matches!(tried, Ok(Err(AttemptError::Refused(_))))

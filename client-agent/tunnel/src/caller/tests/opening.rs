@@ -10,7 +10,8 @@ use crate::caller::outliers::Fate;
 use crate::carrier::flow_task::OPEN_TIMEOUT;
 use crate::frame::Miss;
 
-/// The gateway of dc2, which has just started. It reaches `db` on `db-1`, and not on `db-2`.
+/// The gateway of dc2, which has just started. It reaches one instance of `db` on `db-1`, and none on
+/// `db-2`.
 struct Receiver {
     channel: Channel,
     listener: TcpListener,
@@ -24,6 +25,11 @@ impl Receiver {
         let (stop, servers, fake) = (CancellationToken::new(), Servers::default(), Fake::new());
         servers.exported.store(true, Ordering::SeqCst);
         fake.put("dc1", instance("db-2", "127.0.0.2", "db", "db", port));
+        for last in 3..9 {
+            let mut dead = instance("db-1", "127.0.0.1", &format!("db{last}"), "db", port);
+            dead.service.as_mut().unwrap().address = format!("127.0.0.{last}");
+            fake.put("dc1", dead);
+        }
         fake.put("dc1", instance("db-1", "127.0.0.1", "db", "db", port));
         let limits = views::Limits::default();
         let parts = TunnelServerParts {
@@ -62,19 +68,25 @@ impl Receiver {
 }
 
 #[tokio::test]
-async fn a_connection_of_a_trial_tries_only_its_drawn_instance() {
-    let receiver = Receiver::start().await;
-    for is_trial in [false, true] {
+async fn a_connection_of_a_trial_tries_the_instances_of_its_drawn_node_and_no_others() {
+    let rows = [
+        ("db-2", false, true),
+        ("db-2", true, false),
+        ("db-1", true, true),
+    ];
+    // The order of the instances is random.
+    for (drawn_node, is_trial, is_accepted) in rows.repeat(5) {
+        let receiver = Receiver::start().await;
         let target = Target {
-            drawn_node: "db-2".to_owned(),
+            drawn_node: drawn_node.to_owned(),
             is_trial,
             ..Target::default()
         };
         let frames = receiver.answer(target).await;
         match frames.last() {
-            Some(Frame::Refuse(Refusal::NoInstance(_), _)) if is_trial => {}
-            Some(Frame::Accept(_)) if !is_trial => {}
-            _ => panic!("with is_trial = {is_trial}: {frames:?}"),
+            Some(Frame::Refuse(Refusal::NoInstance(_), _)) if !is_accepted => {}
+            Some(Frame::Accept(_)) if is_accepted => {}
+            _ => panic!("{drawn_node} with is_trial = {is_trial}: {frames:?}"),
         }
     }
 }
