@@ -293,9 +293,11 @@ impl StreamSource for Dial {
     }
 
     fn set_receipt(&mut self, receipt: &Receipt) {
+        let wait = self.started.elapsed();
         let mut usual = self.path.usual_wait.lock();
-        *usual = self.started.elapsed().max(*usual * 7 / 8);
+        *usual = wait.max(*usual * 7 / 8);
         let mut holders = self.path.holders.lock();
+        holders.learn_wait(wait);
         holders.learn(&self.target.service, self.expects_agent, receipt);
     }
 

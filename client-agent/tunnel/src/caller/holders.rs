@@ -21,9 +21,9 @@ use crate::instances::{has_agent, registered_ports};
 
 /// Maximum number of services of one datacenter in [`Holders::held_by_gateways`].
 const MAX_SERVICES: usize = 4096;
-/// The longest time without a receipt in which flows name the gateways. If one of those has crashed, all
-/// these flows are reset, whereas a flow that names none only loses a round trip.
-const MAX_UNANSWERED_TIME: Duration = Duration::from_millis(250);
+/// The time beyond the line's round trip after which flows stop naming the gateways, unless a receipt has
+/// come. If a gateway has crashed, those flows are reset, whereas one that names none loses a round trip.
+const MAX_RECEIPT_DELAY: Duration = Duration::from_millis(250);
 
 /// What a draw needs of an instance, so that its view need not stay decoded.
 pub(super) struct Drawable {
@@ -86,6 +86,8 @@ pub(super) struct Holders {
     held_by_gateways: HashSet<String>,
     /// When the first flow since the last receipt has named the gateways.
     unanswered_since: Option<Instant>,
+    /// The shortest of the recent waits for a receipt. A full line lengthens only the others.
+    round_trip: Option<Duration>,
 }
 
 impl Holders {
@@ -104,11 +106,19 @@ impl Holders {
         }
         // A gateway may have crashed. It could never say whether it has taken the bytes, and the flow
         // would have to be reset.
-        let patience = MAX_UNANSWERED_TIME.min(2 * usual_wait);
+        let round_trip = self.round_trip.unwrap_or_default();
+        let patience = (round_trip + MAX_RECEIPT_DELAY).min(2 * usual_wait);
         if now > *self.unanswered_since.get_or_insert(now) + patience {
             return Vec::new();
         }
         self.gateways.clone()
+    }
+
+    /// Notes for how long a flow has waited for its receipt.
+    pub(super) fn learn_wait(&mut self, wait: Duration) {
+        // It grows slowly, in case the path has become longer.
+        let earlier = self.round_trip.map_or(wait, |it| it * 9 / 8);
+        self.round_trip = Some(wait.min(earlier));
     }
 
     /// `expects_agent`: whether the flow's drawn node has an agent.
@@ -202,10 +212,6 @@ mod tests {
             ["db-1"]
         );
 
-        let (later, slow_line) = (now + 2 * MAX_UNANSWERED_TIME, Duration::from_secs(2));
-        let named = holders.expected("db", Some(&external), later, slow_line);
-        assert!(named.is_empty(), "{named:?}");
-
         holders.learn("db", true, &from_gateway);
         assert_eq!(
             holders.expected("db", Some(&member), now, wait),
@@ -215,5 +221,29 @@ mod tests {
 
         holders.learn("db", true, &Receipt::default());
         assert_eq!(holders.expected("db", Some(&member), now, wait), ["db-1"]);
+    }
+
+    #[test]
+    #[allow(clippy::disallowed_methods, reason = "any instant will do")]
+    fn gateways_are_named_for_a_round_trip_but_not_for_the_wait_on_a_full_line() {
+        let receipt = Receipt {
+            gateways: vec!["gateway-1".to_owned()],
+            ..Receipt::default()
+        };
+        let (now, millis) = (Instant::now(), Duration::from_millis);
+        for (waits, are_named) in [([600, 650], true), ([100, 2000], false)] {
+            let mut holders = Holders::default();
+            holders.learn("db", false, &receipt);
+            for wait in waits {
+                holders.learn_wait(millis(wait));
+            }
+            let mut named_at = |at| {
+                !holders
+                    .expected("db", None, at, millis(waits[1]))
+                    .is_empty()
+            };
+            assert!(named_at(now));
+            assert_eq!(named_at(now + millis(700)), are_named, "{waits:?}");
+        }
     }
 }
