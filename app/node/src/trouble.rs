@@ -177,7 +177,7 @@ pub(super) fn start(shared: &Arc<Shared>, agent: Arc<Agent>, notice: Notice, gos
             found.extend(client.iter().flat_map(|shared| of_secrets(shared)));
             found.extend(definitions.iter().cloned());
             found.extend(crate::address::trouble(&gossip, &agent.registry, is_asked));
-            let ports = outlook.taken_ports.iter();
+            let ports = outlook.taken_ports.union(&outlook.taken_udp_ports);
             found.extend(ports.map(|port| (Outcome::Port, port.to_string())));
             found.sort_by_key(|trouble| rank(trouble, &own));
             // The words of an error vary, and each change would go to all members.

@@ -350,7 +350,7 @@ pub fn taken_port(severity: Severity, node: &str, port: &str) -> Finding {
         .costs(
             "Programs there get no address in a failover, and do not follow a drain",
             "Run `causeway reach enable` as root there, and `systemctl enable causeway-reach` to \
-             keep it after a boot",
+             keep it after a boot. For UDP, let that program listen on a single address instead",
         );
     Finding {
         node: node.to_owned(),

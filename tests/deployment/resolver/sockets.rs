@@ -5,14 +5,14 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use causeway_testkit::deployment::Machine;
+use causeway_testkit::deployment::{Machine, printed};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::json;
 use socket2::SockRef;
 
 use super::{
     ATTEMPT_TIMEOUT, PORT, Responder, ask_by_tcp, ask_by_udp, await_instance, register, set_status,
-    udp_socket,
+    udp_socket, write_resolver,
 };
 use crate::manual::virtual_address;
 
@@ -280,4 +280,46 @@ fn a_udp_service_on_any_address_answers() {
         program.recv(&mut buffer).map_err(|e| e.to_string())
     });
     assert_eq!(&buffer[..size], b"pong");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_local_udp_service_fails_over_or_health_names_its_port() {
+    let deployment = &super::start("udp-local");
+    let (caller, there) = (deployment.agent("dc1"), deployment.agent("dc2"));
+    caller.run(&["reach", "enable"]);
+    let _remote = Responder::start(there, there.address, "dc2");
+    for machine in [there, caller] {
+        register(deployment, machine, "log", "passing", json!({"ID": "log"}));
+    }
+    let listen = |address: Ipv4Addr| {
+        wait("the port", TEST_TIMEOUT, || {
+            let bound = caller.within(|| UdpSocket::bind((address, PORT)));
+            bound.map_err(|error| error.to_string())
+        })
+    };
+    let local = listen(Ipv4Addr::UNSPECIFIED);
+    let failover = json!({"*": {"Datacenters": ["dc2"]}});
+    write_resolver(deployment, json!({"Name": "log", "Failover": failover}));
+    let finding = format!("dc1-agent cannot offer port {PORT}");
+    let await_finding = |is_expected: bool| {
+        wait(&finding, TEST_TIMEOUT, || {
+            caller.resolve("log.service.consul")?;
+            let text = printed(&deployment.server("dc1").cli(&["health"]));
+            let is_right = text.contains(&finding) == is_expected;
+            is_right.then_some(()).ok_or(text)
+        });
+    };
+    await_finding(true);
+
+    drop(local);
+    let local = listen(caller.address);
+    await_finding(false);
+    drop(local);
+    set_status(deployment, caller, "log", "fail");
+    let program = udp_socket(caller);
+    let answer = wait("a response", TEST_TIMEOUT, || {
+        ask_by_udp(&program, virtual_address(caller, "log.service.consul")?)
+    });
+    assert_eq!(answer, "dc2");
 }

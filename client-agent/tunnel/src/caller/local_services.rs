@@ -58,6 +58,14 @@ fn used_by(local: &LocalPorts, port: u16, probe: Probe) -> UsedBy {
     by
 }
 
+/// A registration does not name its protocol, so a service has stopped only if it has neither port.
+fn used_by_any_protocol(local: &LocalPorts, port: u16) -> UsedBy {
+    match used_by(local, port, probe_tcp) {
+        UsedBy::Stopped => used_by(local, port, probe_udp),
+        by => by,
+    }
+}
+
 /// The ports whose local services have last run on addresses of their own.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct SharedPorts(BTreeSet<u16>);
@@ -68,21 +76,21 @@ impl SharedPorts {
         self.record(port, used_by(local, port, probe_tcp))
     }
 
-    /// The same for a UDP port. A registration does not name its protocol, so a service has stopped
-    /// only if it has neither port.
+    /// The same for a UDP port.
     pub(super) fn is_reserved_for_udp(&mut self, local: &LocalPorts, port: u16) -> bool {
-        let by = match used_by(local, port, probe_tcp) {
-            UsedBy::Stopped => used_by(local, port, probe_udp),
-            by => by,
-        };
-        self.record(port, by)
+        self.record(port, used_by_any_protocol(local, port))
+    }
+
+    /// Whether the agent could take datagrams at this port of a virtual address.
+    pub(super) fn can_offer_udp(&mut self, local: &LocalPorts, port: u16) -> bool {
+        !self.is_reserved_for_udp(local, port) && probe_udp(PROBE_ADDRESS.into(), port).is_ok()
     }
 
     /// Looks at all local services, and forgets those that are gone.
     pub(super) fn observe(&mut self, local: &LocalPorts) {
         self.0.retain(|port| local.contains_key(port));
         for port in local.keys() {
-            self.record(*port, used_by(local, *port, probe_tcp));
+            self.record(*port, used_by_any_protocol(local, *port));
         }
     }
 
@@ -112,6 +120,16 @@ impl SharedPorts {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_udp_service_on_its_own_address_frees_its_port_for_a_failover() {
+        let service = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let at = service.local_addr().unwrap();
+        let local = LocalPorts::from([(at.port(), vec![at.ip()])]);
+        let mut shared = SharedPorts::default();
+        shared.observe(&local);
+        assert!(!shared.record(at.port(), UsedBy::Stopped));
+    }
 
     #[test]
     fn a_stopped_service_keeps_its_port_unless_it_has_last_run_on_its_own_address() {

@@ -35,6 +35,8 @@ pub struct Outlook {
     pub moved: BTreeSet<Moved>,
     /// The ports of targets that this machine cannot listen on.
     pub taken_ports: BTreeSet<u16>,
+    /// Those of their ports that are exported for UDP, and at which this machine cannot take datagrams.
+    pub taken_udp_ports: BTreeSet<u16>,
     /// The targets that lookups avoid, because connections to them fail.
     pub avoided: BTreeSet<Blocked>,
     /// The targets that lookups lead to, although programs do not reach them.
@@ -58,6 +60,14 @@ impl Inner {
             true => BTreeSet::new(),
             false => taken,
         }
+    }
+
+    /// The same for UDP, for which no firewall rule helps.
+    fn taken_udp_ports(&self, ports: BTreeSet<u16>) -> BTreeSet<u16> {
+        let local = (self.parts.local_ports)();
+        let mut shared = self.state.lock().shared_ports.clone();
+        let tried = ports.into_iter().take(MAX_TRIED_PORTS);
+        BTreeSet::from_iter(tried.filter(|port| !shared.can_offer_udp(&local, *port)))
     }
 }
 
@@ -95,6 +105,20 @@ impl Review<'_> {
     fn port(&self, one: &Assessment) -> Option<u16> {
         one.port
             .filter(|_| self.is_exported(&one.target) == Some(true))
+    }
+
+    /// The same port, if it is exported for UDP too.
+    fn udp_port(&self, one: &Assessment) -> Option<u16> {
+        let (id, port) = (&one.target.id, self.port(one)?);
+        let exported = self.exports.get(&*id.datacenter)?.udp_ports(&id.service);
+        exported.contains(&port).then_some(port)
+    }
+
+    /// Lookups do not say which protocol they are for, so such a port changes no way.
+    fn taken_udp_port(&self, followed: &Followed<'_>, target: &Target) -> Option<u16> {
+        let mut considered = followed.considered.iter();
+        let port = self.udp_port(considered.find(|it| it.target.id == target.id)?)?;
+        self.outlook.taken_udp_ports.contains(&port).then_some(port)
     }
 
     fn taken_port(&self, followed: &Followed<'_>, target: &Target) -> Option<u16> {
@@ -150,8 +174,9 @@ impl Review<'_> {
             Way::Doubtful => !plan.is_for_all() && target.id != first.target.id,
             way => way == Way::Closed,
         };
-        if is_stranded && followed.has_local_caller {
-            let port = self.taken_port(followed, target);
+        let udp_port = self.taken_udp_port(followed, target);
+        if (is_stranded || udp_port.is_some()) && followed.has_local_caller {
+            let port = self.taken_port(followed, target).or(udp_port);
             self.outlook.stranded.insert(blocked(target, port));
         }
         if target.id != first.target.id {
@@ -184,15 +209,18 @@ impl Tunnel {
                 .extend(exports.map(|it| (name.clone(), it.of_node(Some(&self.0.parts.node)))));
         }
 
-        let (resolver, mut ports) = (&self.0.parts.resolver, BTreeSet::new());
+        let resolver = &self.0.parts.resolver;
+        let (mut ports, mut udp_ports) = (BTreeSet::new(), BTreeSet::new());
         resolver.for_each_followed(|followed| {
             let considered = followed
                 .considered
                 .iter()
                 .filter(|_| followed.has_local_caller);
-            ports.extend(considered.filter_map(|one| review.port(one)));
+            ports.extend(considered.clone().filter_map(|one| review.port(one)));
+            udp_ports.extend(considered.filter_map(|one| review.udp_port(one)));
         });
         review.outlook.taken_ports = self.0.taken_ports(ports).await;
+        review.outlook.taken_udp_ports = self.0.taken_udp_ports(udp_ports);
         resolver.for_each_followed(|followed| review.add(&followed));
         review.outlook
     }
