@@ -117,6 +117,29 @@ fn a_second_network_moves_nothing_until_an_operator_asks() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_node_leaves_an_address_while_a_second_network_breaks_its_connections() {
+    lab::require();
+    let (dir, router) = (Dir::new("one-way"), Space::router("switch"));
+    let (server, agent) = datacenter(&dir, &router);
+    // Gossip still arrives, and only TCP shows the fault.
+    router.nft(
+        r#"table ip check {
+            chain sources {
+                type filter hook forward priority 0;
+                iifname "to7" ip saddr != 10.9.7.2 ip protocol tcp drop;
+            }
+        }"#,
+    );
+    connect(&agent.space, "backup", 7, &router);
+    agent.space.ip("route add 10.9.1.0/24 via 10.9.7.1");
+    server.resolves("web", &["10.9.7.2"]);
+
+    router.nft("delete table ip check");
+    server.resolves("web", &["10.9.2.2"]);
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_route_over_a_vpn_moves_nothing() {
     lab::require();
     let (dir, router) = (Dir::new("vpn-route"), Space::router("switch"));

@@ -1,13 +1,17 @@
 //! Settles the address that this node advertises, and announces a new one to the datacenter.
+#![allow(clippy::disallowed_methods, reason = "reads the clock")]
+
+mod probe;
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use causeway_agent::registry::Registry;
 use causeway_agent::sync::AntiEntropy;
+use causeway_config::plan::advertise::reach::Reach;
 use causeway_config::plan::advertise::records::{MACHINE_FILE, PROOFS_FILE, proofs_text};
 use causeway_config::plan::advertise::{self, Basis, Hints};
 use causeway_config::plan::{GatewayPlan, Plan, literal_addresses};
@@ -145,21 +149,24 @@ pub async fn follow(
     sync: Arc<AntiEntropy>,
     announcer: Option<Arc<Announcer>>,
 ) {
-    let mut plan = Box::new(plan);
+    let (mut plan, mut reach) = (Box::new(plan), Reach::default());
     loop {
         // Two nodes that follow each other's guess in step would swap their networks for ever.
         sleep(ADDRESS_POLL_INTERVAL.mul_f64(rand::random_range(0.8..1.2))).await;
         let members = gossip.members().borrow().clone();
         set_witnesses(&mut hints, &members, &plan.node_name);
+        if let Some(due) = reach.due(Instant::now()) {
+            let finding = probe::run(&due, &members, gossip.unreached_address()).await;
+            reach.note(Instant::now(), finding);
+        }
         let (before, visitors) = (plan.advertise, gossip.take_visitors().await);
-        let is_unreached = gossip.unreached_address() == Some(before);
         let reviewed = tokio::task::spawn_blocking(move || {
-            review(&mut plan, &mut hints, &visitors, is_unreached);
-            (plan, hints)
+            review(&mut plan, &mut hints, &mut reach, &visitors);
+            (plan, hints, reach)
         });
         // It fails when the runtime shuts down.
         let Ok(reviewed) = reviewed.await else { return };
-        (plan, hints) = reviewed;
+        (plan, hints, reach) = reviewed;
 
         if let (Some(announcer), Some(gateway)) = (&announcer, &plan.gateway) {
             announcer.set_default(gateway.default_ip).await;
@@ -186,7 +193,7 @@ fn set_witnesses(hints: &mut Hints, members: &[Member], own: &str) {
 }
 
 /// Reads the host, chooses anew, and saves what the next start must know. It blocks.
-fn review(plan: &mut Plan, hints: &mut Hints, visitors: &[IpAddr], is_unreached: bool) {
+fn review(plan: &mut Plan, hints: &mut Hints, reach: &mut Reach, visitors: &[IpAddr]) {
     let Some(before) = plan.detection.as_ref().map(|it| it.choice.clone()) else {
         return;
     };
@@ -198,7 +205,11 @@ fn review(plan: &mut Plan, hints: &mut Hints, visitors: &[IpAddr], is_unreached:
         }
     };
     let (proofs, host) = (hints.proofs.clone(), hints.read_host(visitors));
-    hints.note_reach(&before, is_unreached, &host);
+    reach.watch(Instant::now(), &before, hints, &host);
+    if let Some(address) = reach.unreached().filter(|_| hints.unreached.is_none()) {
+        tracing::warn!(%address, "the members answer this host, but not at this address, which its routes to them bypass");
+    }
+    hints.unreached = reach.unreached();
     let choice = hints.review(&before, visitors, &host);
     if hints.proofs != proofs {
         save(PROOFS_FILE, proofs_text(&hints.proofs));

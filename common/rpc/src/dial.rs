@@ -231,18 +231,19 @@ struct Tls {
 /// Start of the link to rustls' manual, which is cut off its errors: it does not help operators.
 const RUSTLS_MANUAL_LINK: &str = ": https://docs.rs/rustls/";
 
-impl Target {
-    async fn connect(&self) -> std::io::Result<TcpStream> {
-        let socket = match self.addr {
-            SocketAddr::V4(_) => TcpSocket::new_v4()?,
-            SocketAddr::V6(_) => TcpSocket::new_v6()?,
-        };
-        if let Some(source) = self.source.filter(|it| it.is_ipv4() == self.addr.is_ipv4()) {
-            socket.bind(SocketAddr::new(source, 0))?;
-        }
-        socket.connect(self.addr).await
+/// Opens a connection from an address of this host. Without one of the right family, the route decides.
+pub async fn connect_from(source: Option<IpAddr>, to: SocketAddr) -> std::io::Result<TcpStream> {
+    let socket = match to {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    if let Some(source) = source.filter(|it| it.is_ipv4() == to.is_ipv4()) {
+        socket.bind(SocketAddr::new(source, 0))?;
     }
+    socket.connect(to).await
+}
 
+impl Target {
     /// Error message: the failed operation, the peer, the causes, and a hint.
     fn error_message(&self, operation: &str, error: &(dyn Error + 'static), hint: &str) -> String {
         let how = if self.tls.is_some() {

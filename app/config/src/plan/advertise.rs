@@ -6,6 +6,7 @@
 //! have it, or while the members fail to reach it. Nothing in this file does I/O.
 
 mod host;
+pub mod reach;
 pub mod records;
 
 use std::collections::BTreeMap;
@@ -91,8 +92,7 @@ pub struct Hints {
     pub named_late: Vec<IpAddr>,
     /// The proven addresses. Each was proven while those before it were absent.
     pub proofs: Vec<Proof>,
-    /// An address that the members have failed to reach. It counts as absent while the routes to them
-    /// have other sources.
+    /// An address that the members have failed to reach. It counts as absent. See [`reach`].
     pub unreached: Option<IpAddr>,
     /// The last choice that was no makeshift.
     pub previous: Option<(IpAddr, Basis)>,
@@ -125,17 +125,16 @@ impl Hints {
         self.remember(choice, host);
     }
 
-    /// Notes whether the members answer this node although nothing arrives at its current address.
-    /// That moves it only if none of its routes to them has that address, so a firewall moves nothing.
-    pub fn note_reach(&mut self, current: &Choice, is_unreached: bool, host: &Host) {
-        if is_unreached && current.basis <= Basis::Proven {
-            self.unreached.get_or_insert(current.ip);
+    /// The members whose routes count: the servers, or the clients while no server on another host is known.
+    pub fn witnesses(&self, host: &Host) -> &[IpAddr] {
+        if self.knows_other_server(host) {
+            return &self.servers;
         }
-        let members = self.servers.iter().chain(&self.clients);
-        let sources = Vec::from_iter(members.filter_map(|ip| host.source_for(*ip)));
-        let is_bypassed =
-            |ip: &IpAddr| !sources.is_empty() && sources.iter().all(|it| it.ip != *ip);
-        self.unreached = self.unreached.filter(is_bypassed);
+        &self.clients
+    }
+
+    fn knows_other_server(&self, host: &Host) -> bool {
+        self.servers.iter().any(|ip| host.address(*ip).is_none())
     }
 
     /// Chooses anew for a node that runs. `visitors`: the members whose packets have arrived at the current
@@ -281,7 +280,7 @@ fn by_route(hints: &Hints, host: &Host, allows_makeshift: bool) -> Option<(IpAdd
     if configured.is_some_and(|(_, basis)| basis == Basis::Route) {
         return configured;
     }
-    if hints.servers.iter().any(|ip| host.address(*ip).is_none()) {
+    if hints.knows_other_server(host) {
         return majority(&hints.servers, true).or(configured);
     }
     // The next client may not be on the VPN.

@@ -31,7 +31,7 @@ use tokio::sync::watch;
 use tokio::time::error::Elapsed;
 use tonic::body::Body;
 
-use super::{PING_INTERVAL, Target, handshake_hint};
+use super::{PING_INTERVAL, Target, connect_from, handshake_hint};
 use crate::stream::AnyStream;
 
 /// Flow-control windows in bytes, for one response and for a connection: large enough that round
@@ -341,7 +341,8 @@ impl Connector {
         let failed = |e: std::io::Error| {
             TransportError::unsent(self.target.error_message("connecting to", &e, ""))
         };
-        let tcp = self.target.connect().await.map_err(failed)?;
+        let connected = connect_from(self.target.source, self.target.addr).await;
+        let tcp = connected.map_err(failed)?;
         tcp.set_nodelay(true).map_err(failed)?;
 
         match &self.target.tls {

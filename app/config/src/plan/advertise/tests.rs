@@ -1,6 +1,9 @@
 //! Tables of hosts, and of the addresses that a node advertises while its host changes.
 
+use std::time::{Duration, Instant};
+
 use super::Basis::*;
+use super::reach::{Finding, Reach};
 use super::records::{self, MACHINE_FILE, PROOFS_FILE};
 use super::*;
 
@@ -69,18 +72,31 @@ fn with_clients(text: &str) -> Hints {
 }
 
 /// Starts a node on the first host, and reviews its address on each of the others. A host that ends with
-/// `!` is one on which the packets of all members arrive at the address of the step before. With `?`, the
-/// members answer, but none of their packets arrives.
+/// `!` is one on which the packets of all members arrive at the address of the step before. With `?`, a
+/// probe from an address that the routes bypass fails, and with `-` no member answers at all. Each step takes
+/// 20 seconds.
 #[track_caller]
+#[allow(clippy::disallowed_methods, reason = "any instant will do")]
 fn check(mut hints: Hints, steps: &[(&str, &str)]) {
     let mut current: Option<Choice> = None;
+    let (mut reach, mut now) = (Reach::default(), Instant::now());
     for (number, (text, expected)) in steps.iter().enumerate() {
-        let host = host_for(&hints, text.trim_end_matches(['!', '?']));
+        let host = host_for(&hints, text.trim_end_matches(['!', '?', '-']));
         let mut visitors = witnesses(&hints);
         visitors.retain(|_| text.ends_with('!'));
         let choice = match &current {
             Some(current) => {
-                hints.note_reach(current, text.ends_with('?'), &host);
+                now += Duration::from_secs(20);
+                reach.watch(now, current, &hints, &host);
+                if reach.due(now).is_some() {
+                    let finding = match text.chars().last() {
+                        Some('?') => Finding::Unreached,
+                        Some('-') => Finding::Unknown,
+                        _ => Finding::Reached,
+                    };
+                    reach.note(now, finding);
+                }
+                hints.unreached = reach.unreached();
                 hints.review(current, &visitors, &host)
             }
             None => {
@@ -238,26 +254,36 @@ fn a_node_waits_for_a_lost_address_or_returns_to_it() {
 #[test]
 #[rustfmt::skip]
 fn an_address_that_the_members_fail_to_reach_is_left_while_the_routes_bypass_it() {
-    // The host drops packets that arrive at another interface than its answer would take.
-    check(with_servers("10.1.0.1"), &[
-        ("*10.2.0.9", "10.2.0.9"),
-        ("*10.2.0.9!", "10.2.0.9"),
-        ("*10.2.0.9 10.3.0.9@eth2?", "10.2.0.9"),
-        ("*10.2.0.9 10.1.0.9@eth1", "10.2.0.9"),
-        ("*10.2.0.9 10.1.0.9@eth1?", "10.1.0.9"),
-        ("*10.2.0.9 10.1.0.9@eth1?", "10.1.0.9"),
-        ("*10.2.0.9 10.1.0.9@eth1!", "10.1.0.9"),
-        ("*10.2.0.9>10.1.0.1 10.1.0.9@eth1", "10.2.0.9"),
-    ]);
+    let (first, second) = ("10.2.0.9", "10.1.0.9");
+    let proven = [("*10.2.0.9", first), ("*10.2.0.9!", first)];
+    let [works, fails, silent] = ["", "?", "-"].map(|mark| format!("*10.2.0.9 10.1.0.9@eth1{mark}"));
+    let (works, fails, silent) = (&*works, &*fails, &*silent);
+    let left = [(fails, first), (fails, second)];
+    // A client in the first network reaches the node, but the servers count.
+    let hints = Hints { clients: ips("10.2.0.7"), ..with_servers("10.1.0.1") };
+    for steps in [
+        // A short loss, a loss of all members, and a firewall without a second route move nothing.
+        &[(works, first), (works, first), (fails, first), (fails, first), (works, first)][..],
+        &[(fails, first), (silent, first), (silent, first), (fails, first), (works, first)],
+        &[("*10.2.0.9 10.3.0.9@eth2?", first); 4],
+        // A long loss does.
+        &[(works, first), (works, first), (fails, first), (fails, first), (fails, second)],
+        // The node returns when a probe succeeds, or when its route has the address again.
+        &[&left[..], &[(fails, second), (silent, second), (fails, second), (works, first)]].concat(),
+        &[&left[..], &[("*10.2.0.9>10.1.0.1 10.1.0.9@eth1", first)]].concat(),
+    ] {
+        check(hints.clone(), &[&proven, steps].concat());
+    }
+
     // All clients come through a VPN, and the public address is closed to them.
-    let hub = "*8.8.4.4 10.8.0.1@wg0";
-    check(with_clients("10.8.0.9"), &[(hub, "8.8.4.4"), (hub, "8.8.4.4"), (&format!("{hub}?"), "10.8.0.1")]);
-    check(with_clients("10.8.0.9 9.9.9.9"), &[(hub, "8.8.4.4"), (&format!("{hub}?"), "8.8.4.4")]);
+    let (hub, closed) = ("*8.8.4.4 10.8.0.1@wg0", "*8.8.4.4 10.8.0.1@wg0?");
+    check(with_clients("10.8.0.9"), &[(hub, "8.8.4.4"), (closed, "8.8.4.4"), (closed, "10.8.0.1")]);
+    check(with_clients("10.8.0.9 9.9.9.9"), &[(hub, "8.8.4.4"), (closed, "8.8.4.4"), (closed, "8.8.4.4")]);
     // The servers are virtual machines in an isolated network.
-    let host = "*10.2.0.9 10.7.0.1@virbr0";
-    check(with_servers("10.7.0.2"), &[(host, "10.2.0.9"), (&format!("{host}?"), "10.7.0.1"), (host, "10.7.0.1")]);
-    let named = Hints { named: ips("10.2.0.9"), ..with_servers("10.7.0.2") };
-    check(named, &[(host, "10.2.0.9"), (&format!("{host}?"), "10.2.0.9")]);
+    let host = "*10.2.0.9 10.7.0.1@virbr0?";
+    check(with_servers("10.7.0.2"), &[(host, first), (host, first), (host, "10.7.0.1"), (host, "10.7.0.1")]);
+    let named = Hints { named: ips(first), ..with_servers("10.7.0.2") };
+    check(named, &[(host, first); 4]);
 }
 
 #[test]
