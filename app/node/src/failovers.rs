@@ -116,6 +116,9 @@ fn add_substitute(finding: &mut Finding, survey: &Survey) {
                 !survey.is_reported(it) && !survey.failing.contains(&it.id.datacenter)
             };
             match others.iter().find(|it| works(it)) {
+                _ if survey.lacks_port(best) => {
+                    format!("{there} could serve it, but not every machine can offer its port")
+                }
                 _ if works(best) => format!("{there} serves it"),
                 Some(next) => format!(
                     "{} serves it where connections to {there} fail",

@@ -295,9 +295,17 @@ impl Survey {
 
     /// Whether an agent reports that its connections to a target fail.
     pub fn is_reported(&self, target: &Target) -> bool {
-        let mut reported = self.reports.keys().filter(|it| it.port.is_none());
-        reported
-            .any(|it| it.datacenter == *target.id.datacenter && it.service == *target.id.service)
+        self.reports_on(target).any(|it| it.port.is_none())
+    }
+
+    /// Whether an agent reports that its lookups lead to a target whose port it cannot offer.
+    pub fn lacks_port(&self, target: &Target) -> bool {
+        self.reports_on(target).any(|it| it.port.is_some())
+    }
+
+    fn reports_on(&self, target: &Target) -> impl Iterator<Item = &Blocked> {
+        let (all, id) = (self.reports.keys(), &target.id);
+        all.filter(|it| it.datacenter == *id.datacenter && it.service == *id.service)
     }
 
     fn is_known(&self, datacenter: &str) -> bool {

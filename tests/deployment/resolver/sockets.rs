@@ -302,19 +302,22 @@ fn a_local_udp_service_fails_over_or_health_names_its_port() {
     let failover = json!({"*": {"Datacenters": ["dc2"]}});
     write_resolver(deployment, json!({"Name": "log", "Failover": failover}));
     let finding = format!("dc1-agent cannot offer port {PORT}");
-    let await_finding = |is_expected: bool| {
-        wait(&finding, TEST_TIMEOUT, || {
+    let await_text = |part: &str, is_expected: bool| {
+        wait(part, TEST_TIMEOUT, || {
             caller.resolve("log.service.consul")?;
             let text = printed(&deployment.server("dc1").cli(&["health"]));
-            let is_right = text.contains(&finding) == is_expected;
+            let is_right = text.contains(part) == is_expected;
             is_right.then_some(()).ok_or(text)
         });
     };
-    await_finding(true);
+    await_text(&finding, true);
+    set_status(deployment, caller, "log", "fail");
+    await_text("dc2 could serve it, but not every machine", true);
+    set_status(deployment, caller, "log", "pass");
 
     drop(local);
     let local = listen(caller.address);
-    await_finding(false);
+    await_text(&finding, false);
     drop(local);
     set_status(deployment, caller, "log", "fail");
     let program = udp_socket(caller);
