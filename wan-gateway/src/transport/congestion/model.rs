@@ -78,6 +78,9 @@ const DRAIN_PERCENT: u64 = 90;
 /// are reduced when it overflows.
 const MAX_HEADROOM_PACKETS: u64 = 20;
 const MIN_HEADROOM_PACKETS: u64 = 3;
+/// The longest queue that the headroom may cause. On a thin line, its packets alone would overflow a
+/// router, which then drops new connections and the probes of links as well.
+const MAX_HEADROOM_TIME: Duration = Duration::from_millis(100);
 /// Most that may be added for a late sender, in bandwidth-delay products. When the delay ends, that
 /// much can flood a queue for a round.
 const MAX_UNPACED_BDPS: u64 = 4;
@@ -651,7 +654,10 @@ impl Model {
         let headroom = if percent < 100 {
             0
         } else {
-            self.ack_aggregation.get() + self.headroom * self.mtu + self.unpaced
+            let most = self
+                .in_flight(MAX_HEADROOM_TIME)
+                .max(MIN_HEADROOM_PACKETS * self.mtu);
+            most.min(self.ack_aggregation.get() + self.headroom * self.mtu) + self.unpaced
         };
         self.window = self.bdp().saturating_mul(percent) / 100 + headroom;
     }

@@ -543,3 +543,23 @@ fn a_path_that_becomes_longer_is_filled_again() {
     println!("{found}, later {:.3?}", found.shares(30));
     assert!(found.shares(30)[0] > 0.8, "{:?}", found.shares(30));
 }
+
+#[test]
+fn a_thin_line_is_filled_without_filling_its_queue() {
+    let path = Path {
+        rate: 32_000.0,
+        rtt: Duration::from_millis(100),
+        queue: Duration::from_millis(600),
+        loss: 0.0,
+        late: Duration::ZERO,
+        longer: Duration::ZERO,
+        apart: Duration::ZERO,
+    };
+    for seed in 0..3 {
+        let outcome = run(path, &[0.0], 90, seed);
+        let (share, waited) = (outcome.shares(10)[0], outcome.waited(10));
+        let dropped = outcome.dropped(10);
+        let is_short = waited < path.queue / 2 && dropped == 0.0;
+        assert!(share > 0.95 && is_short, "{share} {waited:?} {dropped}");
+    }
+}
