@@ -129,6 +129,9 @@ impl Candidate {
 pub(super) struct Attempts {
     exports: Arc<Exports>,
     port: PortRule,
+    /// The members when the flow arrived. It may wait for a crashed agent until gossip has noticed that,
+    /// and must then still reach the instance.
+    members: Members,
     pub(super) candidates: Vec<Candidate>,
 }
 
@@ -361,6 +364,7 @@ impl Connector {
         Ok(Attempts {
             exports,
             port,
+            members: self.members.borrow().clone(),
             candidates,
         })
     }
@@ -392,6 +396,7 @@ impl Connector {
         let Attempts {
             exports,
             port,
+            members,
             candidates,
         } = attempts;
         let name = target.service.to_lowercase();
@@ -415,12 +420,15 @@ impl Connector {
         let networks = exports.networks(&name);
         let (mut tries, mut miss) = (0, Miss::Untried);
 
-        let (networks, exports) = (&networks, &exports);
+        let (networks, exports, members) = (&networks, &exports, &members);
         let attempt = |candidate: Candidate| async move {
             let Candidate { instance, endpoint } = &candidate;
             let tried = async {
                 let mut error = AttemptError::Refused(DestinationError::Unconfirmed);
-                for (at, basis) in self.resolve(instance, endpoint, networks, exports).await? {
+                for (at, basis) in self
+                    .resolve(instance, endpoint, networks, exports, members)
+                    .await?
+                {
                     match self.open(at, from, target, wants_header).await {
                         Ok(socket) => return Ok((socket, basis)),
                         Err(failure) => error = failure.into(),
@@ -497,11 +505,11 @@ impl Connector {
         endpoint: &Endpoint,
         networks: &[Network],
         exports: &Exports,
+        members: &Members,
     ) -> Result<Vec<(SocketAddr, Basis)>, AttemptError> {
         let _place = self.lookups.acquire().await.map_err(io::Error::other)?;
         let addresses = lookup_host((endpoint.host.as_str(), endpoint.port)).await?;
 
-        let members = self.members.borrow().clone();
         let registered = instance
             .service
             .as_ref()
@@ -512,7 +520,7 @@ impl Connector {
         let around = Surroundings {
             closed: &closed,
             node: &self.node,
-            members: &members,
+            members,
             registered: registered.as_ref(),
             networks,
         };

@@ -34,10 +34,7 @@ impl Caller {
         for name in ["db", "mail"] {
             let mut one = instance("db-1", "127.0.0.1", name, name, i32::from(port));
             one.service.as_mut().unwrap().tags = ["a", "b", "c", "d"].map(str::to_owned).into();
-            one.checks.push(Check {
-                id: "serfHealth".to_owned(),
-                ..check("passing")
-            });
+            one.checks.push(member_check());
             fake.put("dc2", one);
         }
 
@@ -94,6 +91,14 @@ impl Caller {
     pub(super) async fn until_closed(&self, host: &Host) {
         let at = (address::of(host), self.port);
         until(&self.tunnel, async || TcpListener::bind(at).await.is_ok()).await;
+    }
+}
+
+/// The check by which the catalog shows that a node has an agent.
+pub(super) fn member_check() -> Check {
+    Check {
+        id: "serfHealth".to_owned(),
+        ..check("passing")
     }
 }
 

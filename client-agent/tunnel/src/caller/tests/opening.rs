@@ -4,7 +4,7 @@ use causeway_agent::resolver::Request as Lookup;
 use serde_json::json;
 use tokio_util::sync::DropGuard;
 
-use super::lone_caller::{Caller, define, next_flow, recording_gateway};
+use super::lone_caller::{Caller, define, member_check, next_flow, recording_gateway};
 use super::*;
 use crate::caller::outliers::Fate;
 use crate::carrier::flow_task::OPEN_TIMEOUT;
@@ -15,6 +15,7 @@ use crate::frame::Miss;
 struct Receiver {
     channel: Channel,
     listener: TcpListener,
+    members: watch::Sender<Members>,
     _stop: DropGuard,
 }
 
@@ -31,12 +32,16 @@ impl Receiver {
             fake.put("dc1", dead);
         }
         fake.put("dc1", instance("db-1", "127.0.0.1", "db", "db", port));
+        let mut beside_agent = instance("db-1", "127.0.0.1", "mail", "mail", port);
+        beside_agent.checks.push(member_check());
+        fake.put("dc1", beside_agent);
+        let members = watch::Sender::new(members().borrow().clone());
         let limits = views::Limits::default();
         let parts = TunnelServerParts {
             node: "gw-2".to_owned(),
             views: Views::start(fake.channel(), "dc2".to_owned(), limits, stop.clone()),
             servers: Channel::new(StatusServer::new(servers)),
-            members: members(),
+            members: members.subscribe(),
             registered: Arc::new(|_| None),
             files: FileBudget::new(1000),
         };
@@ -44,20 +49,21 @@ impl Receiver {
         Self {
             channel: gateways(services.channel(), Arc::new(watch::Sender::new(0)))().remove(0),
             listener,
+            members,
             _stop: stop.drop_guard(),
         }
     }
 
-    /// The frames with which it answers a flow to `db`.
-    async fn answer(&self, target: Target) -> Vec<Frame> {
+    /// The frames with which it answers a flow to a service.
+    async fn answer(&self, service: &str, target: Target) -> Vec<Frame> {
         let target = Target {
-            service: "db".to_owned(),
+            service: service.to_owned(),
             from_node: "app-1".to_owned(),
             port: self.listener.local_addr().unwrap().port().into(),
             ..target
         };
         let first = Frame::Open(FlowId(rand::random()), target, Position::default());
-        let mut stream = TunnelStream::open(&self.channel, "dc2", "db", &first);
+        let mut stream = TunnelStream::open(&self.channel, "dc2", service, &first);
         let mut frames = Vec::new();
         while !matches!(frames.last(), Some(Frame::Accept(_) | Frame::Refuse(..))) {
             let frame = timeout(TEST_TIMEOUT, stream.incoming.next()).await;
@@ -82,13 +88,30 @@ async fn a_connection_of_a_trial_tries_the_instances_of_its_drawn_node_and_no_ot
             is_trial,
             ..Target::default()
         };
-        let frames = receiver.answer(target).await;
+        let frames = receiver.answer("db", target).await;
         match frames.last() {
             Some(Frame::Refuse(Refusal::NoInstance(_), _)) if !is_accepted => {}
             Some(Frame::Accept(_)) if is_accepted => {}
             _ => panic!("{drawn_node} with is_trial = {is_trial}: {frames:?}"),
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_flow_that_has_waited_for_a_crashed_agent_reaches_its_instance() {
+    let receiver = Receiver::start().await;
+    let notice_crash = async {
+        sleep(Duration::from_secs(1)).await;
+        let mut members = Vec::clone(&receiver.members.borrow());
+        members[0].status = MemberStatus::Failed;
+        receiver.members.send_replace(Arc::new(members));
+    };
+    let answer = async || receiver.answer("mail", Target::default()).await.pop();
+    let (waited, ()) = tokio::join!(answer(), notice_crash);
+    assert!(matches!(waited, Some(Frame::Accept(_))), "{waited:?}");
+    let later = answer().await;
+    let is_refused = matches!(later, Some(Frame::Refuse(Refusal::NoInstance(_), _)));
+    assert!(is_refused, "{later:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -124,7 +147,7 @@ async fn a_holder_that_has_just_started_says_for_how_long_it_has_not_had_a_flow(
         sought_holder: "gw-2".to_owned(),
         ..Target::default()
     };
-    let frames = Receiver::start().await.answer(target).await;
+    let frames = Receiver::start().await.answer("db", target).await;
     let [Frame::Uptime(uptime), Frame::Refuse(refusal, _)] = &frames[..] else {
         panic!("{frames:?}");
     };
