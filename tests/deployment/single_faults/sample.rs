@@ -50,13 +50,16 @@ fn faults(shape: Shape, situation: Situation) -> Vec<Vec<Fault>> {
     if matches!(shape.interface, Interface::SecondNetwork | Interface::Vpn) {
         events.push(Event::Route);
     }
+    // The time that links take to notice a cut depends on all round trips that they have measured. The
+    // previous release runs only some rows, so this one comes first.
+    let mut all = Vec::new();
     let mut singles = Vec::new();
     if shape.targets(situation) == [Dc2] {
         events.extend([Event::Burst, Event::Probe]);
         if shape.instances == Instances::Five {
             events.extend([Event::InstanceDies, Event::MachineDies]);
         }
-        singles.push(Fault::Link(Dc2));
+        all.push(vec![Fault::Link(Dc2)]);
         // Otherwise, only the program can know that the instances are gone.
         if shape.placement == Placement::BesideAgent || shape.shows_failures() {
             singles.push(Fault::Instance(Dc2, Fate::Killed));
@@ -67,13 +70,12 @@ fn faults(shape: Shape, situation: Situation) -> Vec<Vec<Fault>> {
     }
 
     let singles = events.into_iter().map(Fault::Harmless).chain(singles);
-    let mut all = Vec::from_iter(singles.map(|fault| vec![fault]));
+    all.extend(singles.map(|fault| vec![fault]));
     if shape.way == Way::Gateways && shape.gateways == Gateways::Separate {
         let last_server = Fault::Process(Host::Server(Dc2, 1), Fate::Killed);
         all.push(vec![Fault::Power(Dc3), last_server]);
     }
-    // Links remember the long round trips, and would notice the next fault later than in the previous
-    // release's run, which leaves most rows out.
+    // This one lengthens those round trips most, so it comes last.
     if shape.targets(situation) == [Dc2] {
         all.push(vec![Fault::Harmless(Event::Bulk)]);
     }

@@ -17,6 +17,9 @@ use super::shape::{Datacenter, Line};
 use super::topology::Topology;
 use super::{events, injection};
 
+/// The number of requests in which a download fills a thin line, and the links measure its round trips.
+const FILLING_REQUESTS: usize = 60;
+
 /// The conditions under which rows run.
 pub(super) struct Trials {
     pub(super) executable: PathBuf,
@@ -136,6 +139,7 @@ impl Trials {
         let (usual, beginning) = (program.usual(), program.sent());
         if row.shape.line == Line::Thin && row.shape.reaches(Datacenter::Dc2) {
             events::transfer(topology, Transfer::Download, 1);
+            program.await_requests(FILLING_REQUESTS);
         }
 
         for count in 1..=row.faults.len() {
