@@ -791,12 +791,10 @@ impl Inner {
         if let Some(route) = &link.route {
             let delayed = |kind, after| DelayedTransport { kind, after };
             // Gateways listen at the same port for both.
-            let mut transports = vec![delayed(
-                TransportKind::Tcp,
-                link.conn.rtt() * 2 + TCP_DIAL_DELAY,
-            )];
+            let head_start = link.conn.rtt() * 2 + TCP_DIAL_DELAY;
+            let mut transports = vec![delayed(TransportKind::Tcp, head_start)];
             transports.extend(kind.is_quic().then(|| delayed(kind, Duration::ZERO)));
-            let target = DialTarget {
+            let mut target = DialTarget {
                 addresses: vec![route.address.to_string()],
                 at: Some(route.via),
                 expect: Some(datacenter.clone()),
@@ -805,7 +803,19 @@ impl Inner {
                 deadline: DIAL_TIMEOUT,
                 ..DialTarget::default()
             };
-            let transport = Box::pin(self.parts.dialler.dial_flows(&target)).await?;
+            let mut transport = Box::pin(self.parts.dialler.dial_flows(&target)).await?;
+            // At the end of a blackout, the timers of retransmissions decide the race. That is no evidence
+            // against UDP, and over TCP one lost packet would hold up all flows for as long as they last.
+            let current = self.parts.routes.load().pick(datacenter, &[]);
+            let expects_udp =
+                kind.is_quic() || current.is_some_and(|it| it.conn.kind() == TransportKind::Quic);
+            if expects_udp && !transport.kind().is_quic() {
+                target.transports = vec![delayed(TransportKind::Quic, Duration::ZERO)];
+                target.deadline = head_start;
+                if let Ok(quic) = Box::pin(self.parts.dialler.dial_flows(&target)).await {
+                    std::mem::replace(&mut transport, quic).close(CloseCode::Superseded);
+                }
+            }
             let is_detour = target.gateway.is_some() && link.shares_address();
             return self.add_connection(transport, datacenter.clone(), is_detour);
         }
