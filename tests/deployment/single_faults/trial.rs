@@ -140,6 +140,11 @@ impl Trials {
         if row.shape.line == Line::Thin && row.shape.reaches(Datacenter::Dc2) {
             events::transfer(topology, Transfer::Download, 1);
             program.await_requests(FILLING_REQUESTS);
+            // A release that has left dc2 for the download alone would never meet the fault.
+            let requests = program.finished_since(beginning);
+            let moved = judge::check_moves(&row.beginning(0), &usual, &requests);
+            outcome.violations.extend(moved);
+            end_if_failed(outcome, program);
         }
 
         for count in 1..=row.faults.len() {
