@@ -258,6 +258,7 @@ fn an_address_that_the_members_fail_to_reach_is_left_while_the_routes_bypass_it(
     let proven = [("*10.2.0.9", first), ("*10.2.0.9!", first)];
     let [works, fails, silent] = ["", "?", "-"].map(|mark| format!("*10.2.0.9 10.1.0.9@eth1{mark}"));
     let (works, fails, silent) = (&*works, &*fails, &*silent);
+    let (visited, routed) = ("*10.2.0.9 10.1.0.9@eth1!", "*10.2.0.9>10.1.0.1 10.1.0.9@eth1");
     let left = [(fails, first), (fails, second)];
     // A client in the first network reaches the node, but the servers count.
     let hints = Hints { clients: ips("10.2.0.7"), ..with_servers("10.1.0.1") };
@@ -270,7 +271,10 @@ fn an_address_that_the_members_fail_to_reach_is_left_while_the_routes_bypass_it(
         &[(works, first), (works, first), (fails, first), (fails, first), (fails, second)],
         // The node returns when a probe succeeds, or when its route has the address again.
         &[&left[..], &[(fails, second), (silent, second), (fails, second), (works, first)]].concat(),
-        &[&left[..], &[("*10.2.0.9>10.1.0.1 10.1.0.9@eth1", first)]].concat(),
+        &[&left[..], &[(routed, first)]].concat(),
+        // It also does if the other address has been proven meanwhile.
+        &[&left[..], &[(visited, second), (routed, first)]].concat(),
+        &[&left[..], &[(visited, second), (works, first)]].concat(),
     ] {
         check(hints.clone(), &[&proven, steps].concat());
     }
