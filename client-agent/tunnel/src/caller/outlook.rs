@@ -9,7 +9,7 @@ use causeway_agent::resolver::runtime::Followed;
 use causeway_agent::resolver::{Assessment, Availability, Place, Target, Way};
 use causeway_proto::findings::trouble::Blocked;
 
-use super::{Inner, Tunnel, sockets};
+use super::{Inner, LocalPorts, Tunnel, sockets};
 use crate::address::PROBE_ADDRESS;
 use crate::exports::Exports;
 
@@ -43,14 +43,19 @@ pub struct Outlook {
     pub stranded: BTreeSet<Blocked>,
 }
 
+/// Those of the ports that a review tries.
+fn tried_ports(ports: BTreeSet<u16>, local: &LocalPorts) -> impl Iterator<Item = u16> {
+    let numbered = ports.into_iter().enumerate();
+    let tried = numbered.filter(|(at, port)| *at < MAX_TRIED_PORTS || local.contains_key(port));
+    tried.map(|(_, port)| port)
+}
+
 impl Inner {
     /// Those of the ports at which the agent could not offer a virtual address.
     pub(super) async fn taken_ports(self: &Arc<Self>, ports: BTreeSet<u16>) -> BTreeSet<u16> {
         let local = (self.parts.local_ports)();
         let mut shared = self.state.lock().shared_ports.clone();
-        let tried = ports.into_iter().enumerate();
-        let tried = tried.filter(|(at, port)| *at < MAX_TRIED_PORTS || local.contains_key(port));
-        let taken = BTreeSet::from_iter(tried.map(|(_, port)| port).filter(|port| {
+        let taken = BTreeSet::from_iter(tried_ports(ports, &local).filter(|port| {
             shared.is_reserved(&local, *port) || sockets::open(PROBE_ADDRESS, *port).is_err()
         }));
         if !taken.is_empty() {
@@ -66,7 +71,7 @@ impl Inner {
     fn taken_udp_ports(&self, ports: BTreeSet<u16>) -> BTreeSet<u16> {
         let local = (self.parts.local_ports)();
         let mut shared = self.state.lock().shared_ports.clone();
-        let tried = ports.into_iter().take(MAX_TRIED_PORTS);
+        let tried = tried_ports(ports, &local);
         BTreeSet::from_iter(tried.filter(|port| !shared.can_offer_udp(&local, *port)))
     }
 }
