@@ -166,6 +166,12 @@ fn compare(outcomes: &mut [Outcome<'_>], previous: &Trials) {
         let is_same = |it: &&Outcome<'_>| it.row.to_string() == outcome.row.to_string();
         let before = earlier.iter().find(is_same).and_then(Outcome::failed);
         // A release that cannot even begin a row is no better.
+        if before.is_none() {
+            println!(
+                "Not compared, because the previous release ended it early: {}",
+                outcome.row
+            );
+        }
         if let (Some(failed), Some(before)) = (outcome.failed(), before) {
             outcome
                 .violations
