@@ -348,7 +348,7 @@ pub fn taken_port(severity: Severity, node: &str, port: &str) -> Finding {
     let finding = Finding::new(Kind::Failover, severity, node, summary)
         .because("the port needs privileges, or belongs to a program on that machine")
         .costs(
-            "Programs there get no address in a failover, and do not follow a drain",
+            "Programs there do not reach the target of a failover or a drain",
             "Run `causeway reach enable` as root there, and `systemctl enable causeway-reach` to \
              keep it after a boot. For UDP, let that program listen on a single address instead",
         );
