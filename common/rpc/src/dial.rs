@@ -238,6 +238,15 @@ pub async fn connect_from(source: Option<IpAddr>, to: SocketAddr) -> std::io::Re
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
     };
     if let Some(source) = source.filter(|it| it.is_ipv4() == to.is_ipv4()) {
+        // A port that `bind` chooses is lost to every program of the machine until its TIME_WAIT ends.
+        // With this option `connect` chooses it, and shares it between different addresses. The
+        // connection also works in a sandbox that lacks the option.
+        #[cfg(target_os = "linux")]
+        let _ = nix::sys::socket::setsockopt(
+            &socket,
+            nix::sys::socket::sockopt::IpBindAddressNoPort,
+            &true,
+        );
         socket.bind(SocketAddr::new(source, 0))?;
     }
     socket.connect(to).await
@@ -309,6 +318,19 @@ fn handshake_hint(e: &std::io::Error) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn a_connection_from_a_chosen_address_shares_its_port() {
+        use nix::sys::socket::{getsockopt, sockopt::IpBindAddressNoPort};
+
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let source = IpAddr::from([127, 0, 0, 2]);
+        let to = listener.local_addr().unwrap();
+        let stream = connect_from(Some(source), to).await.unwrap();
+        assert_eq!(stream.local_addr().unwrap().ip(), source);
+        assert!(getsockopt(&stream, IpBindAddressNoPort).unwrap());
+    }
 
     #[test]
     fn a_text_names_the_address_and_the_cause() {

@@ -7,8 +7,9 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use causeway_rpc::dial::connect_from;
 use parking_lot::Mutex;
-use tokio::net::{TcpSocket, TcpStream, UdpSocket};
+use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use crate::carrier::datagrams::ServiceSocket;
@@ -58,20 +59,6 @@ fn can_show_caller(to: SocketAddr) -> bool {
     cfg!(target_os = "linux") && to.is_ipv4() && is_local(to)
 }
 
-async fn connect_from(source: Ipv4Addr, to: SocketAddr) -> io::Result<TcpStream> {
-    let socket = TcpSocket::new_v4()?;
-    // A port that `bind` chooses is lost to every program of the machine until its TIME_WAIT ends.
-    // With this option `connect` chooses it, and shares it between different addresses.
-    #[cfg(target_os = "linux")]
-    nix::sys::socket::setsockopt(
-        &socket,
-        nix::sys::socket::sockopt::IpBindAddressNoPort,
-        &true,
-    )?;
-    socket.bind((source, 0).into())?;
-    socket.connect(to).await
-}
-
 /// Repeats an attempt to connect until the port accepts or refuses. `None`: it did neither in time.
 async fn keep_trying<S, F>(time: Duration, connect: impl Fn() -> F) -> io::Result<Option<S>>
 where
@@ -117,12 +104,13 @@ impl Sockets {
         if !can_show_caller(to) || self.is_forwarded(to) {
             return TcpStream::connect(to).await;
         }
+        let as_caller = || connect_from(Some(caller.into()), to);
         // Without the caller's address, a service on loopback would see a local client.
         if to.ip().is_loopback() {
-            return connect_from(caller, to).await;
+            return as_caller().await;
         }
 
-        self.connect_or_detect(to, || connect_from(caller, to), || TcpStream::connect(to))
+        self.connect_or_detect(to, as_caller, || TcpStream::connect(to))
             .await
     }
 
