@@ -2,22 +2,35 @@
 
 use std::time::Duration;
 
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::carrier::flow_task::{ACCEPT_TIMEOUT, OPEN_TIMEOUT};
 use crate::carrier::outcome::Outcome;
 use crate::carrier::stream::{StreamError, TunnelStream};
 use crate::frame::{Frame, Position};
 
 /// Delay between attempts while no flow gets through.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The further round trips that the other side gets for its answer. They cover a lost packet.
+const SPARE_ROUND_TRIPS: u32 = 3;
 
 /// The other end's position, or its refusal. The outer error comes from the path to it. `note` gets the
-/// frames that precede the answer.
+/// frames that precede the answer. `None`: the stream has not reached the other datacenter by the deadline.
+///
+/// A gateway ends a stream whose link is silent. Until it does, the line may only be busy, so the time for
+/// the answer begins when the stream has arrived.
 pub(super) async fn first_answer(
     stream: &mut TunnelStream,
-    patience: Duration,
+    deadline: Instant,
     mut note: impl FnMut(Frame),
-) -> Result<Result<Position, Outcome>, StreamError> {
+) -> Option<Result<Result<Position, Outcome>, StreamError>> {
+    let sent = Instant::now();
+    let arrival = timeout_at(deadline, stream.incoming.response()).await;
+    if let Err(error) = arrival.ok()? {
+        return Some(Err(error));
+    }
+
+    let patience = OPEN_TIMEOUT.min(ACCEPT_TIMEOUT + SPARE_ROUND_TRIPS * sent.elapsed());
     let answer = async {
         loop {
             match stream.incoming.next().await? {
@@ -28,7 +41,11 @@ pub(super) async fn first_answer(
             }
         }
     };
-    let silence = || StreamError::Broken(format!("no answer within {} s", patience.as_secs()));
     let answer = timeout(patience, answer).await;
-    answer.unwrap_or_else(|_| Err(silence()))
+    Some(answer.unwrap_or_else(|_| Err(silence(patience))))
+}
+
+/// The error of a stream that has had no answer for this time.
+pub(super) fn silence(time: Duration) -> StreamError {
+    StreamError::Broken(format!("no answer within {} s", time.as_secs()))
 }

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep};
 
-use super::answer::{RETRY_DELAY, first_answer};
+use super::answer::{RETRY_DELAY, first_answer, silence};
 use super::dial_queue::DialQueue;
 use super::entrance::Entrance;
 use super::holders::{Drawn, Holders};
@@ -138,8 +138,6 @@ impl Dial {
         };
         let mut refused_since = None;
         let mut failures = 0_u32;
-        // On a busy line, an answer can take longer than any fixed time.
-        let mut patience = ACCEPT_TIMEOUT;
 
         loop {
             let mut restored = self.path.restored.subscribe();
@@ -163,7 +161,7 @@ impl Dial {
             let mut last_error = StreamError::NoGateway("none is a live member".to_owned());
 
             for channel in (self.gateways)() {
-                let attempt = self.attempt(&channel, &first, &mut patience).await;
+                let attempt = self.attempt(&channel, &first).await;
                 match &attempt {
                     // Another gateway did answer, so this agent is not the cause.
                     Err(StreamError::NoGateway(_))
@@ -208,23 +206,20 @@ impl Dial {
         }
     }
 
-    /// The inner error comes from the other end, the outer one from the path to it. `patience` grows if
-    /// it runs out.
+    /// The inner error comes from the other end, the outer one from the path to it.
     async fn attempt(
         &self,
         channel: &Channel,
         first: &Frame,
-        patience: &mut Duration,
     ) -> Result<Result<ReplacementStream, Outcome>, StreamError> {
         let mut stream = TunnelStream::open(channel, &self.datacenter, &self.target.service, first);
-        let sent = Instant::now();
         let mut uptime = None;
         let note = |frame| match frame {
             Frame::Holder(node) => self.set_holder(node),
             Frame::Uptime(time) => uptime = Some(time),
             _ => {}
         };
-        let answer = first_answer(&mut stream, *patience, note).await;
+        let answer = first_answer(&mut stream, Instant::now() + OPEN_TIMEOUT, note).await;
         if uptime.is_some_and(|it| it <= self.started.elapsed()) {
             let holder = first.sought_holder().unwrap_or_default();
             let text = format!(
@@ -233,10 +228,8 @@ impl Dial {
             );
             return Ok(Err(Outcome::Refused(Refusal::Unknown, text)));
         }
-        if sent.elapsed() >= *patience {
-            *patience = OPEN_TIMEOUT.min(2 * *patience);
-        }
-        Ok(answer?.map(|at| ReplacementStream {
+        let answer = answer.unwrap_or_else(|| Err(silence(OPEN_TIMEOUT)))?;
+        Ok(answer.map(|at| ReplacementStream {
             stream,
             at,
             announce_as: None,
@@ -416,16 +409,34 @@ mod tests {
         .await
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn a_new_flow_passes_by_a_gateway_that_has_just_started() {
-        let starting = || Channel::closed(Reason::NoPath.status("no path"));
-        let linked = Channel::from_fn(|_| async {
+    /// A gateway whose streams reach dc2 after this time, and are refused there.
+    fn linked_after(delay: Duration) -> Channel {
+        Channel::from_fn(move |_| async move {
+            sleep(delay).await;
             let (out, body) = outgoing();
             let mut frames = bytes::BytesMut::new();
             Frame::Refuse(Refusal::NotExported, "from dc2".to_owned()).encode(&mut frames);
             out.try_send(frames.freeze()).unwrap();
             Ok(http::Response::new(body))
-        });
+        })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_second_stream_is_kept_while_its_gateway_restores_the_path() {
+        let lost = Channel::closed(Reason::Unreachable.status("connection lost"));
+        let restoring = linked_after(ACCEPT_TIMEOUT + Duration::from_secs(1));
+        let began = Instant::now();
+        assert_eq!(
+            end_through(vec![lost, restoring]).await,
+            Outcome::Refused(Refusal::NotExported, "from dc2".to_owned())
+        );
+        assert!(began.elapsed() < 2 * ACCEPT_TIMEOUT, "it was opened again");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_flow_passes_by_a_gateway_that_has_just_started() {
+        let starting = || Channel::closed(Reason::NoPath.status("no path"));
+        let linked = linked_after(Duration::ZERO);
         assert_eq!(
             end_through(vec![starting(), linked]).await,
             Outcome::Refused(Refusal::NotExported, "from dc2".to_owned())

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Inner;
 use super::answer::{RETRY_DELAY, first_answer};
@@ -26,8 +26,6 @@ use crate::instances::Place;
 
 /// The maximum number of connections in one trial.
 pub(super) const MAX_TRIAL_CONNECTIONS: usize = 3;
-/// The further round trips that the other side gets for its answer. They cover a lost packet.
-const SPARE_ROUND_TRIPS: u32 = 3;
 
 /// What connections have shown, with the best first.
 #[derive(Debug)]
@@ -132,7 +130,6 @@ impl Inner {
     /// Tries the gateways in turn, until the other side answers.
     async fn try_connection(&self, datacenter: &str, target: &Target) -> Result<(), Outcome> {
         let began = Instant::now();
-        // A gateway reports a link that is silent. Until it does, the line may only be busy.
         let mut deadline = began + OPEN_TIMEOUT;
         let mut error = None;
         while Instant::now() < deadline {
@@ -145,12 +142,12 @@ impl Inner {
             let first = Frame::Open(FlowId(rand::random()), target.clone(), Flow::new(0).open());
             let stream = TunnelStream::open(&gateway, datacenter, &target.service, &first);
             stream.send_now(&Frame::Reset);
-            let mut stream = Lingering {
+            let mut lingering = Lingering {
                 inner: self,
-                stream: Some(stream),
+                stream: None,
             };
-            match stream.answer(deadline).await {
-                Some(Ok(answer)) => return answer,
+            match first_answer(lingering.stream.insert(stream), deadline, drop).await {
+                Some(Ok(answer)) => return answer.map(drop),
                 Some(Err(reason)) => error = Some(reason),
                 None => break,
             }
@@ -167,26 +164,6 @@ impl Inner {
 struct Lingering<'a> {
     inner: &'a Inner,
     stream: Option<TunnelStream>,
-}
-
-impl Lingering<'_> {
-    /// The other side's answer, or the error of the path. `None`: the stream has not reached the other
-    /// datacenter by the deadline.
-    async fn answer(
-        &mut self,
-        deadline: Instant,
-    ) -> Option<Result<Result<(), Outcome>, StreamError>> {
-        let (stream, sent) = (self.stream.as_mut()?, Instant::now());
-        if let Err(error) = timeout_at(deadline, stream.incoming.response())
-            .await
-            .ok()?
-        {
-            return Some(Err(error));
-        }
-        let patience = ACCEPT_TIMEOUT + SPARE_ROUND_TRIPS * sent.elapsed();
-        let answer = first_answer(stream, patience, drop).await;
-        Some(answer.map(|answer| answer.map(drop)))
-    }
 }
 
 impl Drop for Lingering<'_> {
