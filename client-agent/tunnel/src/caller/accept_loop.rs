@@ -158,7 +158,9 @@ impl AcceptLoop {
             return reset(socket);
         };
         let drawn = self.draw_node(&target);
-        let early_holders = self.path.early_holders(&target.service, drawn.as_ref());
+        let early_holders = self
+            .path
+            .early_holders(&target.service, drawn.as_ref(), started);
         let expects_agent = drawn.as_ref().is_some_and(|drawn| drawn.has_agent);
         target.drawn_node = drawn.map(|drawn| drawn.node).unwrap_or_default();
 

@@ -70,11 +70,16 @@ impl Default for Path {
 }
 
 impl Path {
-    /// The nodes that may take the early bytes of a flow that starts now.
-    pub(super) fn early_holders(&self, service: &str, drawn: Option<&Drawn>) -> Vec<String> {
+    /// The nodes that may take the early bytes of a new flow.
+    pub(super) fn early_holders(
+        &self,
+        service: &str,
+        drawn: Option<&Drawn>,
+        started: Instant,
+    ) -> Vec<String> {
         let usual_wait = *self.usual_wait.lock();
         let mut holders = self.holders.lock();
-        holders.expected(service, drawn, Instant::now(), usual_wait)
+        holders.expected(service, drawn, started, usual_wait)
     }
 
     fn set_last_error(&self, error: Option<StreamError>) {
@@ -290,7 +295,7 @@ impl StreamSource for Dial {
         let mut usual = self.path.usual_wait.lock();
         *usual = wait.max(*usual * 7 / 8);
         let mut holders = self.path.holders.lock();
-        holders.learn_wait(wait);
+        holders.learn_wait(self.started, wait);
         holders.learn(&self.target.service, self.expects_agent, receipt);
     }
 

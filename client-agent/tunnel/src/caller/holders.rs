@@ -8,7 +8,7 @@
 //! there is none, whichever gateway gets the stream. A wrong guess costs a round trip and nothing
 //! else: the node that accepts the flow skips the early bytes, and the caller repeats them.
 
-use std::collections::HashSet;
+use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
 
 use causeway_proto::catalog::ServiceHealth;
@@ -21,9 +21,11 @@ use crate::instances::{has_agent, registered_ports};
 
 /// Maximum number of services of one datacenter in [`Holders::held_by_gateways`].
 const MAX_SERVICES: usize = 4096;
-/// The time beyond the line's round trip after which flows stop naming the gateways, unless a receipt has
-/// come. If a gateway has crashed, those flows are reset, whereas one that names none loses a round trip.
+/// The time beyond the line's round trip after which a receipt is overdue, and flows stop naming the
+/// gateways. If a gateway has crashed, those flows are reset, whereas one that names none loses a round trip.
 const MAX_RECEIPT_DELAY: Duration = Duration::from_millis(250);
+/// Flows that begin within this time share an entry of [`Holders::unanswered`], which limits its length.
+const START_RESOLUTION: Duration = Duration::from_millis(10);
 
 /// What a draw needs of an instance, so that its view need not stay decoded.
 pub(super) struct Drawable {
@@ -84,15 +86,16 @@ pub(super) struct Holders {
     /// Services whose last flow ended at a gateway although its node is a member. Such a node runs
     /// Consul, or its agent cannot reach the gateways.
     held_by_gateways: HashSet<String>,
-    /// When the first flow since the last receipt has named the gateways.
-    unanswered_since: Option<Instant>,
+    /// The starts of the flows that have named the gateways, and are newer than any flow with a receipt.
+    /// Receipts for older flows prove nothing, since a full line delivers them for a while after a crash.
+    unanswered: VecDeque<Instant>,
     /// The shortest of the recent waits for a receipt. A full line lengthens only the others.
     round_trip: Option<Duration>,
 }
 
 impl Holders {
-    /// The nodes that may take the early bytes of a new flow to this service. `usual_wait`: the time that
-    /// a receipt takes.
+    /// The nodes that may take the early bytes of a flow to this service that has begun at `now`.
+    /// `usual_wait`: the time that a receipt takes.
     pub(super) fn expected(
         &mut self,
         service: &str,
@@ -108,14 +111,26 @@ impl Holders {
         // would have to be reset.
         let round_trip = self.round_trip.unwrap_or_default();
         let patience = (round_trip + MAX_RECEIPT_DELAY).min(2 * usual_wait);
-        if now > *self.unanswered_since.get_or_insert(now) + patience {
+        if self
+            .unanswered
+            .front()
+            .is_some_and(|oldest| now > *oldest + patience)
+        {
             return Vec::new();
+        }
+        if self
+            .unanswered
+            .back()
+            .is_none_or(|latest| now >= *latest + START_RESOLUTION)
+        {
+            self.unanswered.push_back(now);
         }
         self.gateways.clone()
     }
 
-    /// Notes for how long a flow has waited for its receipt.
-    pub(super) fn learn_wait(&mut self, wait: Duration) {
+    /// Notes when a flow has begun, and for how long it has waited for its receipt.
+    pub(super) fn learn_wait(&mut self, started: Instant, wait: Duration) {
+        self.unanswered.retain(|start| *start > started);
         // It grows slowly, in case the path has become longer.
         let earlier = self.round_trip.map_or(wait, |it| it * 9 / 8);
         self.round_trip = Some(wait.min(earlier));
@@ -123,7 +138,6 @@ impl Holders {
 
     /// `expects_agent`: whether the flow's drawn node has an agent.
     pub(super) fn learn(&mut self, service: &str, expects_agent: bool, receipt: &Receipt) {
-        self.unanswered_since = None;
         if receipt.gateways.is_empty() {
             self.held_by_gateways.remove(service);
             return;
@@ -212,6 +226,7 @@ mod tests {
             ["db-1"]
         );
 
+        holders.learn_wait(now, wait);
         holders.learn("db", true, &from_gateway);
         assert_eq!(
             holders.expected("db", Some(&member), now, wait),
@@ -235,7 +250,7 @@ mod tests {
             let mut holders = Holders::default();
             holders.learn("db", false, &receipt);
             for wait in waits {
-                holders.learn_wait(millis(wait));
+                holders.learn_wait(now, millis(wait));
             }
             let mut named_at = |at| {
                 !holders
@@ -245,5 +260,28 @@ mod tests {
             assert!(named_at(now));
             assert_eq!(named_at(now + millis(700)), are_named, "{waits:?}");
         }
+    }
+
+    #[test]
+    #[allow(clippy::disallowed_methods, reason = "any instant will do")]
+    fn the_receipt_of_an_older_flow_does_not_excuse_an_overdue_one() {
+        let receipt = Receipt {
+            gateways: vec!["gateway-1".to_owned()],
+            ..Receipt::default()
+        };
+        let (now, millis) = (Instant::now(), Duration::from_millis);
+        let (at, wait) = (|time| now + millis(time), millis(500));
+        let mut holders = Holders::default();
+        holders.learn("db", false, &receipt);
+        for start in [0, 100] {
+            assert!(!holders.expected("db", None, at(start), wait).is_empty());
+        }
+
+        holders.learn_wait(at(0), wait);
+        assert!(!holders.expected("db", None, at(800), wait).is_empty());
+        assert!(holders.expected("db", None, at(900), wait).is_empty());
+
+        holders.learn_wait(at(900), wait);
+        assert!(!holders.expected("db", None, at(1400), wait).is_empty());
     }
 }
