@@ -5,7 +5,8 @@
 //! [`sample`] draws small shapes with theirs, and [`cases`] lists some in which a release has failed.
 //! [`trial`] runs each row in the federation of [`topology`]. [`injection`] and [`events`] cause and
 //! repair its faults, while [`program`] sends requests. [`judge`] decides whether the row holds, and
-//! [`figures`] measures it. `--nocapture` prints a line for each fault.
+//! [`figures`] measures it. [`comparison`] sets it against the previous release.
+//! `--nocapture` prints a line for each fault.
 //!
 //! | Variable | Effect |
 //! |---|---|
@@ -18,6 +19,7 @@
 
 mod activity;
 mod cases;
+mod comparison;
 mod events;
 mod faults;
 mod figures;
@@ -38,7 +40,6 @@ use std::time::Duration;
 use causeway_testkit::harness::{TEST_TIMEOUT, causeway};
 
 use self::faults::Row;
-use self::judge::Expectation;
 use self::trial::{Outcome, Trials};
 
 /// The rows that run before every change. Each has caused an outage or a needless move.
@@ -123,14 +124,11 @@ fn run_all(rows: &[Row], observed: u32) {
     };
     let mut outcomes = trials.run_all(rows);
     if let Some(previous) = std::env::var_os("CAUSEWAY_OLD") {
-        let executable = previous.into();
-        compare(
-            &mut outcomes,
-            &Trials {
-                executable,
-                ..trials
-            },
-        );
+        let previous = Trials {
+            executable: previous.into(),
+            ..trials
+        };
+        comparison::judge(&mut outcomes, &trials, &previous);
     }
     let figures = Vec::from_iter(outcomes.iter().flat_map(|it| &it.figures));
     println!("{}", figures::summary(&figures));
@@ -144,38 +142,4 @@ fn run_all(rows: &[Row], observed: u32) {
         rows.len(),
         reports.join("\n")
     );
-}
-
-/// Runs the rows with many failed requests again with the previous release, and judges the difference.
-fn compare(outcomes: &mut [Outcome<'_>], previous: &Trials) {
-    // Without a working target, the number of failures only says how long the judge has watched.
-    let is_suspect = |it: &&mut Outcome<'_>| {
-        it.failed().is_some_and(judge::may_be_worse) && !Expectation::of(it.row).working.is_empty()
-    };
-    let mut suspects = Vec::from_iter(outcomes.iter_mut().filter(is_suspect));
-    // Rows of one shape share a federation if they follow each other.
-    suspects.sort_by_key(|it| it.row.shape.differences());
-    let rows = Vec::from_iter(suspects.iter().map(|it| it.row.clone()));
-    println!(
-        "The previous release runs {} rows. It need not pass them.",
-        rows.len()
-    );
-    let earlier = previous.run_all(&rows);
-
-    for outcome in suspects {
-        let is_same = |it: &&Outcome<'_>| it.row.to_string() == outcome.row.to_string();
-        let before = earlier.iter().find(is_same).and_then(Outcome::failed);
-        // A release that cannot even begin a row is no better.
-        if before.is_none() {
-            println!(
-                "Not compared, because the previous release ended it early: {}",
-                outcome.row
-            );
-        }
-        if let (Some(failed), Some(before)) = (outcome.failed(), before) {
-            outcome
-                .violations
-                .extend(judge::check_regression(failed, before));
-        }
-    }
 }

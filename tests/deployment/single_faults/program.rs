@@ -225,6 +225,12 @@ impl Program {
         finished
     }
 
+    /// The requests from this position on that have finished, even if earlier ones have not.
+    pub(super) fn all_finished_since(&self, first: usize) -> Vec<Request> {
+        let requests = self.shared.requests.lock().unwrap();
+        requests[first..].iter().flatten().cloned().collect()
+    }
+
     /// The place to which the latest requests went.
     pub(super) fn usual(&self) -> Usual {
         let requests = self.finished_since(0);

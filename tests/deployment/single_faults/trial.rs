@@ -141,7 +141,7 @@ impl Trials {
             events::transfer(topology, Transfer::Download, 1);
             program.await_requests(FILLING_REQUESTS);
             // A release that has left dc2 for the download alone would never meet the fault.
-            let requests = program.finished_since(beginning);
+            let requests = program.all_finished_since(beginning);
             let moved = judge::check_moves(&row.beginning(0), &usual, &requests);
             outcome.violations.extend(moved);
             end_if_failed(outcome, program);
