@@ -1,7 +1,7 @@
 //! Finds out whether TCP works between the members and one address of this host.
 //!
-//! A connection from that address sends its packets the same ways as one to it, and needs no help from
-//! the other side.
+//! A connection from that address usually sends its packets the same ways as one to it, and needs no help
+//! from the other side.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -26,6 +26,8 @@ pub(super) async fn run(probe: &Probe, all: &[Member], unreached: Option<IpAddr>
     if any_accepts(Some(probe.source), &members).await {
         return Finding::Reached;
     }
+    // A client may advertise a VPN that accepts only its own addresses, and reach this host another way.
+    members.retain(|it| it.is_server());
     if unreached == Some(probe.source) || any_accepts(None, &members).await {
         return Finding::Unreached;
     }
