@@ -58,6 +58,9 @@ const PEER_DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Head start of QUIC over TCP beyond two round trips; a lost first packet is retransmitted in that
 /// time.
 const TCP_DIAL_DELAY: Duration = Duration::from_millis(500);
+/// After an outage, the race of a dial is won by chance. So until a link over TCP has this age, it is no
+/// evidence against UDP.
+const SETTLED_LINK_AGE: Duration = Duration::from_secs(5);
 /// Timeout for opening a stream, and for writing a response head.
 const OPEN_STREAM_TIMEOUT: Duration = Duration::from_secs(2);
 /// Connections from one datacenter.
@@ -142,7 +145,7 @@ struct Connection {
     /// Streams of the peer, and ours.
     serving: AtomicUsize,
     busy: AtomicUsize,
-    /// Whether the peer has said that it stops.
+    /// Whether the peer has said that it stops, or has fallen silent.
     is_closing: AtomicBool,
     traffic: Arc<Traffic>,
 }
@@ -150,6 +153,19 @@ struct Connection {
 impl Connection {
     fn takes_new_flows(&self) -> bool {
         self.transport.is_open() && !self.is_closing.load(Ordering::Relaxed)
+    }
+
+    /// Closes the connection once it has been silent for too long, for a caller that expects a response.
+    /// TCP does not notice a frozen gateway, whose kernel still acknowledges everything.
+    async fn close_if_silent(&self) {
+        let mut silence = Silence::new(Instant::now());
+        let limit = SILENCE_TIMEOUT + 2 * self.transport.rtt();
+        while silence.measure(Instant::now(), self.transport.progress()) <= limit {
+            sleep(LIVENESS_INTERVAL).await;
+        }
+        // Closing takes a moment, and the caller opens its next stream at once.
+        self.is_closing.store(true, Ordering::Relaxed);
+        self.transport.close(CloseCode::Silent);
     }
 
     /// Asks the peer for no more streams, and waits until it has ended the stream of that request.
@@ -273,6 +289,14 @@ impl FlowPath {
         };
         let (send, recv) = transport.open_bi().await?;
         Ok((send, recv, Arc::clone(traffic)))
+    }
+
+    /// Completes if a response will not come. Links and QUIC have probes that show it.
+    async fn unanswered(&self) {
+        match self {
+            Self::Own(it) if !it.transport.kind().is_quic() => it.close_if_silent().await,
+            Self::Own(_) | Self::Link(_) => std::future::pending().await,
+        }
     }
 
     /// Completes once flows must leave the path. A connection of their own is closed instead.
@@ -625,6 +649,7 @@ impl Inner {
         let head = tokio::select! {
             head = incoming.next() => head,
             () = &mut abandoned => return Err(unreachable(pass::SILENT.to_owned())),
+            () = path.unanswered() => return Err(unreachable("its gateway is silent".to_owned())),
         };
         match head {
             Ok(Some(Item::Head {
@@ -790,10 +815,9 @@ impl Inner {
         }
         if let Some(route) = &link.route {
             let delayed = |kind, after| DelayedTransport { kind, after };
-            // Gateways listen at the same port for both.
             let head_start = link.conn.rtt() * 2 + TCP_DIAL_DELAY;
-            let mut transports = vec![delayed(TransportKind::Tcp, head_start)];
-            transports.extend(kind.is_quic().then(|| delayed(kind, Duration::ZERO)));
+            let transports =
+                transports_beside(kind, link.age(Instant::now().into_std()), head_start);
             let mut target = DialTarget {
                 addresses: vec![route.address.to_string()],
                 at: Some(route.via),
@@ -1115,6 +1139,25 @@ impl Inner {
             () = cancelled => {}
         }
     }
+}
+
+/// The transports to race beside a link of this kind and age. Gateways listen at the same port for both.
+fn transports_beside(
+    link: TransportKind,
+    age: Duration,
+    head_start: Duration,
+) -> Vec<DelayedTransport> {
+    let delayed = |kind, after| DelayedTransport { kind, after };
+    let quic = delayed(TransportKind::Quic, Duration::ZERO);
+    if link.is_quic() {
+        return vec![quic, delayed(TransportKind::Tcp, head_start)];
+    }
+    let tcp = delayed(TransportKind::Tcp, Duration::ZERO);
+    // The handshake of QUIC is a round trip shorter, and blocked UDP delays nothing.
+    if age < SETTLED_LINK_AGE {
+        return vec![quic, tcp];
+    }
+    vec![tcp]
 }
 
 fn no_path(datacenter: &str, reason: String) -> Status {

@@ -118,6 +118,11 @@ impl Link {
         }
     }
 
+    /// The time since its connection was established.
+    pub(crate) fn age(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.start)
+    }
+
     pub(crate) fn watch(&self) -> watch::Receiver<State> {
         self.state.subscribe()
     }

@@ -59,6 +59,34 @@ async fn flows_leave_a_silent_link_once_another_one_answers() {
         .expect("they stay on a lost link");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_connection_over_tcp_is_closed_if_its_gateway_does_not_respond() {
+    let mut peer = Peer::default();
+    let _frozen = add(&mut peer, TransportKind::Tcp).await;
+    let connection = Arc::clone(&peer.connections[0]);
+    let (path, began) = (FlowPath::Own(Arc::clone(&connection)), Instant::now());
+    timeout(Duration::from_secs(60), path.unanswered())
+        .await
+        .expect("the flow waits on");
+    assert!(began.elapsed() > SILENCE_TIMEOUT);
+    assert!(!connection.takes_new_flows());
+}
+
+#[test]
+fn only_a_settled_link_over_tcp_keeps_quic_out_of_the_race() {
+    use TransportKind::{Quic, Tcp};
+
+    for (link, age, expected) in [
+        (Quic, 60, &[(Quic, 0), (Tcp, 700)][..]),
+        (Tcp, 1, &[(Quic, 0), (Tcp, 0)]),
+        (Tcp, 60, &[(Tcp, 0)]),
+    ] {
+        let race = transports_beside(link, Duration::from_secs(age), Duration::from_millis(700));
+        let starts = Vec::from_iter(race.iter().map(|it| (it.kind, it.after.as_millis())));
+        assert_eq!(starts, expected, "{link:?} after {age} s");
+    }
+}
+
 #[tokio::test]
 async fn udp_is_lost_where_links_over_tcp_still_answer() {
     let ((quic, _far), (tcp, _further)) = (
