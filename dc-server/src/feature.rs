@@ -41,7 +41,6 @@ pub const PROMOTION: u32 = 4;
 pub const MOVE: u32 = 4;
 
 pub use causeway_proto::access::needs_feature_level_3;
-pub use causeway_proto::member::TEMPLATED_POLICIES_LEVEL;
 
 /// The level that each server supports, by Raft ID, from gossip.
 pub type Levels = Arc<arc_swap::ArcSwap<HashMap<u64, u32>>>;
@@ -100,18 +99,6 @@ pub fn needed(command: &Command) -> u32 {
 /// for the same token.
 fn is_derived(item: &Item) -> bool {
     matches!(&item.item, Some(item::Item::Token(token)) if !token.derived.is_empty())
-}
-
-/// Reduces an item of access control to what release 0.1.0 knows.
-pub fn reduce_to_first_level(item: &mut Item) {
-    match &mut item.item {
-        Some(item::Item::Token(token)) => {
-            token.templated_policies.clear();
-            token.name.clear();
-        }
-        Some(item::Item::Role(role)) => role.templated_policies.clear(),
-        _ => {}
-    }
 }
 
 /// The level in a snapshot's header. [`FIRST`] if the header is incomplete: the store checks again.
@@ -338,12 +325,8 @@ mod tests {
             templated_policies: vec![TemplatedPolicy::default()],
             ..Token::default()
         };
-        let mut token = Item {
-            item: Some(item::Item::Token(token)),
-        };
-        assert_eq!(token.item.clone().map(set), Some(3));
-        reduce_to_first_level(&mut token);
-        assert_eq!(token.item.map(set), Some(FIRST));
+        assert_eq!(set(item::Item::Token(token)), 3);
+        assert_eq!(set(item::Item::Token(Token::default())), FIRST);
     }
 
     #[test]

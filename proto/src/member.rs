@@ -237,9 +237,6 @@ pub fn lan_addresses(members: &[Member]) -> impl Iterator<Item = (std::net::IpAd
         .filter(|(address, _)| !address.is_loopback())
 }
 
-/// First feature level with derived tokens ([`crate::access::DerivedToken`]).
-const DERIVED_TOKENS_LEVEL: u32 = 2;
-
 /// First feature level that stores everything that [`crate::access::needs_feature_level_3`]
 /// recognises.
 pub const TEMPLATED_POLICIES_LEVEL: u32 = 3;
@@ -257,19 +254,4 @@ fn supports_level(server: &Member, needed: u32) -> bool {
         .tag(tag::FEATURE_LEVEL)
         .parse::<u32>()
         .is_ok_and(|level| level >= needed)
-}
-
-/// Whether all servers of the datacenter support a feature level, including failed ones, which may
-/// return unchanged. `false` while no server is known.
-pub fn servers_support_level(members: &[Member], needed: u32) -> bool {
-    let mut servers = members
-        .iter()
-        .filter(|m| m.is_server() && m.status != MemberStatus::Left)
-        .peekable();
-    servers.peek().is_some() && servers.all(|server| supports_level(server, needed))
-}
-
-/// Whether all servers of the datacenter accept derived tokens; see [`servers_support_level`].
-pub fn servers_accept_derived_tokens(members: &[Member]) -> bool {
-    servers_support_level(members, DERIVED_TOKENS_LEVEL)
 }

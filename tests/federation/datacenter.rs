@@ -174,8 +174,6 @@ pub(crate) struct TokenRequest {
     pub(crate) datacenter: usize,
     leader: (usize, u64),
     number: u64,
-    /// Whether it accepts derived tokens instead of secrets.
-    derived: bool,
 }
 
 /// Identity of a machine, independent of its process.
@@ -184,8 +182,6 @@ struct Identity {
     name: String,
     /// Raft ID of a server. Its replacement has another one.
     raft: usize,
-    /// The feature level that its release supports.
-    supported_level: u32,
 }
 
 struct Host {
@@ -227,8 +223,6 @@ pub(crate) struct Datacenter {
     storms: u32,
     /// Addresses at which others dial each of its gateways; `""`: none.
     gateways: Vec<String>,
-    /// Whether its servers started with the first release.
-    was_old: bool,
     /// Log length that triggers compaction.
     max_log_entries: usize,
     /// The newest index of each key that a client has seen.
@@ -301,7 +295,6 @@ impl Datacenter {
             cut: BTreeMap::new(),
             storms: 0,
             gateways,
-            was_old: seed % 4 == 1 && !(seed / 4 + number as u64).is_multiple_of(3),
             max_log_entries,
             known: BTreeMap::new(),
             acknowledged: Vec::new(),
@@ -330,15 +323,9 @@ impl Datacenter {
         };
 
         for at in 0..HOST_COUNT {
-            let supported_level = if datacenter.was_old {
-                feature::FIRST
-            } else {
-                feature::KNOWN
-            };
             let identity = Identity {
                 name: datacenter.name_of(at),
                 raft: at,
-                supported_level,
             };
             let gossip = datacenter.gossip(at, &identity, 0);
             let server =
@@ -415,10 +402,8 @@ impl Datacenter {
                 (tag::PORT, "8300".to_owned()),
                 (tag::RAFT, raft),
                 (tag::EXPECT, expect),
+                (tag::FEATURE_LEVEL, feature::KNOWN.to_string()),
             ]);
-            if identity.supported_level > feature::FIRST {
-                tags.push((tag::FEATURE_LEVEL, identity.supported_level.to_string()));
-            }
         }
         if let Some((_, address)) = GATEWAYS
             .iter()

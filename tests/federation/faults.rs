@@ -33,8 +33,6 @@ pub(crate) enum FaultKind {
     Killed(usize),
     /// A machine is lost, and another one gets its slot and address.
     Replaced(usize),
-    /// A server of the first release is restarted with the current one.
-    Upgraded(usize),
     /// The wall clock of a machine jumps to this offset, milliseconds.
     Clock(usize, i64),
     /// The link to another datacenter is cut.
@@ -97,7 +95,6 @@ impl fmt::Display for FaultKind {
             Self::Paused(host) => write!(f, "{} is paused", Machine(*host)),
             Self::Killed(host) => write!(f, "{} is down", Machine(*host)),
             Self::Replaced(host) => write!(f, "{} is lost, and replaced", Machine(*host)),
-            Self::Upgraded(host) => write!(f, "an upgrade keeps {} down", Machine(*host)),
             Self::Clock(host, ahead) => {
                 write!(
                     f,
@@ -162,7 +159,7 @@ pub(crate) fn plan(seed: u64, time: Duration) -> Vec<Fault> {
                 FaultKind::Isolated(None),
                 FaultKind::Isolated(Some(gateway)),
             ][rng.random_range(0..3)],
-            15 => FaultKind::Upgraded(server),
+            15 => FaultKind::Killed(server),
             16 => FaultKind::PairCut(
                 host,
                 (host + rng.random_range(1..HOST_COUNT)) % HOST_COUNT,

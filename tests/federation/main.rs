@@ -4,8 +4,7 @@
 //! and the tasks of servers and agents are models, and each module names its own. Restores,
 //! promotions and the other actions of operators are simulated in `dc-server/src/simulation.rs`.
 //!
-//! One clock and one seed decide all that happens. With some seeds datacenters start with the first
-//! release and are upgraded server by server.
+//! One clock and one seed decide all that happens.
 //!
 //! Invariants, at every moment:
 //! - A term has one leader, and servers agree on every applied entry and on the keys after it.

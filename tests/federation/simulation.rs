@@ -350,7 +350,6 @@ impl Federation {
             }
             FaultKind::Killed(host) => datacenter.kill(host, duration),
             FaultKind::Replaced(host) => datacenter.replace(host, duration),
-            FaultKind::Upgraded(host) => datacenter.upgrade(host, duration),
             FaultKind::Clock(host, ahead) => {
                 datacenter.set_clock(host, ahead);
                 if let Some(gateway) = on(host) {

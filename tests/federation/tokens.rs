@@ -85,41 +85,23 @@ fn items<'a>(tokens: impl Iterator<Item = &'a std::sync::Arc<Token>>) -> Vec<Ite
         .collect()
 }
 
-/// As [`opens`], for a server of the first release, which compares secrets.
-pub(crate) fn has_secret(state: &State, number: u64) -> bool {
-    state
-        .acl_tokens()
-        .any(|token| token.secret_id == secret(number))
-}
-
-/// All tokens as another datacenter receives them, `derived` or not; `is_old`: sent by a server of
-/// the first release.
-pub(crate) fn list(state: &State, to: &str, derived: bool, is_old: bool) -> Vec<Token> {
-    let tokens = state.acl_tokens().map(|token| Token::clone(token));
+/// All tokens as another datacenter receives them.
+pub(crate) fn list(state: &State, to: &str) -> Vec<Token> {
+    let tokens = state.acl_tokens();
     tokens
-        .map(|token| {
-            if is_old {
-                token
-            } else {
-                copy_for_datacenter(token, to, !derived)
-            }
-        })
+        .map(|token| copy_for_datacenter(Token::clone(token), to, false))
         .collect()
 }
 
 /// Commands that make this datacenter's copies equal to such a list.
-pub(crate) fn copy(state: &State, own: &str, derived: bool, theirs: Vec<Token>) -> Vec<Command> {
+pub(crate) fn copy(state: &State, own: &str, theirs: Vec<Token>) -> Vec<Command> {
     let theirs: Vec<Item> = theirs
         .into_iter()
         .map(|token| Item {
             item: Some(Of::Token(token)),
         })
         .collect();
-    let keep = if derived {
-        TokenCopy::Derived(own)
-    } else {
-        TokenCopy::Secret
-    };
+    let keep = TokenCopy::Derived(own);
     let (delete, set) = changes(PRIMARY, keep, &items(state.acl_tokens()), &theirs);
     let delete = (!delete.is_empty()).then(|| Change {
         delete,

@@ -1,6 +1,5 @@
 //! Settings of a gateway.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -96,9 +95,6 @@ pub struct Config {
     pub qlog_dir: Option<PathBuf>,
     /// Whether this gateway relays links between other datacenters. They are encrypted end to end.
     pub relay: bool,
-    /// Datacenters of an older release that receive ACL tokens themselves; `None`: those that were
-    /// known before this gateway was upgraded.
-    pub send_tokens_to: Option<BTreeSet<String>>,
     /// The transports that it dials and accepts.
     pub transports: Transports,
     /// The way out of this network. [`crate::Gateway::set_egress`] changes it later.

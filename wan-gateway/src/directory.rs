@@ -69,6 +69,7 @@ use std::time::{Duration, Instant};
 use causeway_proto::federation::v1::{
     CatalogSummary, Gateway, GatewayRecord, Server, SignedRecord,
 };
+use causeway_proto::previous_release;
 pub use skew::SkewWarnings;
 
 pub use self::hashed_neighbours::lists_neighbour;
@@ -184,6 +185,7 @@ impl Directory {
                 name: gateway.to_owned(),
                 addresses,
             }],
+            takes_derived: previous_release::TAKES_DERIVED,
             ..GatewayRecord::default()
         };
 
@@ -306,16 +308,6 @@ impl Directory {
             return false;
         }
         self.whole.identity = identity;
-        self.raise_version();
-        true
-    }
-
-    /// Sets whether our servers accept derived tokens; returns whether that changed.
-    pub fn set_takes_derived(&mut self, all: bool) -> bool {
-        if self.whole.left || self.whole.takes_derived == all {
-            return false;
-        }
-        self.whole.takes_derived = all;
         self.raise_version();
         true
     }

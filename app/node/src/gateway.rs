@@ -153,7 +153,6 @@ fn config(plan: &Plan, gateway_plan: &GatewayPlan) -> Config {
         },
         relay: gateway_plan.relay,
         qlog_dir: gateway_plan.qlog_dir.clone(),
-        send_tokens_to: gateway_plan.send_tokens_to.clone(),
         transports: gateway_plan.transports,
         egress: egress(gateway_plan),
         access: None,

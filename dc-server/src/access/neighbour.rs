@@ -1,6 +1,6 @@
 //! The datacenter at the other end of the link over which a call arrived.
 
-use causeway_proto::meta::{FROM, SECRETS, direct_caller};
+use causeway_proto::meta::{FROM, direct_caller};
 use http::HeaderMap;
 
 /// Such a datacenter, authenticated by its certificate at our gateway; an extension of the request.
@@ -10,9 +10,6 @@ use http::HeaderMap;
 pub(crate) struct Neighbour {
     /// Its name, in lower case.
     pub(crate) datacenter: String,
-    /// Whether it runs an older release, which replicates tokens with their secrets and may receive
-    /// them.
-    pub(crate) secrets: bool,
 }
 
 impl Neighbour {
@@ -21,7 +18,6 @@ impl Neighbour {
         let from = headers.get(FROM)?.to_str().ok()?;
         Some(Self {
             datacenter: direct_caller(from).to_ascii_lowercase(),
-            secrets: headers.contains_key(SECRETS),
         })
     }
 }

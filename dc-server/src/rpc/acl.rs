@@ -216,29 +216,6 @@ fn clear_global_secret(item: &mut Item) {
     }
 }
 
-/// Refuses copies with secrets to a datacenter that may not have them, and if some tokens have none
-/// here: it would take those for deleted.
-fn may_have_secrets(remote_caller: &Neighbour, state: &State, own: &str) -> Result<(), Status> {
-    let to = &remote_caller.datacenter;
-    if !remote_caller.secrets {
-        return Err(Reason::Denied.status(format!(
-            "{own} sends {to} no secrets of tokens, and a server of {to} knows no other copies: \
-             upgrade all servers of {to}, or name it in gateway.send_tokens_to at the gateways of \
-             {own}"
-        )));
-    }
-    if state
-        .acl_tokens()
-        .any(|token| !token.local && token.secret_id.is_empty())
-    {
-        return Err(Reason::Denied.status(format!(
-            "{own} became the primary datacenter by force and has no secrets of older tokens, and \
-             a server of {to} knows no other copies: upgrade all servers of {to}"
-        )));
-    }
-    Ok(())
-}
-
 fn digest(text: &str) -> u128 {
     let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
     digest
@@ -510,8 +487,15 @@ impl<L: Log> Acl for Service<L> {
         let known = meta.min_index;
         let kind = request.get_ref().kind();
         let remote_caller = request.extensions().get::<Neighbour>();
-        if let (true, false, Some(remote_caller)) = (*copies, *derived, remote_caller) {
-            may_have_secrets(remote_caller, &self.store.state(), &self.datacenter)?;
+        if let Some(remote_caller) = remote_caller
+            && *copies
+            && !*derived
+        {
+            return Err(Reason::Denied.status(format!(
+                "{} sends no secrets of tokens to {to}: upgrade all servers of {to}",
+                self.datacenter,
+                to = remote_caller.datacenter,
+            )));
         }
 
         // A local token does not end a replica's wait. The reply still has its index, for those who
@@ -540,7 +524,7 @@ impl<L: Log> Acl for Service<L> {
                         |item| !matches!(&item.item, Some(AclItem::Token(token)) if token.local),
                     );
                     let primary_record = state.acl_primary().map(|record| published(record));
-                    if let Some(remote_caller) = remote_caller.filter(|_| *derived) {
+                    if let Some(remote_caller) = remote_caller {
                         // An operator chose this datacenter as the next primary or as a standby, so it
                         // needs the secrets.
                         let next = acls.is_standby(&remote_caller.datacenter)

@@ -457,11 +457,6 @@ impl State {
         self.feature_level.max(feature::FIRST)
     }
 
-    /// Whether servers of release 0.1.0 can belong to this datacenter.
-    pub fn is_for_first_release(&self) -> bool {
-        self.feature_level() == feature::FIRST
-    }
-
     /// Whether a write with this idempotency key and request was applied or refused.
     pub fn knows_write(&self, id: u128, digest: &[u8]) -> bool {
         self.calls.knows(id, digest)

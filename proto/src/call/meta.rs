@@ -13,9 +13,6 @@ use super::trace::{TRACEPARENT, Trace};
 pub const DATACENTER: HeaderName = HeaderName::from_static("causeway-dc");
 /// ACL token; between datacenters one derived for the target ([`crate::access::DerivedToken`]).
 pub const TOKEN: HeaderName = HeaderName::from_static("causeway-token");
-/// Set only by this datacenter's gateway, on calls from an older release that replicates tokens
-/// with their secrets and is permitted to.
-pub const SECRETS: HeaderName = HeaderName::from_static("causeway-gets-secrets");
 /// `default`, `consistent` or `stale`.
 pub const CONSISTENCY: HeaderName = HeaderName::from_static("causeway-consistency");
 /// Blocking query: respond once the index exceeds this one.

@@ -10,7 +10,6 @@ use causeway_proto::command::command::Command as Kind;
 use causeway_proto::command::{Command, Outcome};
 use causeway_proto::kv::{ApplyRequest, Verb};
 use causeway_proto::session::{DestroyRequest, Session};
-use causeway_server::feature;
 use causeway_server::leader::expiry::Renewal;
 use rand::RngExt;
 
@@ -347,13 +346,7 @@ impl Datacenter {
             }
             ReadKind::Lock(id) => return self.use_lock(at, &id),
             ReadKind::Tokens(token_request) => {
-                let is_old = self.hosts[at].identity.supported_level == feature::FIRST;
-                let list = tokens::list(
-                    &state,
-                    &format!("dc{}", token_request.datacenter),
-                    token_request.derived,
-                    is_old,
-                );
+                let list = tokens::list(&state, &format!("dc{}", token_request.datacenter));
                 return self.lists.push((token_request, list));
             }
             ReadKind::Join(request) => return self.redeem(at, request),

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use causeway_gossip::retry_join::{JoinSchedule, MAX_RETRY_DELAY};
-use causeway_server::feature;
 use causeway_testkit::raft_model::Image;
 use rand::RngExt;
 
@@ -64,14 +63,6 @@ impl Datacenter {
         let host = &mut self.hosts[at];
         (host.identity.name, host.identity.raft, host.server) = (name, raft, None);
         self.kill(at, time);
-    }
-
-    /// Restarts a machine with the current release, if it has the first one.
-    pub(crate) fn upgrade(&mut self, at: usize, time: Duration) {
-        if self.hosts[at].up && self.hosts[at].identity.supported_level < feature::KNOWN {
-            self.hosts[at].identity.supported_level = feature::KNOWN;
-            self.kill(at, time);
-        }
     }
 
     pub(super) fn start(&mut self, at: usize) {

@@ -270,14 +270,13 @@ impl Datacenter {
             }
         }
 
-        // An operator rules out a downgrade to the first release.
+        // The raise comes late, so that other writes meet it.
         if raises {
             self.raise(at, feature::KNOWN);
         }
     }
 
-    /// Raises the datacenter's feature level if all servers support it. Returns whether it is
-    /// reached.
+    /// Raises the datacenter's feature level. Returns whether it is reached.
     fn raise(&mut self, at: usize, level: u32) -> bool {
         if self
             .store(at)
@@ -285,25 +284,12 @@ impl Datacenter {
         {
             return true;
         }
-        let levels = peers::servers(&self.hosts[at].gossip.members(), &self.name);
-        let levels: HashMap<u64, u32> = levels
-            .into_iter()
-            .map(|server| (server.id, server.feature_level))
-            .collect();
         let now = self.now;
-        let supported_level = self.hosts[at].identity.supported_level;
         let Some(server) = &mut self.hosts[at].server else {
             return false;
         };
-        let Members { voters, learners } = server.raft.members();
-        let all = voters.union(learners).map(|id| (*id as u64, ""));
-        let is_blocked = supported_level < level
-            || !feature::objections(level, server.raft.id() as u64, all, &levels).is_empty();
-        !is_blocked
-            && server
-                .raft
-                .propose(now, Rc::new(feature::raise(level)))
-                .is_some()
+        let raise = Rc::new(feature::raise(level));
+        server.raft.propose(now, raise).is_some()
     }
 
     /// Writes a command as a leader does, after raising the feature level if needed. Returns its

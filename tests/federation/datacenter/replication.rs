@@ -8,7 +8,6 @@ use std::time::Duration;
 use causeway_proto::command::Command;
 use causeway_proto::command::command::Command as Kind;
 use causeway_server::consensus::staleness::Call;
-use causeway_server::feature;
 use causeway_server::store::{Event, Store, Topic};
 use causeway_testkit::raft_model::{Effect, Entry, Snapshot};
 use futures::FutureExt;
@@ -94,18 +93,11 @@ impl Datacenter {
             "{}: server {at} applied another entry {index}",
             self.name
         );
-        let supported_level = self.hosts[at].identity.supported_level;
         let Some(server) = &mut self.hosts[at].server else {
             return;
         };
         let outcome = match &entry.command {
             Some(command) => {
-                let needed = feature::needed(command);
-                assert!(
-                    needed <= supported_level,
-                    "{}: server {at} knows level {supported_level}, and entry {index} needs {needed}",
-                    self.name
-                );
                 let applied = server.store.apply(index, command);
                 for event in applied.events {
                     match &event {
@@ -208,13 +200,6 @@ impl Datacenter {
                 .store
                 .restore(&mut snapshot.state.as_slice())
                 .expect("a server reads the leader's snapshot");
-            let level = server.store.state().feature_level();
-            let supported_level = self.hosts[at].identity.supported_level;
-            assert!(
-                level <= supported_level,
-                "{}: server {at} knows level {supported_level}, and was given a snapshot of {level}",
-                self.name
-            );
             self.check_store(at);
         }
     }

@@ -2,17 +2,11 @@
 //! and which tokens the servers know.
 //!
 //! This is a model of the follower, without positions, holds or blocking queries. It shows what
-//! elections and upgrades do to the copies. The real follower needs an asynchronous runtime, and runs
+//! elections do to the copies. The real follower needs an asynchronous runtime, and runs
 //! in `dc-server/src/simulation.rs`.
-
-use std::sync::Arc;
 
 use causeway_proto::acl::Token;
 use causeway_proto::command::Command;
-use causeway_proto::member::servers_accept_derived_tokens;
-use causeway_server::access::acl::copies::have_legacy_secrets;
-use causeway_server::feature;
-use causeway_server::store::State;
 
 use super::{Datacenter, MAX_TOKENS, ReadKind, TokenRequest};
 use crate::tokens;
@@ -23,16 +17,12 @@ impl Datacenter {
         let leader = self.leader()?;
         let host = &self.hosts[leader];
         let server = host.server.as_ref()?;
-        // Servers of the first release look up tokens by their secrets only.
-        let derived = servers_accept_derived_tokens(&host.gossip.members())
-            && !have_legacy_secrets(&server.store.state());
         let term = server.raft.term();
         self.request_count += 1;
         self.token_request = Some(TokenRequest {
             datacenter: self.number,
             leader: (leader, term),
             number: self.request_count,
-            derived,
         });
         self.token_request.clone()
     }
@@ -67,11 +57,11 @@ impl Datacenter {
         let state = server.store.state();
         let has_secrets = state.acl_tokens().any(|token| !token.secret_id.is_empty());
         assert!(
-            self.was_old || !has_secrets,
+            !has_secrets,
             "a copy of a token in {} has its secret",
             self.name
         );
-        for command in tokens::copy(&state, &self.name, token_request.derived, list) {
+        for command in tokens::copy(&state, &self.name, list) {
             self.write(
                 at,
                 Command {
@@ -88,25 +78,15 @@ impl Datacenter {
         &self.tokens
     }
 
-    /// One of these tokens that a server here does not know, by the lookup of its release.
+    /// One of these tokens that a server here does not know.
     pub(crate) fn unknown(&self, tokens: &[u64]) -> Option<u64> {
-        let servers = self.hosts.iter().filter_map(|host| {
-            Some((
-                host.identity.supported_level,
-                host.server.as_ref()?.store.state(),
-            ))
-        });
-        let unknown = |(supported_level, state): (u32, Arc<State>)| {
-            let opens = |token: &u64| {
-                if supported_level == feature::FIRST {
-                    tokens::has_secret(&state, *token)
-                } else {
-                    tokens::opens(&state, *token)
-                }
-            };
-            tokens.iter().copied().find(|token| !opens(token))
-        };
-        servers.filter_map(unknown).next()
+        for server in self.hosts.iter().filter_map(|host| host.server.as_ref()) {
+            let state = server.store.state();
+            if let Some(token) = tokens.iter().find(|token| !tokens::opens(&state, **token)) {
+                return Some(*token);
+            }
+        }
+        None
     }
 
     /// The last deleted tokens.

@@ -91,7 +91,7 @@ impl Spoke {
             neighbours: vec![self.hub.clone()],
             neighbour_rtt_us: vec![1000],
             identity: format!("{:032x}", rand::random::<u128>()),
-            takes_derived: true,
+            takes_derived: causeway_proto::previous_release::TAKES_DERIVED,
             until: unix_ms() / 1000 + RECORD_LIFETIME_SECONDS,
             ..record(&self.datacenter, &format!("gw-{}", self.datacenter), 1)
         };

@@ -197,7 +197,6 @@ impl Plan {
             access: None,
             relay: true,
             qlog_dir: None,
-            send_tokens_to: None,
         };
         Self {
             config,

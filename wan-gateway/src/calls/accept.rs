@@ -3,6 +3,7 @@
 pub(crate) mod handler;
 
 use causeway_proto::meta::{FROM, HOPS, Meta};
+use causeway_proto::previous_release::GETS_SECRETS;
 use causeway_proto::rejection::Reason;
 use http::{HeaderMap, HeaderValue};
 use tonic::Status;
@@ -35,6 +36,7 @@ pub fn check(own: &str, from: &str, path: &str, headers: &mut HeaderMap) -> Resu
     let chain = HeaderValue::try_from(chain)
         .map_err(|_| Reason::Invalid.status("the calling datacenter has no name"))?;
     headers.insert(FROM, chain);
+    headers.remove(GETS_SECRETS);
     Ok(class)
 }
 
@@ -52,6 +54,13 @@ mod tests {
                 )
             })
             .collect()
+    }
+
+    #[test]
+    fn no_caller_can_ask_a_server_of_the_previous_release_for_secrets() {
+        let mut asking = headers(&[("causeway-dc", "b"), ("causeway-gets-secrets", "true")]);
+        check("b", "a", "/causeway.acl.v1.Acl/List", &mut asking).unwrap();
+        assert!(!asking.contains_key("causeway-gets-secrets"));
     }
 
     #[test]

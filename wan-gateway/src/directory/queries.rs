@@ -211,19 +211,6 @@ impl Directory {
             .collect()
     }
 
-    /// The proven datacenters whose gateways did not all leave, and whether the servers of each
-    /// accept derived tokens, according to its own gateways.
-    pub fn takes_derived(&self) -> BTreeMap<&str, bool> {
-        let with_support = |dc| {
-            let there = self.records_of(dc).filter(|r| !r.combined.left);
-            let takes = there
-                .map(|r| r.combined.takes_derived && r.sole_source().is_none())
-                .reduce(|one, other| one | other);
-            Some((dc, takes?))
-        };
-        self.proven().into_iter().filter_map(with_support).collect()
-    }
-
     /// Number of records of other gateways, proven or not.
     pub fn size(&self) -> usize {
         self.records.len()

@@ -81,8 +81,6 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 pub struct Gateway {
     config: Arc<Config>,
     routes: Arc<ArcSwap<Routes>>,
-    /// Datacenters that receive ACL tokens themselves, since their release takes no derived ones.
-    secrets: Arc<ArcSwap<BTreeSet<String>>>,
     statuses: watch::Receiver<Arc<Vec<GatewayStatus>>>,
     history: watch::Receiver<History>,
     anomalies: Arc<ArcSwap<Anomalies>>,
@@ -191,12 +189,7 @@ impl Gateway {
     /// `causeway-dc` for other datacenters, and those of `Directory`.
     pub fn channel(&self) -> Channel {
         let removed = self.removals.removed();
-        let remote = remote_channel(
-            Arc::clone(&self.routes),
-            Arc::clone(&self.config),
-            Arc::clone(&self.secrets),
-            removed,
-        );
+        let remote = remote_channel(Arc::clone(&self.routes), Arc::clone(&self.config), removed);
         let views = self.views.clone();
         let tunnel = self.tunnel.clone();
         let config = Arc::clone(&self.config);
@@ -542,7 +535,6 @@ fn is_for_directory(request: &Request, own: &str) -> bool {
 fn remote_channel(
     routes: Arc<ArcSwap<Routes>>,
     config: Arc<Config>,
-    secrets: Arc<ArcSwap<BTreeSet<String>>>,
     removed: Arc<ArcSwap<BTreeSet<String>>>,
 ) -> Channel {
     let over_links = (Arc::clone(&routes), Arc::clone(&config));
@@ -564,7 +556,6 @@ fn remote_channel(
                 .is_some_and(|dc| removed.contains(&dc.to_ascii_lowercase()));
         let routes = Arc::clone(&routes);
         let config = Arc::clone(&config);
-        let secrets = Arc::clone(&secrets);
         async move {
             if is_removed {
                 return Ok(rejection::removed().into_http());
@@ -592,7 +583,7 @@ fn remote_channel(
                 Routed::Unsent(request) => request,
             };
 
-            credentials::derive(request.headers_mut(), &secrets.load());
+            credentials::derive(request.headers_mut());
             if request.uri().path() == SUBSCRIBE {
                 return views.call(request).await;
             }

@@ -16,7 +16,6 @@ use tokio::sync::{mpsc, watch};
 use super::Step;
 use super::keys::Keys;
 use super::lan::Followed;
-use crate::calls::credentials::Releases;
 use crate::config::{Config, Limits};
 use crate::directory::Directory;
 use crate::directory::catalog_summary::ExportedSummary;
@@ -54,7 +53,6 @@ pub struct Disk {
     records: Vec<GatewayRecord>,
     linked: Vec<String>,
     names: Names,
-    releases: Releases,
     membership: Membership,
 }
 
@@ -63,7 +61,6 @@ impl Disk {
         match file {
             File::Directory(records, linked) => (self.records, self.linked) = (records, linked),
             File::Names(names) => self.names = names,
-            File::Releases(releases) => self.releases = releases,
         }
     }
 
@@ -131,7 +128,6 @@ impl Machine {
             congestion: Congestion::default(),
             qlog_dir: None,
             relay: true,
-            send_tokens_to: None,
             egress: Default::default(),
             transports: Default::default(),
             access: None,
@@ -158,7 +154,6 @@ impl Machine {
             anomalies: Arc::default(),
             events: sender,
             slowed: Arc::default(),
-            secrets: Arc::default(),
             removed: removals.removed(),
             removals: Arc::new(removals),
             log_limiter: Mutex::default(),
@@ -173,8 +168,6 @@ impl Machine {
             },
             names: saved.names,
             claims: watch::Sender::default(),
-            releases: saved.releases,
-            knows_tokens: false,
         };
 
         let mut control = ControlLoop::new(Arc::clone(&context), initial);

@@ -416,5 +416,5 @@ options! {
     GATEWAY_DRAIN_TIME = "gateway.drain_time", Duration, "5s", None, Used, "Time between SIGTERM or SIGINT and the stop of a gateway that shares its address with others. Meanwhile its TCP port is closed and it goes on forwarding their packets, until the load balancer has noticed. A second signal ends the wait.";
     GATEWAY_QLOG_DIR = "gateway.qlog_dir", Text, "", None, Reloadable, "Directory for qlog traces of QUIC links, one file per connection; at most 32 files of 16 MiB, the oldest are removed. Setting it reconnects all links, and slows them down. Unset: no traces.";
     GATEWAY_CONGESTION = "gateway.congestion", Text, "bbr", None, Used, "Congestion control of links: `bbr` or `cubic`.";
-    GATEWAY_SEND_TOKENS_TO = "gateway.send_tokens_to", List, "", None, Used, "Datacenters that run release 0.1.0 and are sent the ACL tokens of calls themselves, which is all that release understands; others get tokens derived for them alone. Default: those that this gateway knew before it was upgraded, until they are, too; `[]`: none.";
+    GATEWAY_SEND_TOKENS_TO = "gateway.send_tokens_to", List, "", None, NoEffect, "Every other datacenter gets tokens that are derived for it alone.";
 }

@@ -1,6 +1,5 @@
 //! Settings of the gateway (`gateway`).
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
@@ -10,7 +9,6 @@ use causeway_consul::{AddressError, Consul};
 use causeway_gateway::Transports;
 use causeway_gateway::transport::address::Address;
 use causeway_proto::access::Secret;
-use causeway_proto::name;
 use causeway_util::network::Network;
 
 use super::network::{literal_addresses, receiving};
@@ -38,9 +36,6 @@ pub struct GatewayPlan {
     pub relay: bool,
     /// Directory for qlog traces of QUIC links.
     pub qlog_dir: Option<PathBuf>,
-    /// Datacenters of an older release that receive tokens instead of derived ones; `None`: those
-    /// that were already known.
-    pub send_tokens_to: Option<BTreeSet<String>>,
     /// The gateway's certificate, key and authorities.
     pub tls: Files,
     /// File with the authority's key, if new datacenters can join through this gateway.
@@ -103,18 +98,6 @@ pub enum GatewayProxy {
     Off,
     /// This one.
     Through(causeway_gateway::Proxy),
-}
-
-fn tokens_to(s: &Settings) -> Result<Option<BTreeSet<String>>, ConfigError> {
-    let def = &t::GATEWAY_SEND_TOKENS_TO;
-    if !s.is_set(def) {
-        return Ok(None);
-    }
-    let names = s.list(def);
-    let names = names
-        .iter()
-        .map(|name| name::datacenter(name).map_err(|e| s.error(def, e.to_string())));
-    names.collect::<Result<_, _>>().map(Some)
 }
 
 const NEEDS_TCP: &str = "needs \"tcp\" in gateway.transports";
@@ -302,7 +285,6 @@ pub(super) fn plan(
         bbr: congestion == "bbr",
         relay: s.bool(&t::GATEWAY_RELAY),
         qlog_dir: s.optional_string(&t::GATEWAY_QLOG_DIR).map(PathBuf::from),
-        send_tokens_to: tokens_to(s)?,
         tls: files,
         ca_key: s
             .optional_string(&t::GATEWAY_CA_KEY_FILE)

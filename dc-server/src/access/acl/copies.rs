@@ -13,7 +13,7 @@ use causeway_proto::access::{ANONYMOUS, ANONYMOUS_SECRET, DerivedToken};
 use causeway_proto::acl::item::Item as AclItem;
 use causeway_proto::acl::{Item, Ref, Token};
 
-use crate::store::{State, acl_reference, same_acl};
+use crate::store::{acl_reference, same_acl};
 
 /// The copy of a token for another datacenter. `secret`: whether it includes the secret.
 pub fn copy_for_datacenter(token: Token, to: &str, secret: bool) -> Token {
@@ -37,23 +37,12 @@ pub fn copy_for_datacenter(token: Token, to: &str, secret: bool) -> Token {
     }
 }
 
-/// Whether the copies here contain secrets, as made by an earlier release. They are kept until an
-/// operator raises the feature level or the primary stops sending secrets: earlier releases cannot
-/// read the new form, which would prevent a downgrade.
-pub fn have_legacy_secrets(state: &State) -> bool {
-    state.is_for_first_release()
-        && state
-            .acl_tokens()
-            .any(|token| !token.local && !token.secret_id.is_empty())
-}
-
 /// The form in which a token is copied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TokenCopy<'a> {
     /// With the key derived for this datacenter.
     Derived(&'a str),
-    /// With the secret: this datacenter is to become the primary, or has servers of a release that
-    /// knows no other form.
+    /// With the secret: this datacenter is a standby, or is to become the primary.
     Secret,
 }
 
@@ -151,7 +140,7 @@ mod tests {
 
     use super::super::write::{anonymous, global_management, management};
     use super::*;
-    use crate::store::Store;
+    use crate::store::{State, Store};
 
     const HERE: TokenCopy<'static> = TokenCopy::Derived("dc2");
 
@@ -262,12 +251,10 @@ mod tests {
                     ..token("a", secret)
                 })],
             );
-            assert!(have_legacy_secrets(&store.state()));
             let (gone, set) = changes("dc1", HERE, &all(&store.state()), &[item(theirs.clone())]);
             assert!(gone.is_empty() && set.len() == 1 && !format!("{set:?}").contains(secret));
             apply(&store, set);
             let state = store.state();
-            assert!(!have_legacy_secrets(&state));
             assert_eq!(state.acl_by_secret(secret).unwrap().accessor_id, "a");
             assert!(state.acl_by_secret("another").is_none());
             assert_eq!(

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use causeway_proto::command::Command;
 use causeway_proto::jobs::Job;
-use causeway_proto::member::servers_accept_derived_tokens;
 use causeway_proto::meta::{Meta, ResponseMeta};
 use causeway_proto::query::queries_client::QueriesClient;
 use causeway_proto::query::{ListRequest, PreparedQuery, QueriesReply};
@@ -31,21 +30,13 @@ pub(crate) async fn follow<F: Future>(
     let local = &tokio::sync::Mutex::new(follower.store().watch(&[Topic::Queries]));
     let round = |after| async move {
         let mut local = local.lock().await;
-        // Servers of release 0.1.0 find tokens only by their secrets.
-        let derived = servers_accept_derived_tokens(&follower.gateways.members.borrow());
-        let read = |after| {
-            list(
-                follower,
-                blocking_read(primary, after, BLOCKING_QUERY_WAIT),
-                derived,
-            )
-        };
+        let read = |after| list(follower, blocking_read(primary, after, BLOCKING_QUERY_WAIT));
         let reply = tokio::select! {
             biased;
             () = local.changed() => read(0).await,
             reply = read(after) => reply,
         };
-        write(follower, reply?, derived, propose).await
+        write(follower, reply?, propose).await
     };
     follower.run(job, propose, round, |_| ()).await;
 }
@@ -55,22 +46,19 @@ pub(crate) async fn catch_up<F: Future>(
     follower: Follower<'_>,
     propose: &impl Fn(Command) -> F,
 ) -> Result<Round, Status> {
-    let reply = list(&follower, consistent_read(&follower.source()), true).await?;
-    write(&follower, reply, true, propose).await
+    let reply = list(&follower, consistent_read(&follower.source())).await?;
+    write(&follower, reply, propose).await
 }
 
 async fn write<F: Future>(
     follower: &Follower<'_>,
     reply: Response<QueriesReply>,
-    derived: bool,
     propose: &impl Fn(Command) -> F,
 ) -> Result<Round, Status> {
     let (primary, store) = (follower.source(), follower.store());
     let index = ResponseMeta::from_response(&reply).index;
     let mut theirs = reply.into_inner().queries;
-    if derived {
-        prepare_tokens(&mut theirs, store);
-    }
+    prepare_tokens(&mut theirs, store);
     follower
         .converge(
             || changes(&primary, &store.state().queries().0, &theirs),
@@ -86,7 +74,7 @@ fn prepare_tokens(queries: &mut [PreparedQuery], store: &Store) {
     for query in queries {
         let ours = state.query(&query.id).0;
         keep_known_token(query, ours.as_deref());
-        // A primary of the previous release sends secrets, and a former primary has some.
+        // A former primary has secrets.
         if query.lent.is_empty() {
             lend(query, state.datacenter(), &[]);
             derive(query, state.datacenter());
@@ -94,18 +82,14 @@ fn prepare_tokens(queries: &mut [PreparedQuery], store: &Store) {
     }
 }
 
-async fn list(
-    follower: &Follower<'_>,
-    meta: Meta,
-    copies: bool,
-) -> Result<Response<QueriesReply>, Status> {
+async fn list(follower: &Follower<'_>, meta: Meta) -> Result<Response<QueriesReply>, Status> {
     let within = meta.wait.unwrap_or_default() + RESPONSE_TIMEOUT;
     follower
         .gateways
         .call(
             &meta,
             within,
-            ListRequest { copies },
+            ListRequest { copies: true },
             client!(QueriesClient::list),
         )
         .await

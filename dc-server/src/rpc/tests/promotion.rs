@@ -123,7 +123,6 @@ async fn announce(
     if let Some(from) = from {
         request.extensions_mut().insert(Neighbour {
             datacenter: from.into(),
-            secrets: false,
         });
     }
     let outcome = Box::pin(server.receive_announcement(request)).await;

@@ -256,7 +256,6 @@ async fn a_replica_gets_no_query_without_its_failover_tokens() {
         let mut request = Request::new(ListRequest { copies: true });
         request.extensions_mut().insert(Neighbour {
             datacenter: "dc2".into(),
-            secrets: false,
         });
         QueriesClient::new(bench.channel.clone())
             .list(request)

@@ -4,13 +4,11 @@
     reason = "serves streams of links, under deadlines"
 )]
 
-use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use causeway_proto::channel::{Channel, Request};
 use causeway_proto::frame;
 use causeway_proto::frame::Item;
@@ -34,7 +32,7 @@ use super::check;
 use crate::calls::admission::Class;
 use crate::calls::stream::{Incoming, Outgoing};
 use crate::calls::tunnel::connections::Tunnel;
-use crate::calls::{admission, credentials, relay};
+use crate::calls::{admission, relay};
 use crate::link::connection::handle::{INITIAL_MAX_STREAMS, Link};
 use crate::link::peer_limits::PeerBudget;
 use crate::transport::DisconnectReason;
@@ -69,8 +67,6 @@ pub(crate) struct CallHandler {
     /// Serves relayed streams; `None` on a relayed link, which carries calls only.
     pub(crate) relay: Option<relay::streams::RelayHandler>,
     pub(crate) traffic: Arc<Traffic>,
-    /// Datacenters that may replicate ACL tokens with their secrets.
-    pub(crate) secrets: Arc<ArcSwap<BTreeSet<String>>>,
 }
 
 /// Counts a call from the peer until it is dropped.
@@ -170,7 +166,6 @@ async fn serve(handler: CallHandler, send: SendHalf, recv: RecvHalf) {
         Ok(class) => class,
         Err(status) => return refuse(out, &status).await,
     };
-    credentials::mark_secrets(&mut headers, &handler.from, &handler.secrets.load());
     if let (Kind::Stream, Some(link)) = (class.kind, &handler.bundle_link) {
         headers.insert(bundle::LINK, link.clone());
     }

@@ -30,7 +30,6 @@
 //! | [`Siblings`] | the reports of the other gateways of our datacenter |
 //! | [`Trust`] | checks of certificates after the handshake, and removals |
 //! | [`Examinations`] | connectivity checks that we request or answer |
-//! | [`ReleaseTracker`] | which datacenters run an older release |
 //! | [`Telemetry`] | the metrics of links, and the history of their transports |
 //! | [`RoutePublisher`] | when the table of routes is rebuilt, and the permits for calls |
 //! | [`StatusPublisher`] | when the status of the datacenters is rebuilt |
@@ -77,7 +76,6 @@ mod own_record;
 mod paths;
 mod records;
 mod relays;
-mod releases;
 mod routes;
 mod saving;
 mod siblings;
@@ -105,14 +103,12 @@ use self::own_record::OwnRecord;
 use self::paths::PathCache;
 use self::records::Records;
 use self::relays::RelayedLinks;
-use self::releases::ReleaseTracker;
 use self::routes::{RoutePublisher, RouteSources};
 use self::siblings::Siblings;
 use self::status::{StatusPublisher, StatusSources};
 use self::telemetry::Telemetry;
 use self::trust::Trust;
 use super::sibling_report::SiblingReport;
-use crate::calls::credentials::Releases;
 use crate::calls::siblings::Sibling;
 use crate::directory::catalog_summary::ExportedSummary;
 use crate::directory::persistence::SavedRecords;
@@ -174,8 +170,6 @@ pub(crate) enum Command {
     Roster(BTreeMap<String, bool>),
     /// Disputed names, as claimed by the other gateways of our datacenter.
     Claims(Vec<GatewayRecord>),
-    /// Whether our servers replicate ACL tokens with their secrets.
-    CopiesSecrets(bool),
     /// Return our report for a sibling that has the records of this digest.
     Report {
         known_digest: u64,
@@ -199,10 +193,6 @@ pub(crate) struct InitialState {
     pub(crate) names: Names,
     /// Publishes this gateway's claims of disputed names to its siblings.
     pub(crate) claims: watch::Sender<Vec<NameClaim>>,
-    /// Known releases of other datacenters.
-    pub(crate) releases: Releases,
-    /// Whether our datacenter has servers that know ACL tokens. One that runs Consul has none.
-    pub(crate) knows_tokens: bool,
 }
 
 /// The parts of the control loop, which the module comment describes.
@@ -226,7 +216,6 @@ pub(crate) struct ControlLoop {
     siblings: Siblings,
     trust: Trust,
     examinations: Examinations,
-    releases: ReleaseTracker,
     telemetry: Telemetry,
     routes: RoutePublisher,
     status: StatusPublisher,
@@ -248,7 +237,7 @@ impl ControlLoop {
         let mut control = Self {
             records: Records::new(shared(), now, initial.records),
             connections: Connections::new(shared(), now, linked_before),
-            own_record: OwnRecord::new(shared(), initial.knows_tokens),
+            own_record: OwnRecord::new(shared()),
             names: NameGuard::new(shared(), now, initial.names, initial.claims),
             gossip: GossipReceiver::new(shared()),
             paths: PathCache::new(shared(), now),
@@ -256,7 +245,6 @@ impl ControlLoop {
             siblings: Siblings::new(shared()),
             trust: Trust::new(shared(), now),
             examinations: Examinations::new(shared()),
-            releases: ReleaseTracker::new(shared(), initial.releases),
             telemetry,
             routes: RoutePublisher::new(shared(), now),
             status: StatusPublisher::new(shared(), now),
@@ -390,10 +378,6 @@ impl ControlLoop {
                 }
             }
             Command::Claims(claims) => self.names.set_sibling_claims(now, claims),
-            Command::CopiesSecrets(copies_secrets) => {
-                self.own_record.set_copies_secrets(copies_secrets);
-                self.refresh_own_record();
-            }
             Command::Report { known_digest, done } => {
                 let statuses = self.status.without_siblings();
                 let _ = done.send(self.siblings.own_report(
@@ -881,9 +865,8 @@ impl ControlLoop {
     /// Publishes the table of routes, and the status too if that is due.
     fn publish_routes(&mut self, now: Instant) {
         let started = self.context.now();
-        // The reviews below may change our record, and so make the routes outdated again.
+        // The review of names may change our record, and so make the routes outdated again.
         self.routes.mark_current(&self.records);
-        self.releases.review(now, &self.records.directory);
         self.names.review(now, &self.connections, &mut self.records);
         self.telemetry.record_transports(now, &self.connections);
 
@@ -914,7 +897,6 @@ impl ControlLoop {
             directory: &self.records.directory,
             paths: &paths.table,
             relays: &mut self.relays.selection,
-            releases: &mut self.releases,
             names: &self.names,
             sibling_reports: self.siblings.reports(),
             transports: &self.telemetry.transports,

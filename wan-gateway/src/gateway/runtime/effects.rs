@@ -11,7 +11,6 @@ use causeway_proto::channel::Channel;
 use causeway_proto::peer::Peer;
 
 use crate::calls::accept::handler::{CallHandler, calls};
-use crate::calls::credentials;
 use crate::calls::relay::streams::{self, RelayHandler};
 use crate::calls::tunnel::connections::Tunnel;
 use crate::diagnostics::doctor::probes::Doctor;
@@ -183,7 +182,6 @@ impl EffectRunner {
             flows: self.tunnel.clone(),
             relay,
             traffic: Arc::clone(&link.traffic),
-            secrets: Arc::clone(&context.secrets),
         }
     }
 
@@ -225,11 +223,6 @@ fn save(dir: &Path, file: File, is_retry: bool) -> bool {
         File::Names(names) => identity::persistence::save(dir, &names).inspect_err(|error| {
             if !is_retry {
                 tracing::warn!(%path, %error, "cannot save which datacenter owns which name; retrying");
-            }
-        }),
-        File::Releases(releases) => credentials::store::save(dir, &releases).inspect_err(|error| {
-            if !is_retry {
-                tracing::warn!(%path, %error, "cannot save which datacenters run an older release; retrying");
             }
         }),
     };

@@ -4,7 +4,7 @@
     reason = "reads the disk, opens sockets, starts the gateway's tasks"
 )]
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,7 +29,6 @@ use super::control_task::{self, SystemClock};
 use super::effects::EffectRunner;
 use super::packet_forwarding::PacketForwarding;
 use super::{Gateway, Listeners, remote_channel, roster};
-use crate::calls::credentials::{self, Releases};
 use crate::calls::routes::Routes;
 use crate::calls::tunnel::connections::{Parts as TunnelParts, Tunnel};
 use crate::calls::views::multiplexer::{Bounds, ViewMultiplexer};
@@ -159,14 +158,12 @@ impl Gateway {
             .context
             .tasks
             .spawn(stopped.run_until_cancelled_owned(roster));
-        let knows_tokens = shared_state.is_some();
         let (claims, own_claims) = watch::channel(Vec::new());
         if let Some(shared_state) = shared_state {
             common.follow_shared_state(&shared_state, own_claims);
         }
 
         let anomalies = Arc::new(ArcSwap::from_pointee(Anomalies::default()));
-        let secrets = Arc::new(ArcSwap::from_pointee(BTreeSet::new()));
         let context = Context {
             config: Arc::clone(&common.config),
             advertised: Arc::clone(&common.advertised),
@@ -180,7 +177,6 @@ impl Gateway {
             anomalies: Arc::clone(&anomalies),
             events: events_sender,
             slowed: Arc::clone(&common.slowed),
-            secrets: Arc::clone(&secrets),
             removed: common.removals.removed(),
             removals: Arc::clone(&common.removals),
             log_limiter: Mutex::default(),
@@ -192,8 +188,6 @@ impl Gateway {
             records: saved.records,
             names: saved.names,
             claims,
-            releases: saved.releases,
-            knows_tokens,
         };
         let runner = EffectRunner {
             context: Arc::new(context),
@@ -217,10 +211,9 @@ impl Gateway {
             .spawn_blocking(move || removals.renew_signatures());
 
         Ok(Self {
-            views: common.views(&secrets),
+            views: common.views(),
             renewal: common.renewal(),
             stored_roster,
-            secrets,
             history,
             anomalies,
             join,
@@ -290,7 +283,6 @@ impl Gateway {
 /// State that earlier runs saved.
 struct SavedState {
     records: disk::SavedRecords,
-    releases: Releases,
     names: Names,
     history: History,
     /// Key for QUIC stateless resets, by which other gateways notice a restart at once.
@@ -301,7 +293,6 @@ impl SavedState {
     fn none() -> Self {
         Self {
             records: disk::SavedRecords::default(),
-            releases: Releases::default(),
             names: Names::default(),
             history: History::default(),
             reset_key: rand::random(),
@@ -316,17 +307,10 @@ impl SavedState {
                 tracing::warn!(path = %dir.display(), %error, "cannot save the reset key; other datacenters notice a restart a second later");
                 rand::random()
             });
-            let records = disk::load(&dir);
-            let datacenters = records
-                .records
-                .iter()
-                .map(|record| record.datacenter.clone());
-            let releases = credentials::store::load(&dir, datacenters);
             Self {
-                releases,
+                records: disk::load(&dir),
                 names: identity::persistence::load(&dir),
                 history: history::load(&dir),
-                records,
                 reset_key,
             }
         });
@@ -490,7 +474,7 @@ impl Common {
     }
 
     /// Shares views of other datacenters among subscribers.
-    fn views(&self, secrets: &Arc<ArcSwap<BTreeSet<String>>>) -> ViewMultiplexer {
+    fn views(&self) -> ViewMultiplexer {
         let limits = &self.config.limits;
         let bounds = Bounds {
             topics: limits.views,
@@ -498,12 +482,7 @@ impl Common {
             bytes: limits.view_bytes,
         };
         let removed = self.removals.removed();
-        let remote = remote_channel(
-            Arc::clone(&self.routes),
-            Arc::clone(&self.config),
-            Arc::clone(secrets),
-            removed,
-        );
+        let remote = remote_channel(Arc::clone(&self.routes), Arc::clone(&self.config), removed);
         let servers = self.config.access.is_some().then(|| self.servers.clone());
         ViewMultiplexer::new(
             remote,
@@ -602,11 +581,6 @@ impl Common {
         own_claims: watch::Receiver<Vec<NameClaim>>,
     ) {
         let TcpContext { tasks, stop, .. } = &self.context;
-        tasks.spawn(credentials::store::follow(
-            self.servers.clone(),
-            self.sender_for(Command::CopiesSecrets),
-            stop.clone(),
-        ));
         tasks.spawn(identity::persistence::follow(
             shared_state.clone(),
             self.sender_for(Command::Identity),

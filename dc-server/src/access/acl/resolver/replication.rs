@@ -10,7 +10,6 @@ use causeway_proto::acl::{
 };
 use causeway_proto::command::{Command, command};
 use causeway_proto::jobs::Job;
-use causeway_proto::member::{servers_accept_derived_tokens, servers_support_level};
 use causeway_proto::meta::ResponseMeta;
 use causeway_proto::rejection::Reason;
 use causeway_util::clock::millis;
@@ -19,13 +18,12 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::super::copies::{TokenCopy, changes, have_legacy_secrets};
+use super::super::copies::{TokenCopy, changes};
 use super::super::copy_plan::CopyPlan;
 use super::super::primary::{self, PrimaryStep};
 use super::super::write;
 use super::{Acls, MAINTENANCE_INTERVAL, ReplicationStatus, now_ms, now_ns};
 use crate::continuity::Continuity;
-use crate::feature;
 use crate::gateways::Gateways;
 use crate::gateways::client::client;
 use crate::replicate::follower::{Follower, RESPONSE_TIMEOUT, Round, blocking_read};
@@ -47,20 +45,9 @@ pub(super) struct Comparison {
     pub(super) index: u64,
     /// What the replica omits, and what an operator can do about it; empty: nothing.
     pub(super) lacks: String,
-    inputs: ComparisonInputs,
-}
-
-/// Everything else on which a comparison depends. If it is unchanged, the primary need not send its
-/// items again.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct ComparisonInputs {
-    /// Index of our own tables.
-    own: u64,
-    /// Our feature level, and whether all servers support the one from which nothing is omitted.
-    level: u32,
-    upgraded: bool,
-    /// Whether tokens were requested with derived keys instead of secrets.
-    derived: bool,
+    /// The index of our own tables. While it is unchanged, the primary need not send its items
+    /// again.
+    own_index: u64,
 }
 
 impl Acls {
@@ -91,7 +78,6 @@ impl Acls {
             error: copied.error,
             refused: copied.refused,
             lag_ms: millis(lag),
-            with_secrets: have_legacy_secrets(&state) && !self.is_standby(own),
             ..standing
         }
     }
@@ -207,73 +193,28 @@ impl Acls {
         let meta = blocking_read(primary, last.index, BLOCKING_QUERY_WAIT);
         let is_standby = self.is_standby(&self.0.datacenter);
 
-        // Servers of the previous release find tokens only by their secrets.
-        let may_derive = servers_accept_derived_tokens(&self.0.gateways.members.borrow());
-        let list_items = |derived| {
-            let mut inputs = self.inputs(derived);
-            // Our own local tokens matter only while one of them keeps a copy out.
-            if last.lacks.is_empty()
-                && self
-                    .0
-                    .store
-                    .state()
-                    .acl_shared_unchanged_since(last.inputs.own)
-            {
-                inputs.own = last.inputs.own;
-            }
-            let unless_same = inputs == last.inputs;
-            let request = ListRequest {
-                copies: true,
-                derived,
-                unless_same,
-                ..ListRequest::default()
-            };
-            gateways.call(
-                &meta,
-                BLOCKING_QUERY_WAIT + RESPONSE_TIMEOUT,
-                request,
-                client!(AclClient::list),
-            )
-        };
-        let mut derived = may_derive && (is_standby || !have_legacy_secrets(&self.0.store.state()));
-        let mut reply = list_items(derived).await;
-        let without_secrets = match &reply {
-            Ok(reply) => reply.get_ref().redacted,
-            Err(status) => Reason::from_status(status) == Reason::Denied,
-        };
-        if may_derive && !derived && without_secrets {
-            derived = true;
-            reply = list_items(derived).await;
-        }
-
-        let reply = reply?;
-        let at = ResponseMeta::from_response(&reply).index;
-        let mut reply = reply.into_inner();
-        // While servers are being upgraded, the copies omit what earlier releases do not know, and
-        // so until an operator rules out a downgrade; the use of such features elsewhere must not
-        // do that. Once the log may contain them, all servers know them: a server of an earlier
-        // release that appears later cannot join, and no longer affects the copies.
-        let (may_go_back, primary_record) = {
+        let unless_same = {
             let state = self.0.store.state();
-            (
-                !derived && have_legacy_secrets(&state),
-                state.acl_primary().cloned(),
-            )
+            // Our own local tokens matter only while one of them keeps a copy out.
+            if last.lacks.is_empty() {
+                state.acl_shared_unchanged_since(last.own_index)
+            } else {
+                state.acl_index(Kind::Unspecified) == last.own_index
+            }
         };
-
-        let mut inputs = self.inputs(derived);
-        let mut lacking = 0;
-        if inputs.level < feature::TEMPLATED_POLICIES_LEVEL && (!inputs.upgraded || may_go_back) {
-            lacking = reply
-                .items
-                .iter()
-                .filter(|item| feature::needs_feature_level_3(item))
-                .count();
-            reply
-                .items
-                .iter_mut()
-                .for_each(feature::reduce_to_first_level);
-        }
+        let request = ListRequest {
+            copies: true,
+            derived: true,
+            unless_same,
+            ..ListRequest::default()
+        };
+        let within = BLOCKING_QUERY_WAIT + RESPONSE_TIMEOUT;
+        let reply = gateways
+            .call(&meta, within, request, client!(AclClient::list))
+            .await?;
+        let at = ResponseMeta::from_response(&reply).index;
+        let reply = reply.into_inner();
+        let primary_record = self.0.store.state().acl_primary().cloned();
 
         let own = &self.0.datacenter;
         let step = primary::next_step(
@@ -312,7 +253,7 @@ impl Acls {
             return Err(Reason::Denied.status(text));
         }
 
-        let keep = if derived && step == PrimaryStep::Copy && !is_standby {
+        let keep = if step == PrimaryStep::Copy && !is_standby {
             TokenCopy::Derived(own)
         } else {
             TokenCopy::Secret
@@ -330,7 +271,6 @@ impl Acls {
             .as_ref()
             .map_or(0, |primary_record| primary_record.term);
         let (own_index, left) = self.write_copies(primary, term, plan, propose).await;
-        inputs.own = own_index;
         if !left.is_empty() {
             return Err(Reason::Internal.status(format!(
                 "the servers of {own} did not write {}; the leader's log has the reason, and it \
@@ -347,28 +287,7 @@ impl Acls {
             return Ok(Comparison {
                 index: at,
                 lacks,
-                inputs,
-            });
-        }
-
-        // Reported as an error, so that this datacenter cannot become the primary: the omitted
-        // parts would be lost everywhere.
-        if lacking > 0 {
-            let then = match inputs.upgraded {
-                true => format!(
-                    "when no server of {own} has to go back to an earlier release, run `causeway \
-                     operator feature-level -raise`"
-                ),
-                false => format!("upgrade all servers of {own}"),
-            };
-            let lacks = format!(
-                "{lacking} tokens and roles are copied without names and templated policies, \
-                 which earlier releases do not know: {then}"
-            );
-            return Ok(Comparison {
-                index: at,
-                lacks,
-                inputs,
+                own_index,
             });
         }
 
@@ -378,7 +297,7 @@ impl Acls {
         Ok(Comparison {
             index: at,
             lacks: String::new(),
-            inputs,
+            own_index,
         })
     }
 
@@ -427,21 +346,6 @@ impl Acls {
             tracing::info!(primary, count, "replicated tokens, policies and roles");
         }
         (index, left)
-    }
-
-    /// The current dependencies of a comparison.
-    fn inputs(&self, derived: bool) -> ComparisonInputs {
-        let state = self.0.store.state();
-        let upgraded = servers_support_level(
-            &self.0.gateways.members.borrow(),
-            feature::TEMPLATED_POLICIES_LEVEL,
-        );
-        ComparisonInputs {
-            own: state.acl_index(Kind::Unspecified),
-            level: state.feature_level(),
-            upgraded,
-            derived,
-        }
     }
 
     /// Records the new primary in the log. `taken`: it is this datacenter.

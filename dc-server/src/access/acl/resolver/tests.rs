@@ -3,10 +3,9 @@
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use causeway_proto::access::{DefaultPolicy, Tokens};
-use causeway_proto::acl::{Item, ItemsReply, ListRequest, TemplatedPolicy};
+use causeway_proto::acl::{Item, ItemsReply, ListRequest};
 use causeway_proto::channel::{Channel, Request};
 use causeway_proto::command::{Command, command};
-use causeway_proto::member::{Member, MemberStatus, servers_accept_derived_tokens, tag};
 use causeway_proto::query::{ApplyRequest, PreparedQuery, Verb};
 use http_body_util::BodyExt;
 
@@ -15,7 +14,6 @@ use super::filter::answer;
 use super::replication::Comparison;
 use super::*;
 use crate::access::frame;
-use crate::feature;
 
 mod convergence;
 
@@ -36,24 +34,10 @@ fn settings() -> Settings {
     }
 }
 
-/// Gateways to a primary datacenter; a server here supports feature level 2.
+/// Gateways to a primary datacenter.
 fn gateways(primary: Channel) -> Gateways {
-    gateways_of("2", primary)
-}
-
-/// Gateways to a primary datacenter; a server here supports this feature level.
-fn gateways_of(level: &str, primary: Channel) -> Gateways {
-    let server = Member {
-        name: "s1".into(),
-        addr: "127.0.0.1:1".parse().unwrap(),
-        tags: [(tag::ROLE, "consul"), (tag::FEATURE_LEVEL, level)]
-            .map(|(k, v)| (k.to_owned(), v.to_owned()))
-            .into(),
-        status: MemberStatus::Alive,
-    };
-    assert!(servers_accept_derived_tokens(std::slice::from_ref(&server)));
     Gateways {
-        members: tokio::sync::watch::Sender::new(Arc::new(vec![server])).subscribe(),
+        members: tokio::sync::watch::Sender::new(Arc::default()).subscribe(),
         dial: Arc::new(|_| {
             Channel::from_fn(|_: Request| async { Ok(Reason::Unreachable.status("").into_http()) })
         }),
@@ -61,38 +45,26 @@ fn gateways_of(level: &str, primary: Channel) -> Gateways {
     }
 }
 
-/// After an upgrade a downgrade stays possible: the new form is written only once an operator or
-/// the primary datacenter rules that out.
+/// Release 0.1.0 has stored its copies with their secrets.
 #[tokio::test]
-async fn copies_keep_their_secrets_until_that_is_ended() {
-    let gives_secrets = Arc::new(AtomicBool::new(true));
-    let gives = Arc::clone(&gives_secrets);
-    let primary = Channel::from_fn(move |request: Request| {
-        let gives = gives.load(Ordering::SeqCst);
-        async move {
-            let body = request.into_body().collect().await.unwrap().to_bytes();
-            let list: ListRequest = frame::message(&body).unwrap();
-            if !list.derived && !gives {
-                return Ok(Reason::Denied.status("no secrets").into_http());
-            }
-            let token = Token {
-                accessor_id: "a".into(),
-                secret_id: SECRET.into(),
-                ..Token::default()
-            };
-            let token = if list.derived {
-                copy_for_datacenter(token, "dc2", false)
-            } else {
-                token
-            };
-            let items = vec![Item {
-                item: Some(AclItem::Token(token)),
-            }];
-            Ok(answer(frame::body(&ItemsReply {
-                items,
-                ..ItemsReply::default()
-            })))
-        }
+async fn stored_copies_lose_their_secrets() {
+    let primary = Channel::from_fn(|request: Request| async {
+        let body = request.into_body().collect().await.unwrap().to_bytes();
+        let list: ListRequest = frame::message(&body).unwrap();
+        assert!(list.derived, "the secrets were requested");
+        let token = Token {
+            accessor_id: "a".into(),
+            secret_id: SECRET.into(),
+            ..Token::default()
+        };
+        let token = copy_for_datacenter(token, "dc2", false);
+        let items = vec![Item {
+            item: Some(AclItem::Token(token)),
+        }];
+        Ok(answer(frame::body(&ItemsReply {
+            items,
+            ..ItemsReply::default()
+        })))
     });
     let gateways = gateways(primary);
     let (store, acls, propose) = copying(&gateways);
@@ -124,18 +96,12 @@ async fn copies_keep_their_secrets_until_that_is_ended() {
         command: Some(command::Command::Acl(change)),
     })
     .await;
-    acls.copy_once("dc1", &gateways, &Comparison::default(), &propose)
-        .await
-        .unwrap();
     assert_eq!(secret(), SECRET);
-    assert!(acls.replication().with_secrets);
 
-    gives_secrets.store(false, Ordering::SeqCst);
     acls.copy_once("dc1", &gateways, &Comparison::default(), &propose)
         .await
         .unwrap();
     assert_eq!(secret(), "");
-    assert!(!acls.replication().with_secrets);
 }
 
 /// A datacenter that replicates from dc1, and a function that writes to its log.
@@ -155,142 +121,6 @@ fn copying(gateways: &Gateways) -> (Arc<Store>, Acls, impl Fn(Command) -> std::f
         std::future::ready(())
     };
     (store, acls, propose)
-}
-
-/// During an upgrade the copies omit these items, and the replication reports it. A server of an
-/// earlier release started later changes nothing.
-#[tokio::test]
-async fn an_earlier_release_among_the_members_takes_no_policies_away() {
-    let gateways = gateways(Channel::from_fn(|_: Request| async {
-        let templated = TemplatedPolicy {
-            template: "builtin/dns".into(),
-            ..TemplatedPolicy::default()
-        };
-        let token = Token {
-            accessor_id: "a".into(),
-            secret_id: SECRET.into(),
-            ..Token::default()
-        };
-        let token = Token {
-            templated_policies: vec![templated],
-            ..token
-        };
-        let items = vec![Item {
-            item: Some(AclItem::Token(token)),
-        }];
-        Ok(answer(frame::body(&ItemsReply {
-            items,
-            ..ItemsReply::default()
-        })))
-    }));
-    let (store, acls, propose) = copying(&gateways);
-    let policies = || {
-        store
-            .state()
-            .acl_by_secret(SECRET)
-            .unwrap()
-            .templated_policies
-            .len()
-    };
-    let lacks = acls
-        .copy_once("dc1", &gateways, &Comparison::default(), &propose)
-        .await
-        .unwrap()
-        .lacks;
-    assert!(
-        lacks.contains("1 tokens and roles are copied without names and templated policies"),
-        "{lacks}"
-    );
-    assert_eq!(policies(), 0);
-    propose(feature::raise(feature::TEMPLATED_POLICIES_LEVEL)).await;
-    acls.copy_once("dc1", &gateways, &Comparison::default(), &propose)
-        .await
-        .unwrap();
-    assert_eq!(policies(), 1);
-}
-
-/// All servers are upgraded, but a downgrade may still be wanted: another datacenter's use of new
-/// features does not rule it out.
-#[tokio::test]
-async fn only_an_operator_ends_the_way_back_of_an_upgraded_datacenter() {
-    let token = || Token {
-        accessor_id: "a".into(),
-        secret_id: SECRET.into(),
-        ..Token::default()
-    };
-    let level = feature::KNOWN.to_string();
-    let gateways = gateways_of(
-        &level,
-        Channel::from_fn(move |request: Request| async move {
-            let body = request.into_body().collect().await.unwrap().to_bytes();
-            let list: ListRequest = frame::message(&body).unwrap();
-            let token = Token {
-                name: "deploy".into(),
-                ..token()
-            };
-            let token = if list.derived {
-                copy_for_datacenter(token, "dc2", false)
-            } else {
-                token
-            };
-            let items = vec![Item {
-                item: Some(AclItem::Token(token)),
-            }];
-            Ok(answer(frame::body(&ItemsReply {
-                items,
-                ..ItemsReply::default()
-            })))
-        }),
-    );
-    let store = Arc::new(Store::of("dc2"));
-    let acls = Acls::new(
-        settings(),
-        "dc2".into(),
-        Some("dc1".into()),
-        Arc::clone(&store),
-        gateways.clone(),
-    );
-    let index = AtomicU64::new(5);
-    let highest = AtomicU32::new(0);
-    let propose = |command: Command| {
-        highest.fetch_max(feature::needed(&command), Ordering::SeqCst);
-        store.apply(index.fetch_add(1, Ordering::SeqCst), &command);
-        std::future::ready(())
-    };
-    let name = || store.state().acl_by_secret(SECRET).unwrap().name.clone();
-    let set = vec![Item {
-        item: Some(AclItem::Token(Token {
-            origin: "dc1".into(),
-            ..token()
-        })),
-    }];
-    let copy = Change {
-        set,
-        copied: true,
-        ..Change::default()
-    };
-    propose(Command {
-        call: None,
-        command: Some(command::Command::Acl(copy)),
-    })
-    .await;
-
-    let lacks = acls
-        .copy_once("dc1", &gateways, &Comparison::default(), &propose)
-        .await
-        .unwrap()
-        .lacks;
-    assert!(lacks.contains("feature-level -raise"), "{lacks}");
-    assert_eq!(
-        (highest.load(Ordering::SeqCst), name().as_str()),
-        (feature::FIRST, "")
-    );
-
-    propose(feature::raise(feature::KNOWN)).await;
-    acls.copy_once("dc1", &gateways, &Comparison::default(), &propose)
-        .await
-        .unwrap();
-    assert_eq!(name(), "deploy");
 }
 
 /// dc2, with a copy of a token of its primary dc1 and a local token. What is written in another
@@ -373,70 +203,54 @@ async fn tokens_in_bodies_are_sent_to_the_primary_datacenter_alone() {
     }
 }
 
-/// Omitted items must not be requested over and over, but must be once they need not be omitted any
-/// more.
+/// A copy that is kept out must not be requested over and over, but must be once its obstacle is gone.
 #[tokio::test]
 async fn copies_that_lack_something_are_not_sent_again_while_nothing_changes() {
     let whole = Arc::new(AtomicU32::new(0));
     let count = Arc::clone(&whole);
-    let level = feature::KNOWN.to_string();
-    let gateways = gateways_of(
-        &level,
-        Channel::from_fn(move |request: Request| {
-            let count = Arc::clone(&count);
-            async move {
-                let body = request.into_body().collect().await.unwrap().to_bytes();
-                let list: ListRequest = frame::message(&body).unwrap();
-                if list.unless_same {
-                    return Ok(answer(frame::body(&ItemsReply {
-                        same: true,
-                        ..ItemsReply::default()
-                    })));
-                }
+    let gateways = gateways(Channel::from_fn(move |request: Request| {
+        let count = Arc::clone(&count);
+        async move {
+            let body = request.into_body().collect().await.unwrap().to_bytes();
+            let list: ListRequest = frame::message(&body).unwrap();
+            let mut reply = ItemsReply {
+                same: list.unless_same,
+                ..ItemsReply::default()
+            };
+            if !list.unless_same {
                 count.fetch_add(1, Ordering::SeqCst);
                 let token = Token {
                     accessor_id: "a".into(),
                     secret_id: SECRET.into(),
                     ..Token::default()
                 };
-                let token = Token {
-                    name: "deploy".into(),
-                    ..token
-                };
-                let token = if list.derived {
-                    copy_for_datacenter(token, "dc2", false)
-                } else {
-                    token
-                };
-                let items = vec![Item {
+                let token = copy_for_datacenter(token, "dc2", false);
+                reply.items.push(Item {
                     item: Some(AclItem::Token(token)),
-                }];
-                Ok(answer(frame::body(&ItemsReply {
-                    items,
-                    ..ItemsReply::default()
-                })))
+                });
             }
-        }),
-    );
+            Ok(answer(frame::body(&reply)))
+        }
+    }));
     let (store, acls, propose) = copying(&gateways);
-    let before = Token {
-        accessor_id: "a".into(),
-        secret_id: SECRET.into(),
-        origin: "dc1".into(),
-        ..Token::default()
+    let write = |change| {
+        propose(Command {
+            call: None,
+            command: Some(command::Command::Acl(change)),
+        })
     };
-    let set = vec![Item {
-        item: Some(AclItem::Token(before)),
-    }];
-    propose(Command {
-        call: None,
-        command: Some(command::Command::Acl(Change {
-            set,
-            copied: true,
-            ..Change::default()
-        })),
-    })
-    .await;
+    let local_token = |accessor: &str, secret: &str| Change {
+        set: vec![Item {
+            item: Some(AclItem::Token(Token {
+                accessor_id: accessor.into(),
+                secret_id: secret.into(),
+                local: true,
+                ..Token::default()
+            })),
+        }],
+        ..Change::default()
+    };
+    write(local_token("a", "9f2b7c1e-0000-4000-8000-00000000000e")).await;
 
     let mut last = Comparison::default();
     for _ in 0..3 {
@@ -444,40 +258,28 @@ async fn copies_that_lack_something_are_not_sent_again_while_nothing_changes() {
             .copy_once("dc1", &gateways, &last, &propose)
             .await
             .unwrap();
-        assert!(
-            last.lacks.contains("feature-level -raise"),
-            "{}",
-            last.lacks
-        );
+        assert!(last.lacks.contains("a local token"), "{}", last.lacks);
     }
     assert_eq!(whole.load(Ordering::SeqCst), 1);
-    propose(feature::raise(feature::KNOWN)).await;
+
+    let obstacle = causeway_proto::acl::Ref {
+        kind: causeway_proto::acl::Kind::Token.into(),
+        id: "a".into(),
+    };
+    write(Change {
+        delete: vec![obstacle],
+        ..Change::default()
+    })
+    .await;
     last = acls
         .copy_once("dc1", &gateways, &last, &propose)
         .await
         .unwrap();
     assert_eq!((whole.load(Ordering::SeqCst), last.lacks.as_str()), (2, ""));
-    assert_eq!(store.state().acl_by_secret(SECRET).unwrap().name, "deploy");
+    assert!(store.state().acl_by_secret(SECRET).is_some());
 
     // A login here is no reason either.
-    let local = Token {
-        accessor_id: "login".into(),
-        secret_id: "9f2b7c1e-0000-4000-8000-00000000000f".into(),
-        local: true,
-        ..Token::default()
-    };
-    let set = vec![Item {
-        item: Some(AclItem::Token(local)),
-    }];
-    let change = Change {
-        set,
-        ..Change::default()
-    };
-    propose(Command {
-        call: None,
-        command: Some(command::Command::Acl(change)),
-    })
-    .await;
+    write(local_token("login", "9f2b7c1e-0000-4000-8000-00000000000f")).await;
     assert!(store.state().acl_token("login").is_some());
     acls.copy_once("dc1", &gateways, &last, &propose)
         .await

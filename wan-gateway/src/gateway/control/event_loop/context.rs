@@ -65,8 +65,6 @@ pub(crate) struct Context {
     pub(crate) events: mpsc::Sender<LinkEvent>,
     /// Client addresses that are slowed down for having too many links.
     pub(crate) slowed: Arc<SlowedAddresses>,
-    /// Datacenters that receive ACL tokens themselves.
-    pub(crate) secrets: Arc<ArcSwap<BTreeSet<String>>>,
     /// Datacenters that were removed from the federation.
     pub(crate) removed: Arc<ArcSwap<BTreeSet<String>>>,
     /// The signed notices of those removals.

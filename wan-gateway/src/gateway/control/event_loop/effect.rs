@@ -8,7 +8,6 @@ use std::time::Duration;
 use causeway_proto::federation::v1::GatewayRecord;
 use tokio::sync::oneshot;
 
-use crate::calls::credentials::Releases;
 use crate::federation::identity::Names;
 use crate::link::connection::handle::Link;
 use crate::link::connection::message::LinkMessage;
@@ -71,5 +70,4 @@ pub(crate) enum File {
     /// The records of all gateways, and the keys of the targets that have answered.
     Directory(Vec<GatewayRecord>, Vec<String>),
     Names(Names),
-    Releases(Releases),
 }

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use causeway_proto::federation::v1::{Gateway, Server};
-use causeway_proto::member::servers_accept_derived_tokens;
 
 use super::connections::Connections;
 use super::context::Context;
@@ -19,23 +18,16 @@ pub(super) struct OwnRecord {
     servers: Vec<Server>,
     /// Whether to announce the servers, which they must allow first.
     announces_servers: bool,
-    /// Whether our datacenter has servers that know ACL tokens.
-    knows_tokens: bool,
-    /// Whether our servers replicate ACL tokens with their secrets, or `None` if that is not known
-    /// yet.
-    copies_secrets: Option<bool>,
     /// Decides what the record says about our links.
     pub(super) links: LinkAnnouncer,
 }
 
 impl OwnRecord {
-    pub(super) fn new(context: Arc<Context>, knows_tokens: bool) -> Self {
+    pub(super) fn new(context: Arc<Context>) -> Self {
         Self {
             context,
             servers: Vec::new(),
             announces_servers: false,
-            knows_tokens,
-            copies_secrets: None,
             links: LinkAnnouncer::default(),
         }
     }
@@ -43,10 +35,6 @@ impl OwnRecord {
     /// Our servers, whether or not they are announced.
     pub(super) fn servers(&self) -> &[Server] {
         &self.servers
-    }
-
-    pub(super) fn set_copies_secrets(&mut self, copies_secrets: bool) {
-        self.copies_secrets = Some(copies_secrets);
     }
 
     /// Announces as much of our catalog and servers as other datacenters may know.
@@ -104,8 +92,6 @@ impl OwnRecord {
                 addresses: m.gateway_wan().map(str::to_owned).collect(),
             })
             .collect();
-        let takes_derived =
-            self.copies_secrets == Some(false) && servers_accept_derived_tokens(&members);
 
         let directory = &mut records.directory;
         let now = self.context.now();
@@ -113,7 +99,6 @@ impl OwnRecord {
         let links = self.links.update(now, size, connections.round_trips());
         let mut changed = directory.update(servers, links.keys().cloned().collect());
         changed |= directory.set_colleagues(gateways);
-        changed |= directory.set_takes_derived(takes_derived || !self.knows_tokens);
         changed |= directory.set_round_trips(now, links);
         let unannounced = directory.unannounced_neighbours();
         if unannounced > 0 && self.context.may_log(now, "unannounced") {

@@ -11,7 +11,6 @@ use causeway_proto::federation::v1::{Candidate, GatewayStatus, LinkStatus, Serve
 use super::connections::{ActiveLink, Connections};
 use super::context::Context;
 use super::names::NameGuard;
-use super::releases::ReleaseTracker;
 use crate::calls::relay::explain::{self, KnownPaths, LinkSummary};
 use crate::calls::relay::outages::{Outages, Reached};
 use crate::calls::relay::selection::{Relays, cheaper};
@@ -29,7 +28,6 @@ pub(super) struct StatusSources<'a> {
     pub(super) directory: &'a Directory,
     pub(super) paths: &'a path::Table,
     pub(super) relays: &'a mut Relays,
-    pub(super) releases: &'a mut ReleaseTracker,
     pub(super) names: &'a NameGuard,
     pub(super) sibling_reports: &'a SiblingReports,
     pub(super) transports: &'a TransportHistory,
@@ -135,7 +133,7 @@ impl StatusPublisher {
                 true => (dc.as_str(), Reached::ByRelay),
                 false => (dc.as_str(), Reached::Not),
             }));
-        self.add_warnings(now, &mut views, &mut sources);
+        self.add_warnings(&mut views, &mut sources);
 
         let is_member = |status: &GatewayStatus| {
             status
@@ -284,16 +282,8 @@ impl StatusPublisher {
         }
     }
 
-    /// Adds the warnings about releases and names, and the errors of configured peers.
-    fn add_warnings(
-        &self,
-        now: Instant,
-        views: &mut BTreeMap<String, LinkView>,
-        sources: &mut StatusSources<'_>,
-    ) {
-        for (dc, view) in views.iter_mut() {
-            view.warnings = sources.releases.warnings_of(now, dc);
-        }
+    /// Adds the warnings about names, and the errors of configured peers.
+    fn add_warnings(&self, views: &mut BTreeMap<String, LinkView>, sources: &StatusSources<'_>) {
         for (dc, conflict) in sources.names.conflicts() {
             let view = views.entry(dc.to_owned()).or_default();
             conflict.clone_into(&mut view.name_taken);
