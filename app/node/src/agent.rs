@@ -273,7 +273,6 @@ pub(super) async fn start(
                 tokens_checked_by: acls.is_some().then(|| channel.clone()),
                 rules: CallerRules {
                     networks: gateway_plan.connect_from.clone(),
-                    allows_old_agents: gateway_plan.connect_without_token,
                 },
                 datacenter: plan.datacenter.clone(),
                 address: plan.advertise,

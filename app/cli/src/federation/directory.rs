@@ -205,8 +205,6 @@ impl Datacenter {
             let secret =
                 |field: fn(&Tokens) -> &String| tokens.map(field).cloned().unwrap_or_default();
             config["primary_datacenter"] = json!(primary);
-            // A new datacenter has no agents of a release that sends no token.
-            config["gateway"]["connect_without_token"] = json!(false);
             config["acl"] = json!({
                 "enabled": true, "default_policy": default_policy,
                 "tokens": { "agent": secret(|own| &own.agent), "replication": secret(|own| &own.replication) },

@@ -28,8 +28,6 @@ pub struct GatewayPlan {
     pub lan_port: u16,
     /// Networks of the machines that may connect to services of other datacenters; `None`: all.
     pub connect_from: Option<Vec<Network>>,
-    /// Whether members of release 0.2.0 may do so without a token.
-    pub connect_without_token: bool,
     /// Congestion control: BBR if set, otherwise CUBIC.
     pub bbr: bool,
     /// Whether to relay links of other datacenters.
@@ -281,7 +279,6 @@ pub(super) fn plan(
             .is_set(&t::GATEWAY_CONNECT_FROM)
             .then(|| s.networks(&t::GATEWAY_CONNECT_FROM))
             .transpose()?,
-        connect_without_token: s.bool(&t::GATEWAY_CONNECT_WITHOUT_TOKEN),
         bbr: congestion == "bbr",
         relay: s.bool(&t::GATEWAY_RELAY),
         qlog_dir: s.optional_string(&t::GATEWAY_QLOG_DIR).map(PathBuf::from),

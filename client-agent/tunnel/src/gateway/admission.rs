@@ -1,6 +1,6 @@
 //! Admission of flows at a gateway of the calling datacenter: checks the machine ([`CallerRules`])
 //! and its token ([`super::permits`]), and ends flows whose token loses the permission.
-#![allow(clippy::disallowed_methods, reason = "reads the clock")]
+#![allow(clippy::disallowed_methods, reason = "waits under deadlines")]
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,13 +13,11 @@ use causeway_proto::meta::Meta;
 use causeway_proto::peer::{Peer, Role};
 use causeway_proto::rejection::Reason;
 use causeway_proto::tunnel;
-use causeway_util::rate::{Bucket, Rate};
 use causeway_util::tasks::Tasks;
 use futures::StreamExt;
 use http_body_util::{BodyStream, Full, StreamBody};
-use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
@@ -37,11 +35,6 @@ const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(5);
 const VERDICT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Timeout for telling the service's end that a flow is over.
 const RESET_TIMEOUT: Duration = Duration::from_millis(2500);
-/// Rate of warnings about agents without a token.
-const WARNING_RATE: Rate = Rate {
-    per_second: 0.002,
-    burst: 5,
-};
 /// Stands for the service of a resumed flow that names none. Only a rule for all services covers
 /// it.
 const ANY_SERVICE: &str = "*";
@@ -72,11 +65,7 @@ pub fn admitting(parts: AdmissionParts, tasks: Tasks, stop: CancellationToken) -
         .tokens_checked_by
         .clone()
         .map(|channel| Permits::new(channel, tasks, stop));
-    let admission = Arc::new(Admission {
-        parts,
-        permits,
-        warnings: Mutex::new(Bucket::new(WARNING_RATE)),
-    });
+    let admission = Arc::new(Admission { parts, permits });
     Channel::from_fn(move |request| {
         let admission = admission.clone();
         async move { Box::pin(admission.open(request)).await }
@@ -94,7 +83,6 @@ enum AdmissionError {
 struct Admission {
     parts: AdmissionParts,
     permits: Option<Arc<Permits>>,
-    warnings: Mutex<Bucket>,
 }
 
 impl Admission {
@@ -185,17 +173,6 @@ impl Admission {
             .headers
             .get(tunnel::SERVICE)
             .map(|name| String::from_utf8_lossy(name.as_bytes()).into_owned());
-        if let (None, Some(node)) = (&named, self.parts.rules.exempted(address, node, &members)) {
-            if self.warnings.lock().try_acquire(Instant::now().into_std()) {
-                tracing::warn!(
-                    node,
-                    "an agent of an earlier release connects to other datacenters without a \
-                     token; upgrade it, then set \"gateway.connect_without_token\" to false"
-                );
-            }
-            return Ok(None);
-        }
-
         let Meta {
             datacenter, token, ..
         } = Meta::read(&head.headers);
@@ -267,6 +244,7 @@ fn until_denied(body: Body, permit: Arc<Permit>) -> Body {
 mod tests {
     use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+    use causeway_proto::member::{Member, MemberStatus};
     use causeway_proto::meta::TOKEN;
     use causeway_proto::status::ExportsRequest;
     use http_body_util::BodyExt;
@@ -331,18 +309,22 @@ mod tests {
             async move { Ok(Response::new(body)) }
         });
 
+        // What a member says of its release gives it no rights.
+        let without_tags = Member {
+            name: String::new(),
+            addr: ([10, 0, 0, 1], 8301).into(),
+            tags: Default::default(),
+            status: MemberStatus::Alive,
+        };
         let parts = AdmissionParts {
             gateway: far_end,
             tokens_checked_by: Some(Channel::from_fn(move |request| {
                 answer(servers.clone(), request)
             })),
-            rules: CallerRules {
-                networks: None,
-                allows_old_agents: true,
-            },
+            rules: CallerRules::default(),
             datacenter: "dc1".to_owned(),
             address: [10, 0, 0, 1].into(),
-            members: watch::channel(Members::default()).1,
+            members: watch::channel(Arc::new(vec![without_tags])).1,
         };
         (
             admitting(parts, Tasks::new(), CancellationToken::new()),
@@ -351,7 +333,7 @@ mod tests {
     }
 
     /// Opens a stream that names `db` in its header, and returns it with the first answer. Without
-    /// a token it has no such header either, as from an agent of release 0.2.0 that is no member.
+    /// a token it has no such header either.
     async fn open(
         channel: &Channel,
         token: Option<&'static str>,

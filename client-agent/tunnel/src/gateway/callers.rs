@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use causeway_proto::member::{Member, tag};
+use causeway_proto::member::Member;
 use causeway_util::network::Network;
 
 /// Why a machine may not open connections.
@@ -30,8 +30,6 @@ pub enum CallerError {
 pub struct CallerRules {
     /// Networks from which machines may connect; `None`: all.
     pub networks: Option<Vec<Network>>,
-    /// Whether members of release 0.2.0, which send no token, may connect.
-    pub allows_old_agents: bool,
 }
 
 impl CallerRules {
@@ -64,23 +62,6 @@ impl CallerRules {
             }),
         }
     }
-
-    /// The name of the caller, if it needs no token since it runs a release that cannot send one.
-    pub fn exempted<'a>(
-        &self,
-        address: IpAddr,
-        node: Option<&str>,
-        members: &'a [Member],
-    ) -> Option<&'a str> {
-        let is_it = |member: &&Member| {
-            !member.tags.contains_key(tag::LISTENERS)
-                && node.is_none_or(|node| member.name.eq_ignore_ascii_case(node))
-        };
-        let member = members_at(address, members)
-            .find(is_it)
-            .filter(|_| self.allows_old_agents)?;
-        Some(&member.name)
-    }
 }
 
 /// The live members from which a connection with this source address may come.
@@ -99,69 +80,37 @@ mod tests {
     use super::*;
 
     fn members() -> Vec<Member> {
-        let member = |name: &str, ip: &str, tag: &str| Member {
+        let member = |name: &str, ip: &str| Member {
             name: name.to_owned(),
             addr: format!("{ip}:8301").parse().unwrap(),
-            tags: [(tag.to_owned(), "8301".to_owned())].into(),
+            tags: Default::default(),
             status: MemberStatus::Alive,
         };
-        vec![
-            member("new", "10.0.0.1", tag::LISTENERS),
-            member("old", "10.0.0.2", tag::PORT),
-        ]
+        vec![member("web", "10.0.0.1"), member("db", "10.0.0.2")]
     }
 
     #[test]
     fn a_member_connects_under_its_own_name_from_an_allowed_network() {
         let rules = CallerRules {
             networks: network::parse("10.0.0.0/24").map(|n| vec![n]),
-            ..CallerRules::default()
         };
         let check = |ip: &str, node| rules.check(ip.parse().unwrap(), node, &members());
         assert_eq!(
-            [check("10.0.0.1", Some("NEW")), check("10.0.0.1", None)],
+            [check("10.0.0.1", Some("WEB")), check("10.0.0.1", None)],
             [Ok(()), Ok(())]
         );
         assert_eq!(
-            check("10.0.0.9", Some("new")),
+            check("10.0.0.9", Some("web")),
             Ok(()),
             "a second address of the agent"
         );
         assert!(matches!(
-            check("10.0.0.1", Some("old")),
+            check("10.0.0.1", Some("db")),
             Err(CallerError::Name { .. })
         ));
         assert!(matches!(
             check("10.0.1.1", None),
             Err(CallerError::Network(_))
         ));
-    }
-
-    #[test]
-    fn only_members_of_the_earlier_release_need_no_token() {
-        let members = members();
-        let exempted = |allows_old_agents, ip: &str, node| {
-            CallerRules {
-                networks: None,
-                allows_old_agents,
-            }
-            .exempted(ip.parse().unwrap(), node, &members)
-        };
-        assert_eq!(
-            [
-                exempted(true, "10.0.0.2", Some("old")),
-                exempted(true, "10.0.0.2", None)
-            ],
-            [Some("old"); 2]
-        );
-        assert_eq!(exempted(false, "10.0.0.2", Some("old")), None);
-        for (ip, node) in [
-            ("10.0.0.1", "new"),
-            ("10.0.0.1", "old"),
-            ("10.0.0.9", "old"),
-            ("10.0.0.2", "new"),
-        ] {
-            assert_eq!(exempted(true, ip, Some(node)), None, "{node} at {ip}");
-        }
     }
 }

@@ -176,7 +176,6 @@ fn config(datacenter: &Datacenter, neighbour: &Neighbour, token: &str) -> Value 
     }) = &datacenter.access
     {
         config["primary_datacenter"] = json!(primary);
-        config["gateway"]["connect_without_token"] = json!(false);
         config["acl"] = json!({ "enabled": true, "default_policy": default_policy, "tokens": { "agent": token } });
     }
     if !datacenter.public.is_empty() {
@@ -264,7 +263,6 @@ mod tests {
             (&config["encrypt"], &config["acl"]["tokens"]["agent"]),
             (&json!(gossip), &json!(token))
         );
-        assert_eq!(config["gateway"]["connect_without_token"], false);
         for pair in [["cert_file", "key_file"], ["ca_file", "data_dir"]] {
             pair.iter()
                 .for_each(|key| config[*key] = json!(format!("/x/{key}")));
