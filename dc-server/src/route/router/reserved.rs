@@ -1,10 +1,7 @@
 //! Admits only this datacenter's gateways to the keys that hold the federation's state.
 
-use std::net::IpAddr;
-
 use bytes::Bytes;
 use causeway_proto::kv::{ApplyRequest, GetRequest, ListRequest};
-use causeway_proto::member::Member;
 use causeway_proto::name::{ReservedKey, is_reserved_key};
 use causeway_proto::rejection::Reason;
 use tonic::Status;
@@ -38,29 +35,11 @@ impl Router {
             return Ok(());
         }
 
-        let reserved = named_key(call.method.path, &call.body)?.filter(|key| is_reserved_key(key));
-        match reserved {
-            Some(key)
-                if !(is_local && agent.is_some_and(|from| self.is_first_release_gateway(from))) =>
-            {
+        match named_key(call.method.path, &call.body)? {
+            Some(key) if is_reserved_key(&key) => {
                 Err(Reason::Denied.status(ReservedKey(key).to_string()))
             }
             _ => Ok(()),
         }
-    }
-
-    /// Whether this is the address of a gateway of release 0.1.0, which may call with an agent's
-    /// certificate.
-    fn is_first_release_gateway(&self, from: IpAddr) -> bool {
-        let is_there = |member: &Member| {
-            member
-                .gateway_addr()
-                .is_some_and(|at| at.ip().to_canonical() == from)
-        };
-        self.gateways
-            .members
-            .borrow()
-            .iter()
-            .any(|member| member.is_first_release() && is_there(member))
     }
 }
