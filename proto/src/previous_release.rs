@@ -1,8 +1,10 @@
 //! What nodes of release 0.7.0 need from this release during a rolling upgrade.
 //!
-//! This release reads none of it. The next one can delete this module, and each use of it.
+//! The next release can delete this module, and each use of it.
 
 use http::HeaderName;
+
+use crate::federation::Notice;
 
 /// The value of `GatewayRecord.takes_derived`. Without it, a gateway of 0.7.0 warns that this
 /// datacenter is too old, and may send it the secrets of tokens.
@@ -11,3 +13,9 @@ pub const TAKES_DERIVED: bool = true;
 /// A server of 0.7.0 sends the secrets of tokens in answer to a call with this header. It trusts
 /// the gateways of its datacenter to remove the header from the calls of others.
 pub const GETS_SECRETS: HeaderName = HeaderName::from_static("causeway-gets-secrets");
+
+/// Whether a notice may have been signed by 0.7.0, which signs the whole notice only if that has a
+/// time. Such notices are also stored, so they need a new signature before this function can go.
+pub fn is_signed_only_in_part(notice: &Notice) -> bool {
+    notice.bound_signature.is_empty() && notice.issued_after == 0 && notice.issued_after_before == 0
+}

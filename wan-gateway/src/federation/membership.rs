@@ -7,9 +7,9 @@
 //! without the key can block a datacenter for itself only.
 //!
 //! A datacenter may be removed because a key was stolen, so a readmission includes a time:
-//! certificates issued before it are refused. Older releases ignore that time, but verify and
-//! forward the rest of the notice. Of two notices with the same version, the one with the later
-//! time counts, so that such copies replace nothing. If the removal was a mistake, an operator may
+//! certificates issued before it are refused. One signature covers the whole notice, and another,
+//! which release 0.7.0 requires, omits that time. Of two notices with the same version, the one with
+//! the later time counts, so that a copy without it replaces nothing. If the removal was a mistake, an operator may
 //! restore the previous time ([`Bound`]).
 
 pub(crate) mod persistence;
@@ -355,7 +355,7 @@ mod tests {
         assert!(all.apply_notice(&notice("b", true, 1), |_| true) && all.bounds().is_empty());
         assert!(
             all.apply_notice(&notice("b", false, 2), |_| true),
-            "by an older release, which drops the time"
+            "by a relay that has removed the time"
         );
         assert!(all.apply_notice(&bounded(2, 100), |_| true));
         assert!(
@@ -373,7 +373,7 @@ mod tests {
             all.bounds(),
             BTreeMap::from([("b".to_owned(), 100), ("c".to_owned(), 50)])
         );
-        // The first signature covers the notice without the time, as older releases verify it. The
+        // The first signature covers the notice without the time, as release 0.7.0 verifies it. The
         // second covers the time too.
         assert_eq!(
             body(&bounded(2, 100)),

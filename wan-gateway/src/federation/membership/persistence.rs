@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 use arc_swap::ArcSwap;
 use causeway_certs::authority::{Authority, CurrentAuthority};
 use causeway_certs::signed_statement::{self, Signature};
+use causeway_proto::previous_release;
 use causeway_util::clock::unix_ms;
 use causeway_util::files;
 use parking_lot::Mutex;
@@ -355,13 +356,14 @@ fn is_signed(notice: &Notice, verify: impl Fn(&str, &[u8], &Signature) -> bool) 
         scheme,
         bytes: bytes.to_vec(),
     };
-    verify(PURPOSE, &body(notice), &signature(&notice.signature))
-        && (notice.issued_after.max(notice.issued_after_before) == 0
-            || verify(
-                BOUND_PURPOSE,
-                &bound_body(notice),
-                &signature(&notice.bound_signature),
-            ))
+    if !verify(PURPOSE, &body(notice), &signature(&notice.signature)) {
+        return false;
+    }
+    if previous_release::is_signed_only_in_part(notice) {
+        return true;
+    }
+    let whole = signature(&notice.bound_signature);
+    verify(BOUND_PURPOSE, &bound_body(notice), &whole)
 }
 
 /// Whether this authority signed all parts of a notice.
@@ -380,10 +382,8 @@ fn sign(
     let signature = signed_statement::sign(authority, PURPOSE, &body(&notice))?;
     notice.scheme = u32::from(signature.scheme);
     notice.signature = signature.bytes;
-    if notice.issued_after.max(notice.issued_after_before) > 0 {
-        notice.bound_signature =
-            signed_statement::sign(authority, BOUND_PURPOSE, &bound_body(&notice))?.bytes;
-    }
+    notice.bound_signature =
+        signed_statement::sign(authority, BOUND_PURPOSE, &bound_body(&notice))?.bytes;
     Ok(notice)
 }
 
@@ -501,6 +501,32 @@ mod tests {
     use causeway_certs::material::{Files, Material};
 
     use super::*;
+
+    #[test]
+    fn every_notice_is_signed_whole_and_those_of_the_previous_release_still_count() {
+        let authority = Authority::create(30, &[], SystemTime::now()).unwrap();
+        for issued_after in [0, 100] {
+            let readmission = Notice {
+                datacenter: "b".to_owned(),
+                version: 2,
+                issued_after,
+                ..Notice::default()
+            };
+            let signed = sign(&authority, readmission).unwrap();
+            assert!(!signed.bound_signature.is_empty() && is_signed_by(&authority, &signed));
+
+            let with_another_time = Notice {
+                issued_after: 100 - issued_after,
+                ..signed.clone()
+            };
+            assert!(!is_signed_by(&authority, &with_another_time));
+            let in_part = Notice {
+                bound_signature: Vec::new(),
+                ..signed
+            };
+            assert_eq!(is_signed_by(&authority, &in_part), issued_after == 0);
+        }
+    }
 
     #[test]
     fn removals_are_signed_anew_after_the_authority_was_replaced() {
