@@ -1,15 +1,16 @@
 //! Feature levels: which log entries a release can apply.
 //!
 //! A server that skipped an entry would diverge from its peers. So every kind of command has a
-//! level ([`needed`]). The datacenter's level is recorded in its log: entries of a higher level are
-//! written only once every server supports them. Release 0.1.0 supports [`FIRST`] and does not know
-//! of levels. It cannot decode higher entries ([`encode`]) and stops with "upgrade this server".
+//! level ([`needed`]), and the datacenter's level is recorded in its log. A server that lacks the
+//! level cannot decode such an entry ([`encode`]), and stops with "upgrade this server".
+//!
+//! A log begins at [`FIRST`], and so may the data of earlier releases. Each leader raises it to
+//! [`BASELINE`], unless a live server lacks that level.
 //!
 //! To add a kind of command, or a field that changes a command's effect: increment [`KNOWN`], and
 //! return that from [`needed`] for such commands. The first write of one raises the datacenter's
-//! level, and from then on earlier releases cannot join as servers. So the leader writes one on its
-//! own initiative only if [`State::feature_level`](crate::store::State::feature_level) already
-//! allows it. Operators raise the level once a downgrade is no longer needed.
+//! level, which ends the way back to the previous release. So the leader must not write one on its
+//! own initiative.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -29,9 +30,11 @@ pub const FIRST: u32 = 1;
 /// tokens; auth methods of type `kubernetes`. 4: [`FEDERATION_TABLE`], [`DRAINS`], [`PROMOTION`],
 /// [`MOVE`].
 pub const KNOWN: u32 = 4;
+/// The level to which a leader raises its datacenter by itself. The previous release must support
+/// it, so that a rollback stays possible.
+pub const BASELINE: u32 = 4;
 /// The level from which the federation's state has a table of its own. No write of that state needs
-/// it: the state moves when the level is raised, and until then servers can go back to release
-/// 0.2.0.
+/// it: the state moves when the level is raised.
 pub const FEDERATION_TABLE: u32 = 4;
 /// The level that drains need.
 pub const DRAINS: u32 = 4;
@@ -42,7 +45,7 @@ pub const MOVE: u32 = 4;
 
 pub use causeway_proto::access::needs_feature_level_3;
 
-/// The level that each server supports, by Raft ID, from gossip.
+/// The level that each live server supports, by Raft ID, from gossip.
 pub type Levels = Arc<arc_swap::ArcSwap<HashMap<u64, u32>>>;
 
 /// Parses the level in a gossip tag; release 0.1.0 has none.
@@ -159,8 +162,9 @@ pub fn decode(mut bytes: bytes::Bytes) -> Result<Command, EntryError> {
     Ok(Command::decode(bytes)?)
 }
 
-/// Explains why the level cannot be raised: names each server that does not support it, and the
-/// remedy. Empty: it can. `servers`: Raft IDs and names.
+/// Explains why the level cannot be raised: names each live server that does not support it, and the
+/// remedy. Empty: it can. `servers`: Raft IDs and names. An absent server does not count, because it
+/// may never return.
 pub fn objections<'a>(
     level: u32,
     own: u64,
@@ -173,13 +177,8 @@ pub fn objections<'a>(
         } else {
             known.get(&id).copied()
         };
-        match knows {
-            Some(knows) if knows >= level => None,
-            Some(knows) => Some(format!("{name} knows {knows}: upgrade it")),
-            None => Some(format!(
-                "{name} is not among the members: start it, or remove it"
-            )),
-        }
+        let knows = knows.filter(|knows| *knows < level)?;
+        Some(format!("{name} knows {knows}: upgrade it"))
     };
     servers.filter_map(objection).collect()
 }
@@ -312,13 +311,7 @@ mod tests {
                 command: Some(Kind::Register(request)),
             })
         };
-        assert_eq!(
-            [
-                registration::without_level_3_fields(&request).map(level),
-                Some(level(request))
-            ],
-            [Some(FIRST), Some(3)]
-        );
+        assert_eq!(level(request), 3);
         assert_eq!([set(rule("service")), set(rule("policy"))], [FIRST, 3]);
 
         let token = Token {
@@ -360,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn level_is_raised_once_every_server_knows_it() {
+    fn level_is_raised_once_every_live_server_knows_it() {
         let servers = [(1, "s1"), (2, "s2"), (3, "s3")];
         let objections_to = |level, known: &[(u64, u32)]| {
             objections(
@@ -371,13 +364,8 @@ mod tests {
             )
         };
         assert_eq!(objections_to(2, &[(2, 2), (3, 3)]), Vec::<String>::new());
-        assert_eq!(
-            objections_to(2, &[(2, 1)]),
-            [
-                "s2 knows 1: upgrade it",
-                "s3 is not among the members: start it, or remove it"
-            ]
-        );
+        assert_eq!(objections_to(2, &[(2, 2)]), Vec::<String>::new());
+        assert_eq!(objections_to(2, &[(2, 1)]), ["s2 knows 1: upgrade it"]);
         assert_eq!(
             objections_to(KNOWN + 1, &[(2, 9), (3, 9)]),
             [format!("s1 knows {KNOWN}: upgrade it")]

@@ -138,8 +138,9 @@ pub trait Log: Send + Sync + 'static {
     fn health(&self) -> HealthReply {
         HealthReply::default()
     }
-    fn raise_feature_level(&self, _level: u32) -> impl Future<Output = Result<(), Status>> + Send {
-        async { Err(Reason::NoLeader.status(NO_LEADER)) }
+    /// Returns once the datacenter has this feature level; only on the leader.
+    fn raise_feature_level(&self, level: u32) -> impl Future<Output = Result<(), Status>> + Send {
+        async move { self.propose(crate::feature::raise(level)).await.map(drop) }
     }
     /// Removes a server from the Raft configuration.
     fn remove_peer(

@@ -417,7 +417,7 @@ fn use_all_keys(deployment: &Deployment) {
         assert_eq!(send("GET", "/v1/kv/?keys", "").json(), Ok(json!([])));
     }
 
-    // Agents of earlier releases pass their users' requests on.
+    // An agent that is not ours could pass its users' requests on.
     let meta = Meta {
         token: Some(token),
         ..Meta::default()
@@ -452,7 +452,7 @@ fn use_all_keys(deployment: &Deployment) {
 }
 
 #[test]
-fn users_neither_see_nor_change_the_state_of_the_federation_before_and_after_it_moves() {
+fn users_neither_see_nor_change_the_state_of_the_federation() {
     let export_keys = |machine: &Machine| {
         if machine.is_server() {
             let keys = json!({ "to": "*", "services": ["*"], "kv": ["*"], "operations": ["read", "write"] });
@@ -489,28 +489,12 @@ fn users_neither_see_nor_change_the_state_of_the_federation_before_and_after_it_
         is_complete.then_some(state).ok_or(text)
     });
     assert!(
-        before.len() >= 3 && before.iter().all(|(kind, _)| kind == "KVS"),
+        before.len() >= 3 && before.iter().all(|(kind, _)| kind == "Federation"),
         "{before:?}"
     );
 
     use_all_keys(&deployment);
     assert_eq!(stored_state(server), before);
-    assert!(
-        !server
-            .run(&["operator", "feature-level"])
-            .contains("Feature level: 4"),
-        "the way back is closed"
-    );
-
-    wait("the feature level", TEST_TIMEOUT, || {
-        succeeded(&server.cli(&["operator", "feature-level", "-raise"]))
-    });
-    use_all_keys(&deployment);
-    let moved: Vec<_> = before
-        .into_iter()
-        .map(|(_, entry)| ("Federation".to_owned(), entry))
-        .collect();
-    assert_eq!(stored_state(server), moved);
 
     // Gateways go on using it: the token serves once.
     let redeem = |out: &str| {
@@ -593,7 +577,7 @@ fn replication_of_keys_leaves_the_state_of_both_datacenters_alone() {
             )?;
             let record = decoded
                 .lines()
-                .find(|line| line.contains(IDENTITY) && line.contains("KVS"))
+                .find(|line| line.contains(IDENTITY) && line.contains("Federation"))
                 .ok_or("none")?;
             Ok(serde_json::from_str::<Value>(record).unwrap()["Data"]["Value"].clone())
         })

@@ -159,6 +159,17 @@ fn is_whole(agent: &Node) {
     );
 }
 
+/// Waits until the leader has raised the feature level.
+fn await_level_4(agent: &Node) {
+    wait("feature level 4", TEST_TIMEOUT, || {
+        let levels = agent.get("/v1/operator/feature-level").json()?;
+        if levels["FeatureLevel"] == 4 {
+            return Ok(());
+        }
+        Err(levels.to_string())
+    });
+}
+
 /// What clients of an agent observed.
 #[derive(Default)]
 struct LoadResult {
@@ -313,84 +324,37 @@ fn linked(gateway: &Node) {
     });
 }
 
-/// A server of an earlier release drops newer fields of a service. Agents register them again once
-/// the last server is upgraded. Registrations without an agent are stored reduced until then, with
-/// a notice. Afterwards a server of the earlier release can no longer join.
 #[test]
-#[ignore = "needs release 0.1.0"]
-fn what_is_registered_beside_an_earlier_release_is_whole_after_its_upgrade() {
-    let program = harness::earlier_release();
-    let mut federation = Federation::prepare("mixed", 1, 3);
-    federation.node_mut("dc1-server-1").program = Some(program.clone());
-    federation.nodes.iter_mut().for_each(Node::start);
+#[ignore = "needs an earlier release"]
+fn the_level_of_old_data_is_raised_while_a_server_is_down() {
+    let mut federation = prepare("raise", 3);
+    for node in &mut federation.nodes {
+        node.program = Some(harness::earlier_release());
+        node.start();
+    }
     federation.settle();
-    let has_ports = |federation: &Federation, expected: usize| {
-        wait(
-            &format!("web with {expected} named ports"),
-            TEST_TIMEOUT,
-            || {
-                let found = federation
-                    .agent("dc1")
-                    .get("/v1/catalog/service/web")
-                    .json()?;
-                let ports = |web: &Value| web["ServicePorts"].as_array().map_or(0, Vec::len);
-                let all: Vec<usize> = found.as_array().into_iter().flatten().map(ports).collect();
-                if all == [expected] {
-                    Ok(())
-                } else {
-                    Err(found.to_string())
-                }
-            },
-        );
-    };
-    let named = r#""Ports": [{"Name": "http", "Port": 80, "Default": true}]"#;
+    fill(&federation);
     let agent = federation.agent("dc1");
-    assert_eq!(
-        agent
-            .put(
-                "/v1/agent/service/register",
-                &format!(r#"{{"Name": "web", {named}}}"#)
-            )
-            .code,
-        200
-    );
+    well(agent, 3);
+    let levels = agent.get("/v1/operator/feature-level").json().unwrap();
+    assert_eq!(levels["FeatureLevel"], 1);
 
-    has_ports(&federation, 0);
-    let by_hand = format!(
-        r#"{{"Node": "n", "Address": "192.0.2.1", "Service": {{"Service": "db", {named}}}}}"#
-    );
-    let reduced = agent.put("/v1/catalog/register", &by_hand);
-    let notice = reduced.header("x-causeway-notice").unwrap_or_default();
-    assert!(
-        reduced.code == 200 && notice.contains("dc1-server-1 runs an earlier release"),
-        "{} {notice}",
-        reduced.text()
-    );
+    let servers = ["dc1-server-1", "dc1-server-2", "dc1-server-3"];
+    for name in servers {
+        federation.node_mut(name).kill();
+    }
+    for name in &servers[..2] {
+        let server = federation.node_mut(name);
+        server.program = None;
+        server.start();
+    }
+    await_level_4(federation.agent("dc1"));
+    is_whole(federation.agent("dc1"));
 
-    let server = federation.node_mut("dc1-server-1");
-    server.terminate();
-    server.program = None;
-    server.start();
-    has_ports(&federation, 1);
-    wait("the registration by hand", TEST_TIMEOUT, || {
-        federation
-            .agent("dc1")
-            .put("/v1/catalog/register", &by_hand)
-            .ok()
-    });
-
-    let server = federation.node_mut("dc1-server-1");
-    server.terminate();
-    server.program = Some(program);
-    server.start();
-    wait("the earlier release to give up", TEST_TIMEOUT, || {
-        let log = server.log();
-        if log.contains("upgrade this server") {
-            Ok(())
-        } else {
-            Err(log)
-        }
-    });
+    // The last server still runs the previous release.
+    federation.node_mut(servers[2]).start();
+    well(federation.agent("dc1"), 3);
+    is_whole(federation.node(servers[2]));
 }
 
 #[test]
@@ -477,5 +441,6 @@ fn nodes_are_upgraded_one_by_one_and_back_under_load() {
         web(agent, "dc1");
         web(agent, "dc2");
         is_whole(agent);
+        await_level_4(agent);
     }
 }

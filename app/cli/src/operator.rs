@@ -128,14 +128,14 @@ pub static FEATURE_LEVEL: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Show or raise the feature level of the datacenter",
-    more: "A feature that earlier releases lack raises the level when it is first used, once all \
-           servers support it. Until then, each server\ncan go back to the release before.",
+    more: "The level names the newest kind of data in the Raft log. The leader raises it to 4 by \
+           itself, unless a live server lacks that level.",
     flags: &[
         flag(
             "raise",
             "",
-            "Raise it to the highest level that all servers support. Servers of earlier releases \
-             cannot join afterwards.",
+            "Raise it to the highest level of the leader's release, or name the servers that \
+             prevent that.",
         ),
         FORMAT,
     ],

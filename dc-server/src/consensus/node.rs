@@ -761,7 +761,7 @@ impl Consensus {
         self.store.state().feature_level()
     }
 
-    /// Raises the datacenter's feature level, if every server supports it.
+    /// Raises the datacenter's feature level, if every live server supports it.
     pub async fn raise_feature_level(&self, level: u32) -> Result<(), Status> {
         if level <= self.feature_level() {
             return Ok(());
@@ -785,10 +785,7 @@ impl Consensus {
                 "this needs feature level {level} of all servers, and {reason}"
             )));
         }
-        tracing::info!(
-            level,
-            "raising the feature level; servers of earlier releases can no longer join"
-        );
+        tracing::info!(level, "raising the feature level");
         *proposed = (term, level);
         self.write(&feature::raise(level)).await.map(drop)
     }

@@ -4,6 +4,7 @@
     reason = "this file reads the clock for the leader's timers"
 )]
 
+mod feature_level;
 mod founding;
 mod missing;
 mod outsiders;
@@ -181,6 +182,7 @@ impl Leader {
             let servers = peers::servers(&members.borrow_and_update(), &self.datacenter);
             let levels = servers
                 .iter()
+                .filter(|server| server.status == MemberStatus::Alive)
                 .map(|server| (server.id, server.feature_level))
                 .collect();
             self.consensus.levels().store(Arc::new(levels));
@@ -268,7 +270,7 @@ impl Leader {
 
         let health = self.pilot.watch(|| self.autopilot());
         let duties = futures::future::join5(
-            self.keep_autopilot(),
+            futures::future::join(self.raise_feature_level(), self.keep_autopilot()),
             self.keep_authority(),
             d.coordinates.run(self.write_coordinates()),
             d.acls.run(self.primary.keep_acls(&d.acls, propose)),

@@ -32,7 +32,6 @@ use tonic::{Request, Status};
 
 use self::ledger::{Ledger, Now};
 use super::{Handlers, Log, call_id};
-use crate::feature;
 use crate::store::State;
 
 /// Interval at which held orders are passed on, and the clock is checked for steps.
@@ -169,10 +168,7 @@ impl<L: Log> Handlers<L> {
                 )));
             }
         } else {
-            // Ending a drain that cannot exist must not raise the feature level.
-            if drain.remaining_ms > 0 || self.store.state().feature_level() >= feature::DRAINS {
-                existed |= self.write(call, command(drain.clone())).await?.done;
-            }
+            existed |= self.write(call, command(drain.clone())).await?.done;
             self.drains.change(|ledger| ledger.settle(&drain, stamp));
         }
         tracing::info!(

@@ -11,13 +11,11 @@ use causeway_proto::kv::{
 };
 use causeway_proto::name::{ReservedKey, is_reserved_key};
 use causeway_proto::rejection::Reason;
-use causeway_proto::txn::TxnRequest;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
 use super::moving::Consul;
-use super::{Handlers, Limits, Log, Service, call_id, reserved};
-use crate::audit::as_requested;
+use super::{Handlers, Limits, Log, Service, call_id};
 use crate::store::{KeyedWrite, MAX_KEY_BYTES, Topic};
 
 /// Checks the size of a key and its value.
@@ -92,20 +90,10 @@ impl<L: Log> Handlers<L> {
             return Box::pin(self.acquire(call, request)).await;
         }
 
-        let mut rewritten = None;
-        if verb == Verb::DeleteTree && reserved::covers(&request.key) {
-            let deletion = TxnRequest {
-                ops: vec![reserved::delete_tree(request.key.clone())],
-            };
-            rewritten = Box::pin(self.spare_federation(&deletion)).await?;
+        if verb == Verb::DeleteTree {
+            self.spare_federation(&request.key).await?;
         }
-        let outcome = match rewritten {
-            Some(rewritten) => {
-                let write = Box::pin(self.write(call, Command::Txn(rewritten.request)));
-                as_requested(Command::Kv(request), write).await?
-            }
-            None => self.write(call, Command::Kv(request)).await?,
-        };
+        let outcome = self.write(call, Command::Kv(request)).await?;
         Ok(ApplyReply {
             done: outcome.done,
             index: outcome.index,

@@ -11,7 +11,6 @@ use tonic::{Request, Response, Status};
 
 use super::moving::Consul;
 use super::{Log, Service, call_id, catalog, kv, reserved};
-use crate::audit::as_requested;
 use crate::store::{MAX_TXN_OPS, has_writes};
 
 impl<L: Log> Service<L> {
@@ -65,22 +64,15 @@ impl<L: Log> Txn for Service<L> {
             }
         }
 
-        let (mut reply, origins) = match self.spare_federation(&request).await? {
-            Some(rewritten) => {
-                let write = Box::pin(self.write_txn(call, rewritten.request));
-                (
-                    as_requested(Command::Txn(request), write).await?,
-                    rewritten.origins,
-                )
+        for op in &request.ops {
+            if let Some(Op::Kv(op)) = &op.op
+                && op.verb == "delete-tree"
+            {
+                let prefix = op.entry.as_ref().map_or("", |entry| &entry.key);
+                self.spare_federation(prefix).await?;
             }
-            None => (self.write_txn(call, request).await?, Vec::new()),
-        };
-        for error in &mut reply.errors {
-            error.op_index = origins
-                .get(error.op_index as usize)
-                .copied()
-                .unwrap_or(error.op_index);
         }
+        let mut reply = self.write_txn(call, request).await?;
         reserved::hide(&mut reply);
         Ok(Response::new(reply))
     }

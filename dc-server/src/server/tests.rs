@@ -5,6 +5,7 @@
 )]
 
 mod acl;
+mod feature_level;
 mod limits;
 mod stale_reads;
 mod watching;
@@ -15,18 +16,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use causeway_proto::catalog::ListNodesRequest;
 use causeway_proto::catalog::catalog_client::CatalogClient;
-use causeway_proto::catalog::{
-    ListNodesRequest, Locality, Node, RegisterRequest, Service, ServicePort,
-};
 use causeway_proto::channel::{Channel, Request, TransportError};
 use causeway_proto::health::ServiceHealthRequest;
 use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::kv::{ApplyRequest, GetRequest, Verb};
 use causeway_proto::member::{Member, MemberStatus, Members, tag};
 use causeway_proto::meta::{Consistency, Meta, ResponseMeta};
+use causeway_proto::operator::RemovePeerRequest;
 use causeway_proto::operator::operator_client::OperatorClient;
-use causeway_proto::operator::{RaiseFeatureLevelRequest, RemovePeerRequest};
 use causeway_proto::peer::Role;
 use causeway_proto::rejection::Reason;
 use causeway_proto::session::sessions_client::SessionsClient;
@@ -513,204 +512,6 @@ async fn a_fresh_server_gets_a_snapshot_and_then_votes() {
             .count()
             == 1)
             .then_some(())
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn feature_level_waits_for_every_server_and_keeps_earlier_releases_out() {
-    let mut datacenter = Datacenter::new(4, |c| {
-        c.snapshot_threshold = 20;
-        c.snapshot_interval = Duration::ZERO;
-        c.trailing_logs = 5;
-    });
-    // A server of release 0.1.0 as gossip describes it.
-    let of_first_release = |datacenter: &Datacenter, i: usize| {
-        datacenter
-            .list
-            .lock()
-            .get_mut(&i)
-            .unwrap()
-            .tags
-            .remove(tag::FEATURE_LEVEL);
-        datacenter.publish();
-    };
-    let upgraded = |datacenter: &Datacenter, i: usize| {
-        let level = feature::KNOWN.to_string();
-        datacenter
-            .list
-            .lock()
-            .get_mut(&i)
-            .unwrap()
-            .tags
-            .insert(tag::FEATURE_LEVEL.to_owned(), level);
-        datacenter.publish();
-    };
-    let is_in = |datacenter: &Datacenter, i: usize| {
-        let membership = datacenter.running[&0].server.consensus().membership();
-        membership
-            .nodes()
-            .any(|(_, peer)| peer.node == format!("s{i}"))
-    };
-    let level = |datacenter: &Datacenter, i: usize| {
-        datacenter.running[&i]
-            .server
-            .store()
-            .state()
-            .feature_level()
-    };
-    datacenter.start(0, 1).await;
-    datacenter.wait_leader().await;
-    datacenter.start(1, 0).await;
-    until("the second server", || is_in(&datacenter, 1).then_some(())).await;
-
-    of_first_release(&datacenter, 1);
-    until("the news to be heard", || {
-        let known = datacenter.running[&0]
-            .server
-            .consensus()
-            .levels()
-            .load_full();
-        known
-            .values()
-            .any(|level| *level == feature::FIRST)
-            .then_some(())
-    })
-    .await;
-    let channel =
-        |datacenter: &Datacenter| client().channel(datacenter.running[&0].addr, Role::Server);
-    let raise = |datacenter: &Datacenter| {
-        let mut client = OperatorClient::new(channel(datacenter));
-        async move {
-            client
-                .raise_feature_level(RaiseFeatureLevelRequest::default())
-                .await
-        }
-    };
-    let refused = raise(&datacenter).await.unwrap_err();
-    let expected = format!(
-        "this needs feature level {} of all servers, and s1 knows 1: upgrade it",
-        feature::KNOWN
-    );
-    assert_eq!(refused.message(), expected);
-    assert_eq!(level(&datacenter, 0), feature::FIRST);
-    // No part of a registration is dropped: it waits for the upgrade.
-    let register = |datacenter: &Datacenter| {
-        let here = Locality {
-            region: "eu".into(),
-            zone: "eu-1".into(),
-        };
-        let port = ServicePort {
-            name: "http".into(),
-            port: 80,
-            default: true,
-        };
-        let node = Node {
-            name: "ext".into(),
-            address: "192.0.2.1".into(),
-            ..Node::default()
-        };
-        let service = Service {
-            id: "web".into(),
-            name: "web".into(),
-            port: 80,
-            ..Service::default()
-        };
-        let service = Service {
-            ports: vec![port],
-            locality: Some(here.clone().into()),
-            ..service
-        };
-        let request = RegisterRequest {
-            node: Some(Node {
-                locality: Some(here.into()),
-                ..node
-            }),
-            service: Some(service),
-            ..RegisterRequest::default()
-        };
-        let mut client = CatalogClient::new(channel(datacenter));
-        let store = Arc::clone(datacenter.running[&0].server.store());
-        async move {
-            client.register(request).await?;
-            let retained = store.state().node("ext").cloned().unwrap();
-            let service = retained.services().next().unwrap();
-            Ok::<_, tonic::Status>((
-                service.ports.len(),
-                service.locality.is_some(),
-                retained.node().locality.is_some(),
-            ))
-        }
-    };
-    let refused = register(&datacenter).await.unwrap_err();
-    assert_eq!(
-        (Reason::from_status(&refused), refused.message()),
-        (
-            Reason::Refused,
-            "this needs feature level 3 of all servers, and s1 knows 1: upgrade it"
-        )
-    );
-    assert!(
-        datacenter.running[&0]
-            .server
-            .store()
-            .state()
-            .node("ext")
-            .is_none()
-    );
-    assert_eq!(level(&datacenter, 0), feature::FIRST);
-
-    upgraded(&datacenter, 1);
-    until("all to know the level", || {
-        let known = datacenter.running[&0]
-            .server
-            .consensus()
-            .levels()
-            .load_full();
-        known
-            .values()
-            .all(|level| *level == feature::KNOWN)
-            .then_some(())
-    })
-    .await;
-    assert_eq!(register(&datacenter).await.unwrap(), (1, true, true));
-    assert_eq!(
-        raise(&datacenter).await.unwrap().into_inner().level,
-        feature::KNOWN
-    );
-    for i in 0..50 {
-        datacenter.put(0, &format!("k{i}"), "v").await.unwrap();
-    }
-
-    // Both join at once, the earlier release first in the list; the other gets a snapshot with this
-    // level.
-    let (outdated, newcomer) = {
-        let any = "127.0.0.1:0".parse().unwrap();
-        (
-            datacenter.start_at(any, 2, 0).await,
-            datacenter.start_at(any, 3, 0).await,
-        )
-    };
-    datacenter
-        .list
-        .lock()
-        .extend([(2, outdated), (3, newcomer)]);
-    of_first_release(&datacenter, 2);
-    until("the newcomer to have everything", || {
-        (level(&datacenter, 3) == feature::KNOWN).then_some(())
-    })
-    .await;
-    assert!(is_in(&datacenter, 3) && !is_in(&datacenter, 2));
-    upgraded(&datacenter, 2);
-    until("the upgraded server", || {
-        (level(&datacenter, 2) == feature::KNOWN).then_some(())
-    })
-    .await;
-
-    datacenter.kill(1).await;
-    datacenter.start(1, 0).await;
-    until("the level after a restart", || {
-        (level(&datacenter, 1) == feature::KNOWN).then_some(())
     })
     .await;
 }

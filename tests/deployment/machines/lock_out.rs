@@ -115,8 +115,6 @@ fn a_lock_out_ends_connections_and_streams_before_the_command_returns() {
     separate_gateway(&mut deployment);
     let [server, gateway, machine, other] =
         ["dc2-server-1", "dc2-gateway", "web-1", "web-2"].map(|name| deployment.machine(name));
-    // The other tests of machines run at the first level.
-    server.run(&["operator", "feature-level", "-raise"]);
     let token = create(
         server,
         "causeway federation token create -node 'web-*' -service web",

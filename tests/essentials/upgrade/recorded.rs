@@ -12,7 +12,7 @@ use causeway_testkit::harness::{
 use flate2::read::GzDecoder;
 use serde_json::{Value, json};
 
-use super::{ROOT, fill, is_whole, web};
+use super::{ROOT, await_level_4, fill, is_whole, web};
 
 /// Nodes whose data is archived.
 const ARCHIVED_NODES: [&str; 3] = ["dc1-server-1", "dc1-gateway", "dc1-agent"];
@@ -170,9 +170,7 @@ fn opens_whole(release: &str) {
         if has_operations(release) {
             keeps_operations(agent);
         }
-        if release.ends_with(LEVEL_1) {
-            assert_eq!(read(agent, "/v1/operator/feature-level")["FeatureLevel"], 1);
-        }
+        await_level_4(agent);
     };
     has_everything();
 
@@ -233,7 +231,7 @@ fn data_of_0_7_0_opens_whole_after_a_promotion_a_move_and_a_drain() {
 }
 
 #[test]
-fn data_of_0_7_0_opens_whole_and_stays_at_feature_level_1() {
+fn data_of_0_7_0_at_feature_level_1_opens_whole() {
     opens_whole("0.7.0-level-1");
 }
 

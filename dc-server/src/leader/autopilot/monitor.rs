@@ -198,7 +198,6 @@ impl Pilot {
             .iter()
             .map(|m| (m.name.clone(), version(m.tag(tag::BUILD))))
             .collect();
-        let levels = self.consensus.levels().load_full();
 
         // Read before the servers are asked, so that an up-to-date one has at least this entry.
         let own = {
@@ -217,7 +216,7 @@ impl Pilot {
             let (id, peer, status) = (*id, peer.clone(), gossip.get(id).map(|s| s.status));
             let voter = voters.contains(&id);
             let version = versions.get(&peer.node).cloned().unwrap_or_default();
-            let feature_level = levels.get(&id).copied().unwrap_or_default();
+            let feature_level = gossip.get(&id).map_or(0, |server| server.feature_level);
             async move {
                 let report = if id == self.consensus.id() {
                     Some(own)
