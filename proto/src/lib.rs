@@ -16,7 +16,7 @@
 //!   [`selector`] the conditions on the instances of a service, [`rows`] the fields that servers filter by,
 //!   [`imports`] the datacenters that may answer for a service, [`drain`] those to avoid,
 //!   [`member`] the gossip tags, [`findings`] the parts of the health verdict,
-//!   [`kinds`] the kinds of config entries, [`registration`] the fields that older servers drop,
+//!   [`kinds`] the kinds of config entries, [`registration`] the feature level of a registration,
 //!   and [`vivaldi`] the network coordinates.
 //! * **Joining.** [`join_token`] has the text of join tokens, and [`machines`] the proofs with which
 //!   a machine joins.

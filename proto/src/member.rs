@@ -236,22 +236,3 @@ pub fn lan_addresses(members: &[Member]) -> impl Iterator<Item = (std::net::IpAd
     live.map(|member| (member.addr.ip().to_canonical(), member))
         .filter(|(address, _)| !address.is_loopback())
 }
-
-/// First feature level that stores everything that [`crate::access::needs_feature_level_3`]
-/// recognises.
-pub const TEMPLATED_POLICIES_LEVEL: u32 = 3;
-
-/// Returns a live server without support for a feature level: as the leader it would silently drop
-/// new fields.
-pub fn server_below_level(members: &[Member], needed: u32) -> Option<&Member> {
-    members
-        .iter()
-        .find(|m| m.is_server() && m.is_alive() && !supports_level(m, needed))
-}
-
-fn supports_level(server: &Member, needed: u32) -> bool {
-    server
-        .tag(tag::FEATURE_LEVEL)
-        .parse::<u32>()
-        .is_ok_and(|level| level >= needed)
-}

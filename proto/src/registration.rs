@@ -1,4 +1,4 @@
-//! Registrations with fields that release 0.1.0 does not store.
+//! Recognises the registrations whose log entries need feature level 3.
 
 use crate::catalog::{Check, Node, RegisterRequest, Service};
 use crate::txn::{Op, TxnRequest, op};
@@ -23,58 +23,6 @@ pub fn txn_needs_feature_level_3(request: &TxnRequest) -> bool {
     })
 }
 
-/// The registration without fields that are new since release 0.1.0; `None`: it has none.
-pub fn without_level_3_fields(request: &RegisterRequest) -> Option<RegisterRequest> {
-    if !needs_feature_level_3(request) {
-        return None;
-    }
-    let mut reduced = request.clone();
-    reduced.node.iter_mut().for_each(reduce_node);
-    reduced.service.iter_mut().for_each(reduce_service);
-    reduced.checks.iter_mut().for_each(reduce_check);
-    Some(reduced)
-}
-
-/// [`without_level_3_fields`] for a transaction.
-pub fn txn_without_level_3_fields(request: &TxnRequest) -> Option<TxnRequest> {
-    if !txn_needs_feature_level_3(request) {
-        return None;
-    }
-    let mut reduced = request.clone();
-    for Op { op } in &mut reduced.ops {
-        match op {
-            Some(op::Op::Node(op)) => op.node.iter_mut().for_each(reduce_node),
-            Some(op::Op::Service(op)) => op.service.iter_mut().for_each(reduce_service),
-            Some(op::Op::Check(op)) => op.check.iter_mut().for_each(reduce_check),
-            _ => {}
-        }
-    }
-    Some(reduced)
-}
-
-fn reduce_node(node: &mut Node) {
-    node.locality = None;
-}
-
-fn reduce_service(service: &mut Service) {
-    service.ports.clear();
-    service.locality = None;
-}
-
-fn reduce_check(check: &mut Check) {
-    if let Some(d) = &mut check.definition {
-        d.tcp_use_tls = false;
-        d.grpc_use_tls = false;
-        for text in [
-            &mut d.tls_server_name,
-            &mut d.os_service,
-            &mut d.session_name,
-        ] {
-            text.clear();
-        }
-    }
-}
-
 fn node_needs_level_3(node: &Node) -> bool {
     node.locality.is_some()
 }
@@ -88,91 +36,4 @@ fn check_needs_level_3(check: &Check) -> bool {
         let texts = [&d.tls_server_name, &d.os_service, &d.session_name];
         d.tcp_use_tls || d.grpc_use_tls || texts.iter().any(|text| !text.is_empty())
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::catalog::{CheckDefinition, Locality, ServicePort};
-    use crate::txn::ServiceOp;
-
-    type Change = fn(&mut RegisterRequest, Option<Box<Locality>>);
-
-    #[test]
-    fn what_the_first_release_leaves_out_is_told_and_taken_out() {
-        let here = || {
-            Some(
-                Locality {
-                    region: "r".into(),
-                    zone: String::new(),
-                }
-                .into(),
-            )
-        };
-        let plain = RegisterRequest {
-            node: Some(Node {
-                name: "n".into(),
-                ..Node::default()
-            }),
-            service: Some(Service {
-                name: "web".into(),
-                port: 80,
-                ..Service::default()
-            }),
-            checks: vec![Check {
-                definition: Some(
-                    CheckDefinition {
-                        tcp: "a:1".into(),
-                        ..CheckDefinition::default()
-                    }
-                    .into(),
-                ),
-                ..Check::default()
-            }],
-            ..RegisterRequest::default()
-        };
-        assert_eq!(without_level_3_fields(&plain), None);
-        let changes: [Change; 4] = [
-            |r, at| r.node.as_mut().unwrap().locality = at,
-            |r, at| r.service.as_mut().unwrap().locality = at,
-            |r, _| {
-                r.service
-                    .as_mut()
-                    .unwrap()
-                    .ports
-                    .push(ServicePort::default())
-            },
-            |r, _| r.checks[0].definition.as_mut().unwrap().tcp_use_tls = true,
-        ];
-        for change in changes {
-            let mut more = plain.clone();
-            change(&mut more, here());
-            assert_eq!(
-                without_level_3_fields(&more),
-                Some(plain.clone()),
-                "{more:?}"
-            );
-        }
-        let txn = |service| {
-            let op = ServiceOp {
-                verb: "set".into(),
-                node: "n".into(),
-                service: Some(service),
-            };
-            TxnRequest {
-                ops: vec![Op {
-                    op: Some(op::Op::Service(op)),
-                }],
-            }
-        };
-        assert_eq!(txn_without_level_3_fields(&txn(Service::default())), None);
-        let more = txn(Service {
-            locality: here(),
-            ..Service::default()
-        });
-        assert_eq!(
-            txn_without_level_3_fields(&more),
-            Some(txn(Service::default()))
-        );
-    }
 }

@@ -14,11 +14,11 @@ use causeway_agent::acl::{AclError, TokenIdentity};
 use causeway_api::filter_fields::Shape;
 use causeway_api::render::{Rendering, Seq};
 use causeway_proto::access::{self, Access, Authorizer, Permission, TokenKind};
+use causeway_proto::audit;
 use causeway_proto::channel::Channel;
 use causeway_proto::meta::{Consistency, MAX_WAIT, Meta, ResponseMeta, Source};
 use causeway_proto::rejection::Reason;
 use causeway_proto::trace::Trace;
-use causeway_proto::{audit, member, registration};
 use causeway_rpc::transfer::Transfer;
 use causeway_tunnel::Origin;
 use causeway_tunnel::{Asker, Family};
@@ -139,57 +139,6 @@ impl Call<'_> {
                 .map(|token| token.to_string())
         };
         token.or_else(default)
-    }
-
-    /// Refuses a write to this datacenter that needs this feature level while a server runs an
-    /// earlier release. If that server leads, it drops the fields that it does not know, without an
-    /// error.
-    pub(crate) fn require_level(&self, meta: &Meta, level: u32) -> Result<(), Failure> {
-        let members = self.ctx.members.members();
-        match member::server_below_level(&members, level).filter(|_| meta.datacenter.is_none()) {
-            None => Ok(()),
-            Some(server) => Err(Failure::internal(format!(
-                "this needs feature level {level} of all servers, and {} runs an earlier release: upgrade it",
-                server.name
-            ))),
-        }
-    }
-
-    /// Registers in the catalog. Fields that a server of an earlier release does not know are left
-    /// out, so that programs can still register during an upgrade. Also returns a notice for the
-    /// client if that happened.
-    pub(crate) async fn register<T, A, W>(
-        &self,
-        meta: &Meta,
-        request: T,
-        reduce: impl Fn(&T) -> Option<T>,
-        write: impl Fn(T) -> W,
-    ) -> Result<(A, Option<String>), Failure>
-    where
-        W: Future<Output = Result<A, Failure>>,
-    {
-        let Some(reduced) = reduce(&request) else {
-            return Ok((write(request).await?, None));
-        };
-        let members = self.ctx.members.members();
-        let reason = match member::server_below_level(&members, registration::FEATURE_LEVEL)
-            .filter(|_| meta.datacenter.is_none())
-        {
-            // As leader it would drop the fields without an error.
-            Some(server) => format!("{} runs an earlier release: upgrade it", server.name),
-            // A server that is down may return with its earlier release, and this agent does not
-            // know the servers of other datacenters.
-            None => match write(request).await {
-                Err(refused) if refused.reason == Some(Reason::Refused.as_str()) => refused.text,
-                answer => return Ok((answer?, None)),
-            },
-        };
-        let answer = write(reduced).await?;
-        let text = "localities, named ports and TLS settings of checks were left out";
-        Ok((
-            answer,
-            Some(format!("{text}: {reason}, then register again")),
-        ))
     }
 
     /// Whether the client's token allows this, for data of this agent.

@@ -26,7 +26,6 @@ use causeway_proto::kv::kv_server::{Kv, KvServer};
 use causeway_proto::kv::{self, Entry, Verb};
 use causeway_proto::member::{Member, MemberStatus, Members, tag};
 use causeway_proto::meta::{Meta, ResponseMeta};
-use causeway_proto::registration;
 use causeway_proto::rejection::{NO_PATH, Reason};
 use causeway_proto::services::Services;
 use causeway_proto::session::sessions_server::{Sessions, SessionsServer};
@@ -111,8 +110,6 @@ pub(crate) struct Servers {
     pub(crate) blocked: Arc<AtomicUsize>,
     /// Whether other datacenters can be reached. They have the same data.
     pub(crate) linked: Arc<AtomicBool>,
-    /// Whether the leader knows of a server that would drop some fields of a registration.
-    pub(crate) earlier: Arc<AtomicBool>,
 }
 
 /// Counts a blocking query while its future lives.
@@ -133,7 +130,6 @@ impl Servers {
             index: watch::channel(60).0,
             blocked: Arc::default(),
             linked: Arc::default(),
-            earlier: Arc::default(),
         }
     }
 
@@ -158,14 +154,6 @@ impl Servers {
             Some("mute") => Err(Reason::NoLeader.status("No cluster leader")),
             Some(_) if self.linked.load(Ordering::SeqCst) => Ok(meta),
             Some(_) => Err(Reason::NoPath.status(NO_PATH)),
-        }
-    }
-
-    fn must_be_known(&self, says_more: bool) -> Result<(), Status> {
-        match says_more && self.earlier.load(Ordering::SeqCst) {
-            true => Err(Reason::Refused
-                .status("this needs feature level 3 of all servers, and s9 knows 1: upgrade it")),
-            false => Ok(()),
         }
     }
 
@@ -211,7 +199,6 @@ impl Catalog for Servers {
         r: Request<catalog::RegisterRequest>,
     ) -> Result<Response<catalog::WriteReply>, Status> {
         self.note(&r)?;
-        self.must_be_known(registration::needs_feature_level_3(r.get_ref()))?;
         self.registered.lock().unwrap().push(r.into_inner());
         Ok(self.answer(catalog::WriteReply { index: 61 }))
     }
@@ -495,7 +482,6 @@ impl Sessions for Servers {
 impl Txn for Servers {
     async fn apply(&self, r: Request<txn::TxnRequest>) -> Result<Response<txn::TxnReply>, Status> {
         self.note(&r)?;
-        self.must_be_known(registration::txn_needs_feature_level_3(r.get_ref()))?;
         let entry = Entry {
             key: "t1".into(),
             create_index: 77,
@@ -828,18 +814,17 @@ impl LocalRegistry for FakeRegistry {
     }
 }
 
-/// One server, of release 0.1.0 or of the current one.
+/// One server.
 pub(crate) struct FakeMembers(watch::Sender<Members>);
 
 impl FakeMembers {
-    pub(crate) fn new(upgraded: bool) -> Self {
-        let mut tags = map(&[
+    pub(crate) fn new() -> Self {
+        let tags = map(&[
             ("role", "consul"),
             ("dc", "dc1"),
             ("port", "18300"),
             ("build", "1.8.7:"),
         ]);
-        tags.extend(upgraded.then(|| (tag::FEATURE_LEVEL.to_owned(), "3".to_owned())));
         let server = Member {
             name: "s1".into(),
             addr: ([127, 0, 0, 1], 18301).into(),
@@ -918,7 +903,7 @@ pub(crate) fn context(servers: &Servers) -> (Context, Arc<FakeRegistry>) {
         acls: None,
         tokens: None,
         registry: registry.clone(),
-        members: Arc::new(FakeMembers::new(false)),
+        members: Arc::new(FakeMembers::new()),
         events: causeway_agent::events::fake::agent(&causeway_agent::events::fake::Echo::new()),
         resolver: None,
         tunnel: None,

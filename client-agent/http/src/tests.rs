@@ -69,18 +69,6 @@ impl Agent {
         }
     }
 
-    /// An agent whose servers run this release.
-    fn upgraded() -> Self {
-        let servers = Servers::new();
-        let (mut context, registry) = context(&servers);
-        context.members = Arc::new(FakeMembers::new(true));
-        Self {
-            router: Api::new(context),
-            servers,
-            registry,
-        }
-    }
-
     /// An agent with access control.
     fn with_acls() -> Self {
         let servers = Servers::new();

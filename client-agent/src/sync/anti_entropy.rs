@@ -20,7 +20,6 @@ use causeway_proto::health::{self};
 use causeway_proto::jobs::{self, Job};
 use causeway_proto::member::{Members, tag};
 use causeway_proto::meta::Meta;
-use causeway_proto::registration;
 use causeway_proto::rejection::Reason;
 use futures::StreamExt;
 use parking_lot::{Mutex, MutexGuard};
@@ -127,9 +126,6 @@ struct Shared {
     progress: watch::Sender<Progress>,
     /// Informed of every write that the catalog accepted.
     views: OnceLock<Views>,
-    /// Whether the log already says that registrations are reduced to what an earlier release
-    /// knows.
-    reduces: AtomicBool,
     /// The last failure or refusal, until a comparison has passed without one.
     obstacle: Mutex<Option<String>>,
     obstacles: AtomicUsize,
@@ -634,38 +630,7 @@ impl Task {
         self.send(request, self.meta(token, source)).await
     }
 
-    /// Registers. The leader refuses fields that servers of an earlier release would drop. These
-    /// are then left out, so that the rest need not wait for the upgrade, after which a comparison
-    /// finds and adds them.
     async fn send(&self, request: catalog::RegisterRequest, meta: Meta) -> Result<u64, Status> {
-        let reduced = registration::without_level_3_fields(&request);
-        let says_more = reduced.is_some();
-        match (self.send_as_is(request, &meta).await, reduced) {
-            (Err(refused), Some(reduced)) if Reason::from_status(&refused) == Reason::Refused => {
-                let index = self.send_as_is(reduced, &meta).await?;
-                if !self.shared.reduces.swap(true, Ordering::Relaxed) {
-                    tracing::warn!(
-                        why = refused.message(),
-                        "registering this node and its services without localities and named \
-                         ports until then"
-                    );
-                }
-                Ok(index)
-            }
-            (answer, _) => {
-                if says_more && answer.is_ok() {
-                    self.shared.reduces.store(false, Ordering::Relaxed);
-                }
-                answer
-            }
-        }
-    }
-
-    async fn send_as_is(
-        &self,
-        request: catalog::RegisterRequest,
-        meta: &Meta,
-    ) -> Result<u64, Status> {
         let request = with_timeout(meta.request(request));
         let reply = timeout(RPC_TIMEOUT, self.catalog.clone().register(request))
             .await

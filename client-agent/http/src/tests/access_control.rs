@@ -103,28 +103,3 @@ async fn only_put_clones_a_token() {
         );
     }
 }
-
-/// They would drop the policies without an error, and the token would have no rights.
-#[tokio::test]
-async fn servers_of_an_earlier_release_are_sent_no_templated_policies() {
-    let text =
-        "this needs feature level 3 of all servers, and s1 runs an earlier release: upgrade it";
-    Agent::with_acls()
-        .answers(&[
-            (
-                "PUT",
-                "/v1/acl/token",
-                r#"{"TemplatedPolicies":[{"TemplateName":"builtin/dns"}]}"#,
-                500,
-                text,
-            ),
-            (
-                "PUT",
-                "/v1/acl/role",
-                r#"{"Name":"r","TemplatedPolicies":[{"TemplateName":"builtin/dns"}]}"#,
-                500,
-                text,
-            ),
-        ])
-        .await;
-}

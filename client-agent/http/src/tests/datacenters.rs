@@ -9,7 +9,7 @@ use super::*;
 async fn a_blocking_query_for_links_waits_for_a_gateway() {
     let servers = Servers::new();
     let (mut context, registry) = context(&servers);
-    let members = Arc::new(FakeMembers::new(true));
+    let members = Arc::new(FakeMembers::new());
     let requests = Arc::new(AtomicUsize::new(0));
     context.members = members.clone();
     let count = requests.clone();
@@ -148,7 +148,7 @@ async fn an_empty_mesh_is_read_and_not_changed() {
 /// Localities are stored as registered, and shown where they were registered.
 #[tokio::test]
 async fn places_of_nodes_and_services() {
-    let agent = Agent::upgraded();
+    let agent = Agent::new();
     let body = r#"{"Node":"n","Address":"192.0.2.1","Locality":{"Region":"eu","Zone":""},
         "Service":{"Service":"web","Locality":{"Region":"us","Zone":"us-1"}}}"#;
     assert_eq!(

@@ -14,16 +14,13 @@ use causeway_api::decode;
 use causeway_api::decode::{DecodeError, Fields};
 use causeway_api::documents::acl::ExpandedToken;
 use causeway_api::render::Seq;
-use causeway_proto::access::{
-    Access, Authorizer, DISABLED, NOT_FOUND, TokenKind, needs_feature_level_3,
-};
+use causeway_proto::access::{Access, Authorizer, DISABLED, NOT_FOUND, TokenKind};
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::item::Item as Of;
 use causeway_proto::acl::{
     BootstrapRequest, DeleteRequest, GetRequest, Item, Kind, Link, ListRequest, OwnRequest, Ref,
     ReplicationRequest, SetRequest, Token,
 };
-use causeway_proto::member;
 use causeway_util::{duration, time};
 use http::{Method, StatusCode};
 use serde::Serialize;
@@ -251,9 +248,6 @@ fn templated(item: &Item) -> usize {
 async fn set(call: &Call<'_>, mut item: Item, create: bool) -> Result<Reply, Failure> {
     let meta = call.meta()?;
     Box::pin(effect::prepare(call, &mut item)).await?;
-    if needs_feature_level_3(&item) {
-        call.require_level(&meta, member::TEMPLATED_POLICIES_LEVEL)?;
-    }
     let requested = templated(&item);
     let request = SetRequest {
         item: Some(item),

@@ -14,7 +14,6 @@ use causeway_proto::catalog::{
     ServiceNodesRequest,
 };
 use causeway_proto::health::ServiceHealthRequest;
-use causeway_proto::registration;
 use causeway_proto::selector::{Selector, normalized};
 use causeway_tunnel::host::Host;
 use serde::Serialize;
@@ -27,7 +26,7 @@ use crate::call::{
 };
 use crate::message::failure::Failure;
 use crate::message::params::Options;
-use crate::message::reply::{NOTICE, Reply};
+use crate::message::reply::Reply;
 
 pub(crate) use self::listed::services;
 
@@ -132,16 +131,9 @@ pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
             CatalogClient::new(call.channel()).max_decoding_message_size(MAX_RESPONSE_BYTES);
         Box::pin(client.register(meta.request(request))).await
     };
-    let write = |request| once(&meta, written(request));
-    let (_, left_out) = call
-        .register(&meta, request, registration::without_level_3_fields, write)
-        .await?;
+    once(&meta, written(request)).await?;
 
     let reply = call.json(&true)?;
-    let reply = match left_out {
-        Some(text) => reply.header(NOTICE, &text),
-        None => reply,
-    };
     Ok(no_effect::report(reply, &name.unwrap_or_default(), notice))
 }
 

@@ -5,7 +5,6 @@ use causeway_api::decode::{DecodeError, Fields};
 use causeway_api::render::{CheckJson, EntryJson, NodeJson, Rendering, Seq, ServiceJson};
 use causeway_api::values::{self, ValueError};
 use causeway_proto::kv::Entry;
-use causeway_proto::registration;
 use causeway_proto::txn::txn_client::TxnClient;
 use causeway_proto::txn::{
     CheckOp, KvOp, NodeOp, Op, ServiceOp, SessionOp, TxnReply, TxnRequest, op, result,
@@ -16,7 +15,7 @@ use serde::ser::{Serialize, SerializeMap, Serializer};
 
 use crate::call::{Call, call_once, read};
 use crate::message::failure::Failure;
-use crate::message::reply::{NOTICE, Reply};
+use crate::message::reply::Reply;
 
 /// Maximum number of operations in one transaction.
 const MAX_OPS: usize = 128;
@@ -273,24 +272,12 @@ pub(crate) async fn apply(call: &Call<'_>) -> Result<Reply, Failure> {
     let (request, writes) = decode_body(&call.body, call.ctx.body_limits.kv_max_value_size)?;
     let reply = if writes {
         let meta = call.meta()?;
-        let write = async |request| call_once!(call, meta, TxnClient<_>, apply, request);
-        let ((reply, _), left_out) = call
-            .register(
-                &meta,
-                request,
-                registration::txn_without_level_3_fields,
-                write,
-            )
-            .await?;
+        let (reply, _) = call_once!(call, meta, TxnClient<_>, apply, request)?;
         let body = call.json(&ReplyJson {
             reply: &reply,
             rendering: call.rendering(&meta),
             read: None,
         })?;
-        let body = match left_out {
-            Some(text) => body.header(NOTICE, &text),
-            None => body,
-        };
         (reply.errors.is_empty(), body)
     } else {
         let mut options = call.options()?;

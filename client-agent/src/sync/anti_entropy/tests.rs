@@ -27,8 +27,6 @@ struct Inner {
     revoked: Option<String>,
     /// Whether the node's name belongs to another node.
     reserved: bool,
-    /// Whether a server runs an earlier release, without named ports.
-    earlier: bool,
     writes: usize,
     tokens: Vec<String>,
 }
@@ -94,10 +92,6 @@ impl Catalog for Fake {
             return Err(Reason::Denied.status("Permission denied"));
         }
 
-        if inner.earlier && causeway_proto::registration::needs_feature_level_3(&request) {
-            return Err(Reason::Refused
-                .status("this needs feature level 3 of all servers, and s1 knows 1: upgrade it"));
-        }
         inner.writes += 1;
         if !request.skip_node_update {
             if inner.reserved {
@@ -605,51 +599,6 @@ async fn servers_that_lost_everything_are_synced_at_once() {
         .until("the service once more", |i| {
             i.checks.contains_key("service:w")
         })
-        .await;
-    assert!(took <= Duration::from_secs(4), "{took:?}");
-}
-
-/// A service is registered without waiting for the servers' upgrade, and completed after it.
-#[tokio::test(start_paused = true)]
-async fn what_earlier_servers_leave_out_is_registered_once_they_are_upgraded() {
-    let members = watch::Sender::new(Members::from(vec![server("1")]));
-    let fake = Fake::default();
-    fake.inner().earlier = true;
-    let bench = bench_with(
-        fake,
-        Settings {
-            members: Some(members.subscribe()),
-            ..Settings::default()
-        },
-    );
-    let port = ServicePort {
-        name: "http".into(),
-        port: 80,
-        default: true,
-    };
-    let service = ServiceDefinition {
-        ports: vec![port],
-        ..web("w")
-    };
-    bench
-        .registry
-        .add_service(service, Source::Api, false)
-        .await
-        .unwrap();
-    bench
-        .until("the service", |i| {
-            i.services.contains_key("w") && i.checks.contains_key("service:w")
-        })
-        .await;
-    assert!(bench.fake.inner().services["w"].ports.is_empty());
-    // Lets the comparison pass that the first sight of the server triggers.
-    sleep(Duration::from_secs(10)).await;
-    bench.fake.inner().earlier = false;
-    let mut upgraded = server("1");
-    upgraded.tags.insert(tag::FEATURE_LEVEL.into(), "3".into());
-    members.send_replace(vec![upgraded].into());
-    let took = bench
-        .until("its ports", |i| i.services["w"].ports.len() == 1)
         .await;
     assert!(took <= Duration::from_secs(4), "{took:?}");
 }
