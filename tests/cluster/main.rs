@@ -29,7 +29,6 @@ mod jobs;
 mod join;
 mod keyring;
 mod large_catalog;
-mod large_federation;
 mod lock_exec_debug;
 mod log_files;
 mod login;

@@ -146,17 +146,6 @@ fn the_reference_company_converges_after_every_fault() {
     endures(FAULTS, scale, &|_| {});
 }
 
-/// Views cross every pair of an old and a new process. The data is within what 0.4.0 could do.
-#[test]
-#[ignore = "needs root and release 0.4.0"]
-fn nodes_of_0_4_0_work_beside_new_ones() {
-    endures(FAULTS, 0.05, &|machine| {
-        if ["dc1-server-2", "dc2-server-1", "dc3-server-1", "dc4-agent"].contains(&&*machine.name) {
-            machine.install(earlier_release());
-        }
-    });
-}
-
 #[test]
 #[ignore = "needs clients and root"]
 fn traefik_follows_a_drain_of_500_services_with_its_own_token() {

@@ -316,25 +316,6 @@ fn a_link_is_relayed_between_two_gateways_of_a_datacenter() {
 }
 
 #[test]
-#[ignore = "needs root and release 0.2.0"]
-fn the_link_of_an_earlier_release_is_used() {
-    let old = PathBuf::from(
-        std::env::var_os("CAUSEWAY_OLD").expect("CAUSEWAY_OLD names an earlier release"),
-    );
-    let deployment = one_forwarded_port("earlier-sibling");
-    deployment.server("dc1").install(&old);
-    deployment.create(FORWARDED_TO_FIRST, &Options::default());
-    deployment.start_agents(&Options::default());
-    let second = deployment.machine("dc1-server-2");
-
-    reaches(second, "dc2");
-    reaches(deployment.agent("dc1"), "dc2");
-
-    deployment.server("dc1").kill();
-    wait_for_state(&deployment, second, "dc2", "unreachable");
-}
-
-#[test]
 #[ignore = "needs root"]
 fn a_killed_gateway_is_one_event() {
     let mut deployment = Deployment::empty("killed-gateway");

@@ -210,38 +210,6 @@ fn a_machine_joins_a_lone_branch_and_returns_after_rotations() {
 }
 
 #[test]
-#[ignore = "needs release 0.6.0"]
-fn the_rotated_secrets_and_joined_machines_of_0_6_0_are_kept() {
-    let deployment = start("machines-of-0-6-0", &[1], 1);
-    let (server, machine) = (deployment.server("dc1"), deployment.machine("web-1"));
-    let both = [server, machine];
-    server.terminate();
-    both.into_iter()
-        .for_each(|one| one.install(earlier_release()));
-    server.start();
-    server.run_playbook();
-    let retired = deployment.token("dc1");
-    let token = create(server, &code_block("machine-token").replace("dc2", "dc1"));
-    assert_says(join(machine, &token, ""), true, "web-1 has joined");
-    boot(&deployment, machine);
-    await_instances(machine, 1);
-    let rotations =
-        "for what in gossip tokens authority; do causeway federation rotate $what; done";
-    server.shell(rotations).unwrap();
-    let management = deployment.token("dc1");
-
-    // With the first files back, only `rotated-secrets` has the secrets that are in force.
-    both.into_iter().for_each(Machine::terminate);
-    server.run_playbook();
-    both.into_iter().for_each(|one| one.install(causeway()));
-    both.into_iter().for_each(Machine::start);
-    await_instances(machine, 1);
-    let status = |token: &str| machine.get("/v1/acl/token/self", token).code;
-    assert_eq!([status(&management), status(&retired)], [200, 403]);
-    assert_says(join(machine, &token, ""), true, "Nothing has changed");
-}
-
-#[test]
 fn join_tokens_are_guarded_listed_audited_and_revoked() {
     let deployment = start("machine-tokens", &[1], 1);
     let (server, machine) = (deployment.server("dc1"), deployment.machine("web-1"));

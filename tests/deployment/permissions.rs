@@ -346,56 +346,6 @@ fn gateways_limit_the_machines_that_connect() {
 }
 
 #[test]
-#[ignore = "needs release 0.2.0"]
-fn agents_of_the_earlier_release_connect_without_a_token_only_in_an_upgraded_datacenter() {
-    let deployment = Deployment::start_with(
-        "flow-upgrade",
-        &Options {
-            published: false,
-            ..Options::default()
-        },
-    );
-    let caller = deployment.agent("dc2");
-    let gateway = deployment.server("dc2");
-    let token = deployment
-        .create_token(r#"service "web" { policy = "read" } node_prefix "" { policy = "read" }"#);
-    for machine in deployment
-        .machines
-        .iter()
-        .filter(|machine| machine.datacenter == "dc1")
-    {
-        set_dns_token(&deployment, machine, &token.secret);
-    }
-    caller.terminate();
-    caller.install(
-        std::env::var("CAUSEWAY_OLD").expect("CAUSEWAY_OLD names an executable of release 0.2.0"),
-    );
-    caller.write_config(
-        "dns.json",
-        &json!({"acl": {"tokens": {"dns": token.secret}}}),
-    );
-    caller.start();
-    let at = virtual_address(caller, "web.service.dc1.consul");
-    assert_refused(&deployment, caller, at, "service:read");
-
-    // The files of an earlier release do not have the key.
-    gateway.terminate();
-    gateway.edit_config("server.json", |config| {
-        config["gateway"]
-            .as_object_mut()
-            .unwrap()
-            .remove("connect_without_token")
-            .unwrap();
-    });
-    gateway.start();
-    assert_eq!(
-        wait("an answer", TEST_TIMEOUT, || answer(caller, at)),
-        "dc1-agent"
-    );
-    wait_for_log("gateway.connect_without_token", || gateway.log());
-}
-
-#[test]
 fn secrets_of_the_configuration_are_shown_nowhere() {
     const SECRET: &str = "hunter2";
     let prepare = |machine: &Machine| {

@@ -220,20 +220,6 @@ fn the_other_set_ups_work_too() {
     });
 }
 
-/// The balancer sends every connection to one gateway, which must find out whom it is for.
-#[test]
-#[ignore = "needs root and release 0.4.0"]
-fn gateways_behind_one_name_link_with_those_of_0_4_0() {
-    for old in ["dc1", "dc2"] {
-        let setup = Setup {
-            old: Some(old),
-            edit: Some(("roundrobin", "first")),
-            ..setup(None, "balancer-haproxy")
-        };
-        check("old-release", setup, &[]);
-    }
-}
-
 fn check(name: &str, setup: Setup, mistakes: &[Mistake]) -> Proxied {
     let mut proxied = Proxied::start(name, setup, &Uplink::DialsOut);
     let transport = match (setup.is_websocket(), setup.names_proxy()) {

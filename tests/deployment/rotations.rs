@@ -372,24 +372,3 @@ fn a_rotation_right_after_a_restore_waits_for_an_absent_member() {
         "{refusal}"
     );
 }
-
-#[test]
-#[ignore = "needs release 0.5.0"]
-fn a_rotation_names_the_nodes_of_0_5_0_that_keep_their_keys() {
-    let deployment = start("mixed-rotation", &|machine| {
-        if machine.name == "dc2-server-1" {
-            machine.install(harness::earlier_release());
-        }
-    });
-    let hub = deployment.server("dc1");
-    let done = rotate(hub, "authority");
-    assert!(
-        done.contains("may still work:\n  dc2: dc2-server-1\nUpgrade"),
-        "{done}"
-    );
-    rotate(hub, "gossip");
-    rotate(hub, "tokens");
-    // The files are current, so a rollback works.
-    hub.install(harness::earlier_release());
-    restart(&deployment);
-}

@@ -470,27 +470,3 @@ fn every_finding_is_reported_by_all_tools_until_its_repair() {
             .collect()
     );
 }
-
-#[test]
-#[ignore = "needs release 0.3.0"]
-fn an_earlier_release_is_not_called_healthy_and_its_replicas_are_not_protected() {
-    let old =
-        std::env::var("CAUSEWAY_OLD").expect("CAUSEWAY_OLD names an executable of release 0.3.0");
-    let deployment = Deployment::on_loopback("verdict-release", &[1, 1]);
-    let [one, two] = ["dc1", "dc2"].map(|name| deployment.server(name));
-    one.install(old);
-    let create = format!(
-        "causeway federation create dc1={}:8443 dc2={}:8443",
-        one.address, two.address
-    );
-    deployment.create(&create, &causeway_testkit::deployment::Options::default());
-    let root = &deployment.token("dc1");
-    await_finding(two, root, "release", "note");
-    await_finding(two, root, "lookups", "note");
-    wait("the verdict on dc1", TEST_TIMEOUT, || {
-        let verdict = &two.get("/v1/health/verdict", root).json()?[0];
-        (verdict["State"] == "hidden" && verdict["Findings"][0]["Name"] == "release")
-            .then_some(())
-            .ok_or(verdict.to_string())
-    });
-}

@@ -52,8 +52,6 @@ pub struct Setup {
     /// Whether the branch's traffic is redirected to Squid, and it knows of no proxy.
     pub is_transparent: bool,
     pub has_broken_squid: bool,
-    /// The datacenter that runs the executable `CAUSEWAY_OLD`.
-    pub old: Option<&'static str>,
 }
 
 impl Setup {
@@ -281,10 +279,7 @@ impl Proxied {
             fs::write(&path, text).unwrap();
             mounts += &format!("mount --bind {} /etc/{file}; ", path.display());
         }
-        let executable = match self.setup.old == Some(datacenter) {
-            true => PathBuf::from(std::env::var_os("CAUSEWAY_OLD").expect("CAUSEWAY_OLD")),
-            false => PathBuf::from(causeway()),
-        };
+        let executable = PathBuf::from(causeway());
         let path = self.files.0.join(datacenter);
         let run = format!(
             "exec unshare --mount sh -ec '{mounts}exec \"$0\" \"$@\"' '{}' \"$@\"",
