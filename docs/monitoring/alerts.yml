@@ -54,9 +54,8 @@ groups:
           severity: warning
         annotations:
           summary: 'The CA expires within 60 days. Run `causeway federation rotate authority`.'
-      # Servers of 0.4.0 have only the metric without subjects.
       - alert: CausewayFinding
-        expr: 'max by (dc, name, severity, subject) (causeway_finding{severity=~"failure|warning|unknown"}) > 0 or on (dc, name, severity) max by (dc, name, severity) (causeway_findings{severity=~"failure|warning|unknown"}) > 0'
+        expr: 'max by (dc, name, severity, subject) (causeway_finding{severity=~"failure|warning|unknown"}) > 0'
         for: 1m
         labels:
           finding_severity: '{{ $labels.severity }}'

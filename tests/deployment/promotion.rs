@@ -328,8 +328,8 @@ fn a_secondary_cannot_take_over_alone_and_a_standby_is_added() {
         &["-force", "-accept-loss", "-accept-split"],
         "dc1, dc3",
     );
-    // The older name of the command keeps its exit code.
-    two.run(&["acl", "primary", "move", "-force", "-to", "dc2"]);
+    let alias = two.cli(&["acl", "primary", "move", "-force", "-to", "dc2"]);
+    assert_eq!(alias.status.code(), Some(2), "{alias:?}");
     assert_eq!([one, two, three].map(primary_of), ["dc1", "dc2", "dc1"]);
     succeeded(&two.cli_as(root, &["federation", "promote", "-force", "dc2"])).unwrap();
     wait("all to follow dc2", TEST_TIMEOUT, || {

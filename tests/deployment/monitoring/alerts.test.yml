@@ -21,13 +21,13 @@ tests:
         exp_samples:
           - { labels: '{alertname="CausewayDatacenterUnreachable"}', value: 2 }
           - { labels: '{alertname="CausewayFinding"}', value: 2 }
-  - name: a client's certificate and a server of 0.4.0 raise alerts
+  - name: a client's certificate and a failure raise alerts, and a planned drain does not
     interval: 1m
     input_series:
       - { series: 'up{job="causeway-dc1", dc="dc1"}', values: 1x70 }
       - { series: 'causeway_certificate_seconds_left{dc="dc1", instance="client"}', values: 864000x70 }
-      - { series: 'causeway_findings{dc="dc1", name="hold", severity="failure"}', values: 1x70 }
-      - { series: 'causeway_findings{dc="dc1", name="drain", severity="planned"}', values: 1x70 }
+      - { series: 'causeway_finding{dc="dc1", name="hold", severity="failure", subject="dc2"}', values: 1x70 }
+      - { series: 'causeway_finding{dc="dc1", name="drain", severity="planned", subject="dc2"}', values: 1x70 }
     promql_expr_test:
       - expr: *firing
         eval_time: 65m

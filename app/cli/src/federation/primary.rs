@@ -74,7 +74,7 @@ pub static PROMOTE: Command = Command {
     flags: &[FORCE, ACCEPT_LOSS, ACCEPT_SPLIT],
     http: true,
     run: |input| match input.operands.as_slice() {
-        [to] => promote(input, PATH, to, ExitCode::from(2)),
+        [to] => promote(input, to),
         _ => fail("Usage: causeway federation promote [-force] DATACENTER"),
     },
 };
@@ -85,7 +85,7 @@ pub static MOVE: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Make a datacenter the primary; another name for `federation promote`",
-    more: "Unlike that command, it exits with 0 if a datacenter does not follow.",
+    more: "",
     flags: &[
         flag("to", "datacenter", "New primary datacenter."),
         FORCE,
@@ -94,8 +94,7 @@ pub static MOVE: Command = Command {
     ],
     http: true,
     run: |input| match input.value("to").filter(|to| !to.is_empty()) {
-        // Agents of release 0.2.0 know only this path, and its scripts only the exit codes 0 and 1.
-        Some(to) => promote(input, "/v1/acl/primary", to, ExitCode::SUCCESS),
+        Some(to) => promote(input, to),
         None => fail("Must specify the -to parameter"),
     },
 };
@@ -303,8 +302,8 @@ fn accept(input: &Input) -> Outcome {
     })
 }
 
-/// `if_partial`: the exit code if the primary has moved, but not for every datacenter that answers.
-fn promote(input: &Input, path: &str, to: &str, if_partial: ExitCode) -> Outcome {
+/// Exits with 2 if the primary has moved, but not for every datacenter that answers.
+fn promote(input: &Input, to: &str) -> Outcome {
     let switches = match (input.bool("force"), input.bool("accept-loss")) {
         (true, true) => "&force&accept-loss",
         (true, false) => "&force",
@@ -316,7 +315,7 @@ fn promote(input: &Input, path: &str, to: &str, if_partial: ExitCode) -> Outcome
         (false, true) => return fail("-accept-split goes with -force"),
         (_, false) => "",
     };
-    let path = format!("{path}?to={}{switches}{split}", escape(to, false));
+    let path = format!("{PATH}?to={}{switches}{split}", escape(to, false));
     client::run(input, "Error moving the primary datacenter", |api| {
         let (moved, is_refused) = request_change(api, &path)?;
         if is_refused {
@@ -359,7 +358,7 @@ fn promote(input: &Input, path: &str, to: &str, if_partial: ExitCode) -> Outcome
             Ok(status) => status,
             Err(error) => {
                 eprintln!("Cannot check which datacenters follow: {error}");
-                return Ok(if_partial);
+                return Ok(ExitCode::from(2));
             }
         };
         print_out(&views(&status.datacenters));
@@ -382,7 +381,7 @@ fn promote(input: &Input, path: &str, to: &str, if_partial: ExitCode) -> Outcome
                  table names, and repeat the command"
             ))
         );
-        Ok(if_partial)
+        Ok(ExitCode::from(2))
     })
 }
 
