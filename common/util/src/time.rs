@@ -2,7 +2,8 @@
 
 use std::ops::Range;
 
-use time::{Date, UtcDateTime};
+use time::format_description::well_known::Rfc3339;
+use time::{OffsetDateTime, UtcDateTime};
 
 /// Date and time of seconds since 1970, UTC: year, month, day, hour, minute, second.
 pub fn date_time(seconds: u64) -> [i64; 6] {
@@ -98,52 +99,13 @@ pub fn format(ns: u64) -> String {
 }
 
 /// Parses a time into nanoseconds of Unix time; `None`: malformed, before 1970, or after April 2262
-/// (63 bits).
+/// (63 bits). A leap second counts as the last nanosecond before it.
 pub fn parse(text: &str) -> Option<u64> {
-    let number = |digits: Option<&str>, max: i64| -> Option<i64> {
-        let digits = digits.filter(|digits| digits.bytes().all(|b| b.is_ascii_digit()))?;
-        digits.parse().ok().filter(|number| *number <= max)
-    };
-
-    let at =
-        |at: usize, allowed: &[u8]| text.as_bytes().get(at).is_some_and(|b| allowed.contains(b));
-    if !(at(4, b"-") && at(7, b"-") && at(10, b"Tt") && at(13, b":") && at(16, b":")) {
-        return None;
-    }
-
-    let year = number(text.get(0..4), 9999)?;
-    let month = number(text.get(5..7), 12)?;
-    let day = number(text.get(8..10), 31)?;
-    let month = u8::try_from(month).ok()?.try_into().ok()?;
-    let date = Date::from_calendar_date(year.try_into().ok()?, month, day.try_into().ok()?).ok()?;
-
-    let h = number(text.get(11..13), 23)?;
-    let m = number(text.get(14..16), 59)?;
-    let s = number(text.get(17..19), 59)?;
-
-    let mut rest = text.get(19..)?;
-    let mut nanos = 0_i64;
-    if let Some(fraction) = rest.strip_prefix('.') {
-        let len = fraction.bytes().take_while(u8::is_ascii_digit).count();
-        let digits = fraction
-            .get(..len.min(9))
-            .filter(|digits| !digits.is_empty())?;
-        nanos = format!("{digits:0<9}").parse().ok()?;
-        rest = fraction.get(len..)?;
-    }
-
-    let offset = match (rest, rest.get(..1)?) {
-        ("Z" | "z", _) => 0,
-        (_, sign @ ("+" | "-")) if rest.len() == 6 && rest.get(3..4) == Some(":") => {
-            let h = number(rest.get(1..3), 23)?;
-            let m = number(rest.get(4..6), 59)?;
-            (h * 3600 + m * 60) * if sign == "+" { 1 } else { -1 }
-        }
-        _ => return None,
-    };
-
-    let seconds = date.midnight().as_utc().unix_timestamp() + h * 3600 + m * 60 + s - offset;
-    u64::try_from(seconds.checked_mul(1_000_000_000)?.checked_add(nanos)?).ok()
+    let nanos = OffsetDateTime::parse(text, &Rfc3339)
+        .ok()?
+        .unix_timestamp_nanos();
+    let nanos = i64::try_from(nanos).ok()?;
+    u64::try_from(nanos).ok()
 }
 
 #[cfg(test)]
@@ -168,7 +130,14 @@ mod tests {
             parse("2030-01-01T02:00:00+02:00"),
             parse("2030-01-01T00:00:00Z")
         );
+        assert_eq!(
+            parse("2016-12-31T23:59:60Z"),
+            parse("2016-12-31T23:59:59.999999999Z")
+        );
+        assert!(parse("2016-12-31T23:59:60Z").is_some());
         for bad in [
+            "2030-01-01T12:00:60Z",
+            "2263-01-01T00:00:00Z",
             "",
             "x",
             "2030-01-01",
