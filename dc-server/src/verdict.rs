@@ -196,6 +196,7 @@ impl Inspector {
         let members = parts.gateways.members.borrow().clone();
         all.extend(members::reports(&members, |_| true));
         all.extend(members::dead_gateways(&members));
+        all.extend(members::old_releases(&members, &parts.datacenter));
         all.extend(drains(&parts.store.state(), &parts.datacenter));
         if self.consensus.live_leader().is_none() {
             all.push(Finding::no_leader(&parts.datacenter));
@@ -300,6 +301,8 @@ impl Inspector {
 
             report.findings.extend(links.into_iter().chain(troubles));
             report.findings.extend(members::dead_gateways(&members));
+            let old_releases = members::old_releases(&members, &parts.datacenter);
+            report.findings.extend(old_releases);
             report.findings = dates::merge(report.findings);
             report.findings.sort_by_key(|it| it.severity().rank());
             self.seen_in_report

@@ -152,6 +152,12 @@ impl Member {
         is_build_before(self.tag(tag::BUILD), wanted)
     }
 
+    /// Its release, if that is too old to work together with this one.
+    pub fn unsupported_release(&self) -> Option<&str> {
+        let (_, release) = self.tag(tag::BUILD).split_once(":causeway-")?;
+        self.is_before(7).then_some(release)
+    }
+
     /// RPC address of a server.
     pub fn rpc_addr(&self) -> Option<SocketAddr> {
         if !self.is_server() {

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use causeway_proto::command::{Command, Outcome, ReapTombstones, command};
 use causeway_proto::config::Entry;
-use causeway_proto::member::{MemberStatus, Members};
+use causeway_proto::member::{Member, MemberStatus, Members};
 use causeway_proto::operator::{Autopilot, SetAutopilotRequest};
 use causeway_proto::rejection::Reason;
 use causeway_proto::session::DestroyRequest;
@@ -340,6 +340,7 @@ impl Leader {
         let mut passes = 0_u32;
         let mut full = tokio::time::interval(RECONCILE_INTERVAL);
         let mut before: Members = Members::default();
+        let mut warned_of = HashSet::new();
 
         loop {
             tokio::select! {
@@ -349,6 +350,7 @@ impl Leader {
             }
             tokio::time::sleep(COALESCE_DELAY).await;
             let list = members.borrow_and_update().clone();
+            warn_of_old_releases(&list, &mut warned_of);
             let state = self.store.state();
             let own = &self.own.node;
             // A machine that has gone back to Consul is still a failed or left member here.
@@ -655,6 +657,25 @@ impl Leader {
             self.duties.tombstones.record_success(now);
             self.duties.tombstones.set_queue_len(marks.len() as u64);
         }
+    }
+}
+
+/// Logs each live member whose release is too old, once for as long as that lasts.
+fn warn_of_old_releases(members: &[Member], warned_of: &mut HashSet<String>) {
+    let before = std::mem::take(warned_of);
+    for member in members.iter().filter(|member| member.is_alive()) {
+        let Some(release) = member.unsupported_release() else {
+            continue;
+        };
+        if !before.contains(&member.name) {
+            tracing::warn!(
+                member = member.name,
+                release,
+                "a member runs a release that does not work together with this one; upgrade it \
+                 to 0.7.0 first"
+            );
+        }
+        warned_of.insert(member.name.clone());
     }
 }
 

@@ -96,6 +96,34 @@ pub(super) fn dead_gateways(members: &[Member]) -> impl Iterator<Item = Finding>
     })
 }
 
+/// One finding for all live members that run a release before 0.7.0.
+pub(super) fn old_releases(members: &[Member], datacenter: &str) -> Option<Finding> {
+    let old: Vec<(&str, &str)> = members
+        .iter()
+        .filter(|member| member.is_alive())
+        .filter_map(|member| Some((member.name.as_str(), member.unsupported_release()?)))
+        .collect();
+    let impact = "That release does not work together with this one";
+    match old.as_slice() {
+        [] => None,
+        [(name, release)] => {
+            let summary = format!("{name} runs release {release}");
+            let finding = Finding::new(Kind::Release, Severity::Warning, name, summary);
+            Some(Finding {
+                node: (*name).to_owned(),
+                ..finding.costs(impact, "Upgrade it to 0.7.0 first")
+            })
+        }
+        // Without names, which the reader's token may not be allowed to see.
+        several => {
+            let summary = format!("{} members run a release before 0.7.0", several.len());
+            let advice = "Upgrade them to 0.7.0 first. `causeway members -release` names them";
+            let finding = Finding::new(Kind::Release, Severity::Warning, datacenter, summary);
+            Some(finding.costs(impact, advice))
+        }
+    }
+}
+
 /// Whether another datacenter says that it has no leader. Silence proves nothing, since a full line
 /// causes it too.
 async fn has_no_leader(parts: &Parts, datacenter: &str) -> bool {
@@ -131,4 +159,39 @@ pub(super) fn no_leader(members: &[Member], own: &str, voters: usize) -> Finding
     finding.advice += ". If most have lost their disks, write peers.json as in \"Recover a \
                        datacenter that lost most servers\" in docs/disasters.md";
     finding
+}
+
+#[cfg(test)]
+mod tests {
+    use causeway_proto::member::tag;
+
+    use super::*;
+
+    fn member(name: &str, release: &str, status: MemberStatus) -> Member {
+        Member {
+            name: name.to_owned(),
+            addr: ([10, 0, 0, 1], 8301).into(),
+            tags: [(tag::BUILD.to_owned(), format!("1.8.7:causeway-{release}"))].into(),
+            status,
+        }
+    }
+
+    #[test]
+    fn live_members_before_0_7_0_get_one_finding() {
+        let mut members = vec![
+            member("previous", "0.7.0+dev", MemberStatus::Alive),
+            member("later", "0.10.0", MemberStatus::Alive),
+            member("gone", "0.5.0", MemberStatus::Left),
+        ];
+        assert_eq!(old_releases(&members, "dc1"), None);
+
+        members.push(member("web-1", "0.6.0", MemberStatus::Alive));
+        let finding = old_releases(&members, "dc1").unwrap();
+        assert_eq!(finding.summary, "web-1 runs release 0.6.0");
+        assert_eq!(finding.advice, "Upgrade it to 0.7.0 first");
+
+        members.push(member("web-2", "0.1.0", MemberStatus::Alive));
+        let finding = old_releases(&members, "dc1").unwrap();
+        assert_eq!(finding.summary, "2 members run a release before 0.7.0");
+    }
 }
