@@ -4,7 +4,19 @@
 
 use http::HeaderName;
 
-use crate::federation::Notice;
+use crate::federation::{GossipFrame, Notice};
+
+/// The release of the gateway that sent a greeting. Release 0.7.0 names none.
+pub fn of_greeting(greeting: &GossipFrame) -> &str {
+    if greeting.release.is_empty() {
+        return "0.7.0";
+    }
+    &greeting.release
+}
+
+/// The revision in a link's probes. Without it, a gateway of 0.7.0 sends its whole directory each
+/// time that the digests differ.
+pub const PROBE_REVISION: u32 = 1;
 
 /// The value of `GatewayRecord.takes_derived`. Without it, a gateway of 0.7.0 warns that this
 /// datacenter is too old, and may send it the secrets of tokens.

@@ -877,10 +877,7 @@ async fn what_another_datacenter_says_steers_no_terminal() {
             "evil\\x1b[2K\\x1b]0;title\\x07",
         ),
         (&["members", "-wan"], "plain.dc2"),
-        (
-            &["federation", "list"],
-            "Warning: dc2 runs an older release",
-        ),
+        (&["federation", "list"], "dc2"),
         (&["federation", "status", "-detailed"], "dc2"),
     ] {
         wait(

@@ -5,31 +5,27 @@
 //! link to them, dials them, and finds relay paths ([`path`]).
 //!
 //! [`Directory`] is sans-IO: the caller passes the time, and sends what it returns. The gateway's
-//! control loop verifies signatures, calls [`Directory::merge`] or [`Directory::merge_signed`] for
-//! each gossip frame, and forwards the updates in the [`MergeResult`]. Updates may be lost. So
+//! control loop verifies signatures, calls [`Directory::merge_signed`] for each gossip frame, and
+//! forwards the updates in the [`MergeResult`] with their signatures. Updates may be lost. So
 //! probes carry the [`Directory::digest`], and peers whose digests keep differing exchange a
 //! [`Directory::inventory`], and then the records that the other lacks (anti-entropy).
 //!
 //! # Merging a record
 //!
-//! 1. A malformed record is rejected, and lists that are too long are truncated.
-//! 2. Its origin is determined. It is *signed* if a gateway of its datacenter signed it, and
-//!    *first-hand* if it is signed or came over a link to its datacenter. Any other record is
-//!    *hearsay*, which is needed because gateways of older releases do not sign.
-//! 3. Hearsay must stay within the limits for the peer that sent it. Hearsay of an unknown gateway
-//!    is ignored if its datacenter signs.
-//! 4. A record about this gateway is never stored. If it would win over our current one, as after a
+//! 1. A record is ignored unless a gateway of its datacenter signed it, or it came over a link to
+//!    that datacenter. Only a signed one is forwarded, so its signature is saved with it.
+//! 2. A malformed record is rejected, and lists that are too long are truncated.
+//! 3. A record about this gateway is never stored. If it would win over our current one, as after a
 //!    clock was set back, we raise our incarnation above it and announce that.
-//! 5. A record is ignored if another datacenter is the rightful holder of its datacenter's name.
-//! 6. The record is merged into the entry of its gateway. The higher (incarnation, version) wins,
-//!    but hearsay only adds to a first-hand record; the module `merge` has the states of an entry.
+//! 4. A record is ignored if another datacenter is the rightful holder of its datacenter's name.
+//! 5. The record is merged into the entry of its gateway, where the higher (incarnation, version)
+//!    wins. The module `merge` has the exceptions.
 //!
 //! # Limits and expiry
 //!
 //! A peer may be faulty or hostile, so everything that it can add has a limit: [`MAX_RECORDS`] in
-//! all, [`MAX_GATEWAYS`] for each datacenter, and [`MAX_SECOND_HAND`], [`MAX_HEARSAY_EDGES`] and
-//! [`MAX_UNSIGNED`] for hearsay. To make room, hearsay can evict only other hearsay. What is
-//! rejected is counted in the result, and does not fail the rest of the frame.
+//! all, and [`MAX_GATEWAYS`] for each datacenter. What is rejected is counted in the result, and
+//! does not fail the rest of the frame.
 //!
 //! The directory does not detect failures; links do. A record is dropped when the validity that it
 //! states has ended. An unsigned one is also dropped after [`UNSIGNED_RECORD_TTL`] without an
@@ -38,7 +34,7 @@
 //!
 //! # Invariants
 //!
-//! [`Directory::check_invariants`] asserts these, and those of each entry:
+//! [`Directory::check_invariants`] asserts these:
 //!
 //! - Each entry is stored under the datacenter and gateway of its record, and none is about this
 //!   gateway.
@@ -81,9 +77,7 @@ pub use self::rtt_damping::is_significant_change;
 pub use self::siblings::SiblingReports;
 pub use self::status::{LinkView, Status, index};
 pub use self::validate::MAX_RECORD_BYTES;
-use self::validate::{
-    MAX_ADDRESS_BYTES, MAX_COLLEAGUES, MAX_LIST_ENTRIES, checked, fit_own, take_sources,
-};
+use self::validate::{MAX_ADDRESS_BYTES, MAX_COLLEAGUES, MAX_LIST_ENTRIES, checked, fit_own};
 
 /// Time after which a record is dropped if it was neither updated nor linked.
 pub const UNSIGNED_RECORD_TTL: Duration = Duration::from_secs(72 * 3600);
@@ -94,15 +88,6 @@ pub const TOMBSTONE_TTL: Duration = Duration::from_secs(24 * 3600);
 pub const MAX_RECORDS: usize = 4096;
 /// Gateways of one datacenter; beyond that, the one silent for longest is evicted.
 pub const MAX_GATEWAYS: usize = 32;
-/// Gateways of other datacenters known through one datacenter only; further ones from it are
-/// rejected.
-pub const MAX_SECOND_HAND: usize = 1024;
-/// Neighbours in all such records; longer lists are truncated. Ninety datacenters with links
-/// between all of them have as many.
-pub const MAX_HEARSAY_EDGES: usize = 8192;
-/// Gateways without signatures (of older releases) that a signing gateway forwards from one other
-/// datacenter. Those of datacenters to which it was linked itself are not limited.
-pub const MAX_UNSIGNED: usize = 256;
 /// So many neighbours fit into a record by name.
 const FEW_NEIGHBOURS: usize = 16;
 /// Incarnations that start within so many milliseconds never raise themselves to the same number.
@@ -122,21 +107,10 @@ pub enum NameStatus {
     Left,
 }
 
-/// Origin of received records.
-#[derive(Debug, Clone, Copy)]
-pub struct Source<'a> {
-    /// Datacenter of the peer.
-    pub datacenter: &'a str,
-    /// Time of receipt, in Unix milliseconds.
-    pub unix_ms: u64,
-    /// Whether the peer signs its records.
-    pub signs: bool,
-}
-
 /// Result of merging a gossip frame.
 #[derive(Debug, Default, PartialEq)]
 pub struct MergeResult {
-    /// New or updated records, to be forwarded.
+    /// New or updated records, to be forwarded if they are signed.
     pub updates: Vec<GatewayRecord>,
     /// Whether anything but catalogs changed.
     pub topology_changed: bool,
@@ -397,126 +371,34 @@ impl Directory {
         self.raise_version();
     }
 
-    /// Restores the records of [`Directory::saved`] after a restart.
-    pub fn restore(
+    /// Restores saved records after a restart. Those with a valid signature should come first,
+    /// through [`Directory::merge_signed`].
+    pub fn restore(&mut self, now: Instant, unix_ms: u64, saved: Vec<GatewayRecord>) -> MergeResult {
+        let mut merged = MergeResult::default();
+        for record in saved {
+            self.apply(now, unix_ms, record, Origin::Remembered, &mut merged);
+        }
+        merged
+    }
+
+    /// Merges records without signatures that came over a link to the datacenter `peer`. Those of
+    /// other datacenters are ignored.
+    pub fn merge_unsigned(
         &mut self,
         now: Instant,
         unix_ms: u64,
-        saved: Vec<GatewayRecord>,
-    ) -> MergeResult {
-        let mut all = MergeResult::default();
-        for mut record in saved {
-            // Older releases did not save the source.
-            let datacenter = record.told_by.pop().unwrap_or_default();
-            let one = self.merge(
-                now,
-                Source {
-                    datacenter: &datacenter,
-                    unix_ms,
-                    signs: false,
-                },
-                vec![record],
-            );
-            all.updates.extend(one.updates);
-            all.topology_changed |= one.topology_changed;
-            all.own |= one.own;
-            all.refused += one.refused;
-            all.full += one.full;
-        }
-        all
-    }
-
-    /// Merges records without signatures.
-    pub fn merge(
-        &mut self,
-        now: Instant,
-        source: Source<'_>,
+        peer: &str,
         records: Vec<GatewayRecord>,
     ) -> MergeResult {
         let mut merged = MergeResult {
             full: records.len().saturating_sub(MAX_RECORDS),
             ..MergeResult::default()
         };
-        let mut second_hand = None;
-        let mut edges = None;
-        // Records that the source itself knows by hearsay, by the datacenter that told it.
-        let mut hearsay = None;
-        // False once the search for a rumour to evict, which goes through all records, has found
-        // none.
-        let mut has_rumours = true;
-
         for record in records.into_iter().take(MAX_RECORDS) {
-            let Some(mut record) = checked(record) else {
-                merged.refused += 1;
-                continue;
-            };
-            let from = match take_sources(&mut record, source.datacenter) {
-                sources if sources.is_empty() => Origin::Own,
-                sources => Origin::Others(sources),
-            };
-
-            let is_hearsay = matches!(from, Origin::Others(_)) && !source.datacenter.is_empty();
-            let known = self
-                .records
-                .get(&(record.datacenter.clone(), record.gateway.clone()));
-            if is_hearsay && known.is_none() && self.signs(&record.datacenter) {
-                // Its signing gateways announce each other, and also those that do not sign yet.
-                continue;
+            // A peer that prefers an old record about us shows which number we have to exceed.
+            if record.datacenter == peer || self.is_about_us(&record) {
+                self.apply(now, unix_ms, record, Origin::Link, &mut merged);
             }
-
-            // Limit the neighbours that the peer reports for gateways of other datacenters.
-            if is_hearsay {
-                record.hashed_neighbours.clear();
-                let edges = edges
-                    .get_or_insert_with(|| self.second_hand(source.datacenter).map(edges_of).sum());
-                let before = known
-                    .filter(|r| r.sole_source() == Some(source.datacenter))
-                    .map_or(0, edges_of);
-                *edges = usize::saturating_sub(*edges, before);
-                let available = MAX_HEARSAY_EDGES.saturating_sub(*edges);
-                if record.neighbours.len() > available {
-                    record.neighbours.truncate(available);
-                    record.neighbour_rtt_us.truncate(available);
-                    record.neighbour_identities.truncate(available);
-                    merged.full += 1;
-                }
-                *edges += record.neighbours.len();
-            }
-
-            // Limit the number of gateways that are known through this peer alone.
-            if known.is_none() && is_hearsay {
-                if source.signs
-                    && let Origin::Others(sources) = &from
-                    && let Some(first) = second_last_source(sources)
-                {
-                    let hearsay =
-                        hearsay.get_or_insert_with(|| self.hearsay_by_source(source.datacenter));
-                    let hearsay = hearsay.entry(first.to_owned()).or_default();
-                    if *hearsay >= MAX_UNSIGNED {
-                        merged.full += 1;
-                        continue;
-                    }
-                    *hearsay += 1;
-                }
-
-                let second_hand =
-                    second_hand.get_or_insert_with(|| self.second_hand(source.datacenter).count());
-                if *second_hand >= MAX_SECOND_HAND {
-                    // Gateways to which the source is linked take precedence over those that it
-                    // knows by hearsay.
-                    let is_rumour = matches!(&from, Origin::Others(sources) if sources.len() > 1);
-                    has_rumours =
-                        has_rumours && (is_rumour || self.evict_rumour(source.datacenter));
-                    if is_rumour || !has_rumours {
-                        merged.full += 1;
-                        continue;
-                    }
-                    *second_hand -= 1;
-                }
-                *second_hand += 1;
-            }
-
-            self.apply(now, source.unix_ms, record, from, &mut merged);
         }
         merged
     }
@@ -531,15 +413,7 @@ impl Directory {
     ) -> MergeResult {
         let mut merged = MergeResult::default();
         for (record, proof) in records {
-            match checked(GatewayRecord {
-                told_by: Vec::new(),
-                ..record
-            }) {
-                Some(record) => {
-                    self.apply(now, unix_ms, record, Origin::Signed(proof), &mut merged)
-                }
-                None => merged.refused += 1,
-            }
+            self.apply(now, unix_ms, record, Origin::Signed(proof), &mut merged);
         }
         merged
     }
@@ -557,7 +431,7 @@ impl Directory {
         let entry = self
             .records
             .get(&(datacenter.to_owned(), gateway.to_owned()))?;
-        (!entry.combined.left).then(|| entry.newest().incarnation)
+        (!entry.record.left).then(|| entry.record.incarnation)
     }
 
     /// Signature of a gateway's newest record.
@@ -567,7 +441,7 @@ impl Directory {
             .proof()
     }
 
-    /// Treats records signed with these expired certificates as hearsay; returns whether there were
+    /// Drops the signatures that these expired certificates made; returns whether there were
     /// any. Their datacenters stay known, so that they are shown as unreachable, and dialled.
     pub fn distrust(&mut self, certificates: &BTreeSet<Vec<u8>>) -> bool {
         let mut any = false;
@@ -578,6 +452,10 @@ impl Directory {
         any
     }
 
+    fn is_about_us(&self, record: &GatewayRecord) -> bool {
+        record.datacenter == self.own.datacenter && record.gateway == self.own.gateway
+    }
+
     fn apply(
         &mut self,
         now: Instant,
@@ -586,7 +464,11 @@ impl Directory {
         from: Origin,
         merged: &mut MergeResult,
     ) {
-        if record.datacenter == self.own.datacenter && record.gateway == self.own.gateway {
+        let Some(record) = checked(record) else {
+            merged.refused += 1;
+            return;
+        };
+        if self.is_about_us(&record) {
             merged.own |= self.reassert(&record, unix_ms);
             return;
         }
@@ -597,24 +479,23 @@ impl Directory {
         let key = (record.datacenter.clone(), record.gateway.clone());
         if let Some(entry) = self.records.get_mut(&key) {
             let change = entry.merge(now, unix_ms, record, from);
-            if matches!(change, RecordChange::Yes | RecordChange::Here) {
+            if change == RecordChange::Yes {
                 merged.topology_changed = true;
                 self.digest.take();
             }
-            if matches!(change, RecordChange::Yes | RecordChange::CatalogSummary) {
-                merged.updates.push(entry.outgoing());
+            if change != RecordChange::No {
+                merged.updates.push(entry.record.clone());
             }
             return;
         }
 
-        if !self.make_room(&record.datacenter, !matches!(from, Origin::Others(_))) {
+        if !self.make_room(&record.datacenter) {
             merged.full += 1;
             return;
         }
-        let entry = Entry::new(now, record, from);
-        merged.updates.push(entry.outgoing());
+        merged.updates.push(record.clone());
         merged.topology_changed = true;
-        self.records.insert(key, entry);
+        self.records.insert(key, Entry::new(now, record, from));
         self.digest.take();
     }
 
@@ -630,35 +511,13 @@ impl Directory {
         let theirs = rank(record, unix_ms);
         let ours = rank(&self.own, unix_ms);
         let same = order(record) == order(&self.own);
-        // Older releases forward it without these fields.
         let differs = || {
-            let GatewayRecord {
-                catalog,
-                until,
-                takes_derived,
-                identity,
-                neighbour_identities,
-                contested,
-                claims,
-                question,
-                hashed_neighbours,
-                shares_links,
-                ..
-            } = self.own.clone();
-            let known = GatewayRecord {
-                catalog,
-                until,
-                takes_derived,
-                identity,
-                neighbour_identities,
-                contested,
-                claims,
-                question,
-                hashed_neighbours,
-                shares_links,
+            // The catalog summary changes within a version.
+            let with_our_catalog = GatewayRecord {
+                catalog: self.own.catalog,
                 ..record.clone()
             };
-            known != self.own
+            with_our_catalog != self.own
         };
         if same && !differs() || !same && theirs < ours {
             return false;
@@ -680,66 +539,16 @@ impl Directory {
         true
     }
 
-    /// Gateways known through this datacenter only, other than its own.
-    fn second_hand(&self, forwarder: &str) -> impl Iterator<Item = &Entry> {
-        self.records
-            .values()
-            .filter(move |r| r.sole_source() == Some(forwarder))
-    }
-
-    /// How many of these it knows by hearsay, by the datacenter that told it.
-    fn hearsay_by_source(&self, forwarder: &str) -> BTreeMap<String, usize> {
-        let mut hearsay = BTreeMap::new();
-        for first in self
-            .second_hand(forwarder)
-            .filter_map(|entry| second_last_source(entry.sources()))
-        {
-            *hearsay.entry(first.to_owned()).or_default() += 1;
+    /// Makes room for another gateway of a datacenter; returns whether there is any. A datacenter
+    /// that has its share loses the gateway that was silent for longest, and no other loses one.
+    fn make_room(&mut self, datacenter: &str) -> bool {
+        if self.records_of(datacenter).count() < MAX_GATEWAYS {
+            return self.records.len() < MAX_RECORDS;
         }
-        hearsay
-    }
-
-    /// Evicts a gateway that this datacenter alone reported, by hearsay; returns whether there was
-    /// one. Chooses the one that the peer would leave out too: see
-    /// [`Directory::unsigned_to_forward`].
-    fn evict_rumour(&mut self, forwarder: &str) -> bool {
-        let rumours = self
-            .records
-            .iter()
-            .filter(|(_, r)| r.sole_source() == Some(forwarder) && r.sources().len() > 1);
-        let last = rumours.max_by_key(|(key, r)| (r.sources().len(), *key));
-        let Some(key) = last.map(|(key, _)| key.clone()) else {
-            return false;
-        };
-        self.records.remove(&key);
-        self.digest.take();
-        true
-    }
-
-    /// Makes room for another gateway of a datacenter; returns whether there is any. Evicts the one
-    /// silent for longest. A record received second-hand evicts only others of that kind.
-    fn make_room(&mut self, datacenter: &str, first_hand: bool) -> bool {
-        let goes = |r: &Entry| first_hand || r.sole_source().is_some();
-        let there = self.records.range((datacenter.to_owned(), String::new())..);
-        let there: Vec<_> = there.take_while(|((dc, _), _)| dc == datacenter).collect();
-        let oldest = if there.len() >= MAX_GATEWAYS {
-            there
-                .into_iter()
-                .filter(|(_, r)| goes(r))
-                .min_by_key(|(_, r)| r.alive)
-        } else if self.records.len() >= MAX_RECORDS {
-            let second_hand = self
-                .records
-                .iter()
-                .filter(|(_, r)| first_hand && r.sole_source().is_some());
-            second_hand.min_by_key(|(_, r)| r.alive)
-        } else {
-            return true;
-        };
-        let Some(key) = oldest.map(|(key, _)| key.clone()) else {
-            return false;
-        };
-        self.records.remove(&key);
+        let oldest = self.records_of(datacenter).min_by_key(|entry| entry.alive);
+        if let Some(gateway) = oldest.map(|entry| entry.record.gateway.clone()) {
+            self.records.remove(&(datacenter.to_owned(), gateway));
+        }
         true
     }
 
@@ -753,27 +562,18 @@ impl Directory {
         }
     }
 
-    /// Drops hearsay from these datacenters; returns whether there was any. Their own records stay,
-    /// so that a readmitted one can be dialled.
-    pub fn forget_hearsay_from(&mut self, removed: &BTreeSet<String>) -> bool {
-        let before = self.records.len();
-        self.records.retain(|_, r| r.forget(removed));
-        self.digest.take();
-        before != self.records.len()
-    }
-
     /// Drops expired records, and unsigned ones that were not updated for too long; returns whether
     /// there were any. `expired`: whether a time in Unix seconds has passed.
     pub fn expire(&mut self, now: Instant, expired: impl Fn(u64) -> bool) -> bool {
         let before = self.records.len();
         self.records.retain(|_, r| {
-            let keep = if r.combined.left {
+            let keep = if r.record.left {
                 TOMBSTONE_TTL
             } else {
                 UNSIGNED_RECORD_TTL
             };
             let is_fresh = r.proof().is_some() || now.saturating_duration_since(r.alive) < keep;
-            is_fresh && !expired(r.newest().until)
+            is_fresh && !expired(r.record.until)
         });
         let any = before != self.records.len();
         if any {
@@ -785,39 +585,19 @@ impl Directory {
     /// All records, our own first.
     pub fn all_records(&self) -> Vec<GatewayRecord> {
         std::iter::once(self.own.clone())
-            .chain(self.records.values().map(Entry::outgoing))
-            .collect()
-    }
-
-    /// All records as they are saved; the last source of each is listed.
-    pub fn saved(&self) -> Vec<GatewayRecord> {
-        let own = GatewayRecord {
-            told_by: vec![self.own.datacenter.clone()],
-            ..self.own.clone()
-        };
-        std::iter::once(own)
-            .chain(self.records.values().flat_map(Entry::saved))
+            .chain(self.records.values().map(|entry| entry.record.clone()))
             .collect()
     }
 
     /// Equal for directories with the same records, in whatever order these arrived.
     ///
-    /// It leaves out a record that has lost its signature, as in a restart, while another gateway
-    /// of its datacenter signs. Peers ignore such a record, so they would synchronise in vain until
-    /// it expires. A peer that still has the signature counts the record, and therefore sends it.
+    /// It leaves out the records without a signature, which no peer can get from us.
     pub fn digest(&self) -> u64 {
         *self.digest.get_or_init(|| self.compute_digest())
     }
 
     fn compute_digest(&self) -> u64 {
-        // Only a gateway that signs gives its record an expiry. Peers see our signature too.
-        let we_sign = self.own.until > 0 && !self.own.left;
-        let signs = |dc: &str| we_sign && dc == self.own.datacenter || self.signs(dc);
-        let counts = |entry: &&Entry| {
-            let record = entry.newest();
-            entry.proof().is_some() || record.until == 0 || !signs(&record.datacenter)
-        };
-        let others = self.records.values().filter(counts).map(Entry::newest);
+        let others = self.signed_entries().map(|entry| &entry.record);
         let all = std::iter::once(&self.own).chain(others);
         all.fold(0, |sum, record| sum ^ fingerprint(record))
     }
@@ -835,14 +615,13 @@ impl Directory {
                 record.datacenter == *datacenter && record.gateway == *gateway
             };
             assert!(
-                is_about(entry.newest()) && is_about(&entry.combined),
+                is_about(&entry.record),
                 "{datacenter}/{gateway} holds {entry:?}"
             );
             assert!(
                 !is_about(&self.own),
                 "a received record about this gateway is stored: {entry:?}"
             );
-            entry.check_invariants();
             *gateways.entry(datacenter).or_default() += 1;
         }
 
@@ -868,15 +647,6 @@ impl Directory {
             );
         }
     }
-}
-
-/// The datacenter that told the last one; `None`: the last one was linked with the gateway.
-fn second_last_source(sources: &[String]) -> Option<&str> {
-    sources.iter().rev().nth(1).map(String::as_str)
-}
-
-fn edges_of(entry: &Entry) -> usize {
-    entry.combined.neighbours.len()
 }
 
 fn order(record: &GatewayRecord) -> (u64, u64) {

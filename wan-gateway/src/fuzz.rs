@@ -4,14 +4,14 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use causeway_proto::federation::GossipFrame;
+use causeway_proto::federation::{GatewayRecord, GossipFrame, SignedRecord};
 use causeway_proto::frame;
 use causeway_proto::frame::{Decoder, FrameError, Item, MAX_HEAD_BYTES};
 use causeway_rpc::view::{self, Digests, EventError, Update};
 use prost::Message as _;
 
 use crate::calls::views::topic::Topic;
-use crate::directory::{Directory, Source};
+use crate::directory::Directory;
 use crate::federation::join::token::Token;
 use crate::federation::membership::Membership;
 use crate::transport::tcp;
@@ -148,13 +148,13 @@ fn gossip(data: &[u8]) {
         return;
     };
     let now = Instant::now();
-    let from = |datacenter| Source {
-        datacenter,
-        unix_ms: 1 << 40,
-        signs: false,
+    // Signatures are checked before the directory sees them.
+    let merge = |directory: &mut Directory, records: Vec<GatewayRecord>| {
+        let signed = records.into_iter().map(|it| (it, SignedRecord::default()));
+        directory.merge_signed(now, 1 << 40, signed.collect())
     };
     let mut directory = Directory::new("dc1", "gw", 1 << 40, vec!["gw:443".to_owned()]);
-    let merged = directory.merge(now, from("dc3"), frame.records.clone());
+    let merged = merge(&mut directory, frame.records.clone());
     assert!(merged.updates.len() <= frame.records.len());
     let own = directory.own();
     assert_eq!(
@@ -165,16 +165,15 @@ fn gossip(data: &[u8]) {
 
     // A record that was merged before is no update.
     let digest = directory.digest();
-    let again = directory.merge(now, from("dc3"), merged.updates.clone());
+    let again = merge(&mut directory, merged.updates.clone());
     assert!(again.updates.is_empty() && !again.own && directory.digest() == digest);
 
     // The same holds for another gateway that receives the records from us.
     let mut other = Directory::new("dc2", "other", 1 << 40, Vec::new());
-    other.merge(now, from("dc1"), directory.all_records());
+    merge(&mut other, directory.all_records());
     let received_records: Vec<_> = directory.all_records();
     assert!(
-        other
-            .merge(now, from("dc1"), received_records)
+        merge(&mut other, received_records)
             .updates
             .is_empty()
     );
@@ -190,6 +189,7 @@ fn gossip(data: &[u8]) {
         directory.neighbours(),
         directory.dialable().count(),
     );
+    directory.distrust(&[Vec::new()].into());
     directory.expire(now + Duration::from_secs(365 * 86_400), |_| false);
     assert_eq!(directory.all_records().len(), 1);
 }

@@ -390,10 +390,10 @@ async fn use_up(limit: &'static str, prey: LimitTarget, refusals: Arc<Mutex<Vec<
                 None
             }
             "gossip_records" => {
-                // Names of its own, since those of others need newer records.
+                // One more than a directory holds.
                 rogue
                     .send_records(
-                        (0..2000)
+                        (0..=4096)
                             .map(|n| record(&format!("{own}-{n}"), "g", turn))
                             .collect(),
                     )

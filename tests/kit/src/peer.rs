@@ -28,8 +28,7 @@ type Heard = Arc<Mutex<Vec<Vec<u8>>>>;
 type Answer = Box<dyn FnMut(u64) -> Vec<u8> + Send>;
 /// Prepared answers by the text in the head of a call, with the number of such calls.
 type Answers = Arc<Mutex<Vec<(&'static str, u64, Answer)>>>;
-/// Connection to which streams of relayed links are forwarded.
-type Onward = Arc<Mutex<Option<quinn::Connection>>>;
+
 
 pub struct Peer {
     pub datacenter: String,
@@ -44,7 +43,6 @@ pub struct Peer {
     /// The gossip frame sent last.
     told: Arc<Mutex<Vec<u8>>>,
     answers: Answers,
-    onward: Onward,
     dialer: Dialer,
     tasks: Arc<Mutex<Vec<JoinHandle<()>>>>,
 }
@@ -127,7 +125,6 @@ impl Peer {
             redials: false,
             told: Arc::default(),
             answers: Answers::default(),
-            onward: Onward::default(),
             dialer,
             tasks: Arc::default(),
         };
@@ -138,11 +135,9 @@ impl Peer {
 
     fn ears(&self) -> Ears {
         Ears {
-            datacenter: self.datacenter.clone(),
             streams: Arc::clone(&self.streams),
             rest: Arc::clone(&self.rest),
             answers: Arc::clone(&self.answers),
-            onward: Arc::clone(&self.onward),
         }
     }
 
@@ -185,12 +180,6 @@ impl Peer {
             .lock()
             .unwrap()
             .push((path, 0, Box::new(answer)));
-    }
-
-    /// Relays links from now on, as a hub does: forwards all incoming streams over the connection
-    /// of `other`.
-    pub fn relay_to(&self, other: &Self) {
-        *self.onward.lock().unwrap() = Some(other.conn());
     }
 
     /// Number of calls answered by [`Self::answer`] for this text.
@@ -297,11 +286,9 @@ impl Drop for Peer {
 
 /// Receiving side of a peer, shared by its connections.
 struct Ears {
-    datacenter: String,
     streams: Heard,
     rest: Heard,
     answers: Answers,
-    onward: Onward,
 }
 
 impl Ears {
@@ -320,17 +307,11 @@ impl Ears {
         let ears = conn.clone();
         let into = Arc::clone(&self.rest);
         let known = Arc::clone(&self.answers);
-        let name = self.datacenter.clone();
-        let next = Arc::clone(&self.onward);
         let calls = tokio::spawn(async move {
             while let Ok((mut send, mut recv)) = ears.accept_bi().await {
                 let into = Arc::clone(&into);
                 let known = Arc::clone(&known);
-                let (name, next) = (name.clone(), next.lock().unwrap().clone());
                 tokio::spawn(async move {
-                    if let Some(next) = next {
-                        return carry(&name, &next, send, recv).await.unwrap_or_default();
-                    }
                     let Ok(bytes) = recv.read_to_end(MAX_STREAM_BYTES).await else {
                         return;
                     };
@@ -386,52 +367,6 @@ async fn exchange(conn: &quinn::Connection, request: &[u8]) -> Option<Vec<u8>> {
     send.write_all(request).await.ok()?;
     send.finish().ok()?;
     recv.read_to_end(MAX_STREAM_BYTES).await.ok()
-}
-
-/// Forwards a stream of a relayed link, as a gateway of this datacenter; `None`: it ended early.
-async fn carry(
-    datacenter: &str,
-    next: &quinn::Connection,
-    send: SendStream,
-    mut recv: RecvStream,
-) -> Option<()> {
-    // Kind and length, as `frame` writes them.
-    let mut prefix = [0; 5];
-    recv.read_exact(&mut prefix).await.ok()?;
-    let mut head = vec![0; u32::from_be_bytes(*prefix.last_chunk()?) as usize];
-    recv.read_exact(&mut head).await.ok()?;
-    let mut bytes = Bytes::from([&prefix[..], &head].concat());
-    let Ok(Some(Item::Head {
-        path, mut headers, ..
-    })) = Decoder::default().next(&mut bytes)
-    else {
-        return None;
-    };
-
-    let passed = format!(
-        "{},{datacenter}",
-        headers.get("causeway-relay-passed")?.to_str().ok()?
-    );
-    headers.insert(
-        "causeway-relay-passed",
-        HeaderValue::from_str(&passed).ok()?,
-    );
-    let (mut there, back) = next.open_bi().await.ok()?;
-    there
-        .write_all(&frame::request_head(&path, &headers).ok()?)
-        .await
-        .ok()?;
-    let pass = async |mut from: RecvStream, mut to: SendStream| {
-        while let Ok(Some(chunk)) = from.read_chunk(64 << 10, true).await {
-            if to.write_chunk(chunk.bytes).await.is_err() {
-                return;
-            }
-        }
-        // The stream may have ended already.
-        let _ = to.finish();
-    };
-    futures::future::join(pass(recv, there), pass(back, send)).await;
-    Some(())
 }
 
 /// Message with the gRPC length prefix.

@@ -9,7 +9,6 @@
 //! hop, and [`MAX_PASSED`] limits their number.
 
 pub mod explain;
-pub(crate) mod introductions;
 #[cfg(test)]
 mod middle_tests;
 pub(crate) mod outages;

@@ -75,7 +75,7 @@ mod tests {
     use rand::{RngExt, SeedableRng};
 
     use super::super::path::{DirectLink, paths};
-    use super::super::{Directory, MAX_RECORD_BYTES, Source};
+    use super::super::{Directory, MAX_RECORD_BYTES};
     use super::*;
 
     /// A directory with the records of these spokes, each of which reports a link to `hub`.
@@ -169,23 +169,11 @@ mod tests {
     }
 
     #[test]
-    fn hashes_are_limited_and_never_taken_from_hearsay() {
+    fn hashes_are_limited() {
         let spokes: BTreeSet<String> = (0..3000).map(|n| format!("s{n}")).collect();
         let mut hub = Directory::new("hub", "g", 1, Vec::new());
         hub.update(Vec::new(), spokes.clone());
         assert!(hub.own().encoded_len() <= MAX_RECORD_BYTES);
         assert!((1..1500).contains(&hub.unannounced_neighbours()));
-
-        let mut reader = knowing("reader", &spokes);
-        let source = Source {
-            datacenter: "s1",
-            unix_ms: 1,
-            signs: false,
-        };
-        reader.merge(Instant::now(), source, vec![hub.own().clone()]);
-        assert_eq!(
-            reader.merged("hub").unwrap().neighbours,
-            hub.own().neighbours
-        );
     }
 }

@@ -7,7 +7,7 @@ use causeway_proto::federation::v1::GatewayRecord;
 use super::{Directory, fingerprint};
 
 /// A hash of all that makes a copy of a record worth sending. Unlike the digest it covers the
-/// catalog summary, and the signature, which a record loses when it is saved.
+/// catalog summary, and whether the record is signed.
 fn item(record: &GatewayRecord, is_signed: bool) -> u64 {
     let catalog = record.catalog.map_or(0, |catalog| catalog.number);
     fingerprint(record)
@@ -24,8 +24,8 @@ impl Directory {
     /// A hash for each record that is gossiped.
     pub fn inventory(&self) -> BTreeSet<u64> {
         let others = self
-            .gossiped_entries()
-            .map(|entry| item(entry.newest(), entry.proof().is_some()));
+            .signed_entries()
+            .map(|entry| item(&entry.record, true));
         others.chain([self.own_item()]).collect()
     }
 
@@ -33,9 +33,9 @@ impl Directory {
     pub fn missing_from(&self, inventory: &BTreeSet<u64>) -> Vec<GatewayRecord> {
         let own = (!inventory.contains(&self.own_item())).then(|| self.own.clone());
         let others = self
-            .gossiped_entries()
-            .filter(|entry| !inventory.contains(&item(entry.newest(), entry.proof().is_some())))
-            .map(|entry| entry.outgoing());
+            .signed_entries()
+            .filter(|entry| !inventory.contains(&item(&entry.record, true)))
+            .map(|entry| entry.record.clone());
         own.into_iter().chain(others).collect()
     }
 }
@@ -76,7 +76,7 @@ mod tests {
         assert_eq!(missing(&a, &b), ["c"], "a newer summary");
 
         let mut restarted = new("b");
-        restarted.restore(now, 1, a.saved());
+        restarted.restore(now, 1, a.all_records());
         assert_eq!(missing(&a, &restarted), ["a", "c"], "the signatures");
     }
 }

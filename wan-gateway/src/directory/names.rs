@@ -89,7 +89,7 @@ impl Directory {
         let strangers = self
             .records
             .iter()
-            .filter(|(_, r)| self.is_of_another(&r.combined) || self.is_of_another(r.newest()));
+            .filter(|(_, r)| self.is_of_another(&r.record));
         let strangers: Vec<_> = strangers.map(|(key, _)| key.clone()).collect();
         for key in &strangers {
             self.records.remove(key);
@@ -139,18 +139,14 @@ impl Directory {
 
     /// Records confirmed by a datacenter's own gateways.
     fn first_hand(&self, datacenter: &str) -> impl Iterator<Item = &Entry> {
-        let records = self.records.range((datacenter.to_owned(), String::new())..);
-        let there = records
-            .map(|(_, r)| r)
-            .take_while(move |r| r.combined.datacenter == datacenter);
-        there.filter(|r| r.sole_source().is_none() && !r.combined.left)
+        self.records_of(datacenter).filter(|r| r.is_evidence())
     }
 
     /// The identity that a gateway has signed with this certificate, if calls may be sent to it
     /// ahead of the greeting. They may not if another identity is linked under that name.
     pub fn early_callee(&self, datacenter: &str, certificate: &[u8]) -> Option<&str> {
         let is_signer = |r: &&Entry| r.proof().is_some_and(|p| p.certificate == certificate);
-        let record = self.first_hand(datacenter).find(is_signer)?.newest();
+        let record = &self.first_hand(datacenter).find(is_signer)?.record;
         let mut linked = self.linked_elsewhere(datacenter);
         // Release 0.2.0, which never shares links, serves calls before it checks the caller's name.
         (record.shares_links && linked.all(|(other, _)| other == record.identity))
@@ -165,15 +161,15 @@ impl Directory {
     ) -> impl Iterator<Item = (&'a str, &'a str)> {
         let signed = self
             .first_hand(name)
-            .filter(|r| r.proof().is_some() && !r.combined.identity.is_empty());
-        signed.filter_map(move |record| {
-            let identity = record.combined.identity.as_str();
-            let neighbours = &record.combined.neighbours;
+            .filter(|r| r.proof().is_some() && !r.record.identity.is_empty());
+        signed.filter_map(move |entry| {
+            let identity = entry.record.identity.as_str();
+            let neighbours = &entry.record.neighbours;
             let says_so = |other: &&String| {
                 **other != self.own.datacenter
                     && self
                         .first_hand(other)
-                        .any(|r| linked_with(&r.combined, name) == short(identity))
+                        .any(|r| linked_with(&r.record, name) == short(identity))
             };
             neighbours
                 .iter()
@@ -191,8 +187,8 @@ impl Directory {
         let others = self
             .records
             .values()
-            .filter(|r| r.sole_source().is_none() && !r.combined.left)
-            .map(|r| &r.combined);
+            .filter(|r| r.is_evidence())
+            .map(|r| &r.record);
         std::iter::once(&self.own).chain(others.filter(move |record| is_current(record)))
     }
 

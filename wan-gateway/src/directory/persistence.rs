@@ -1,5 +1,5 @@
 //! Saves the known records, so that a restarted gateway finds the others even if its configured
-//! peers are gone.
+//! peers are gone, and their signatures, so that it can still forward them.
 #![allow(
     clippy::disallowed_methods,
     reason = "keeps last known addresses on disk"
@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
-use causeway_proto::federation::v1::GatewayRecord;
+use causeway_proto::federation::v1::{CertificateChain, GatewayRecord, SignedRecord};
 use causeway_util::files;
 use prost::Message;
 
@@ -17,6 +17,8 @@ use prost::Message;
 const FILE_NAME: &str = "wan-sites.pb";
 /// Field numbers in it.
 const RECORDS_FIELD: u64 = 4;
+const SIGNED_FIELD: u64 = 21;
+const CHAINS_FIELD: u64 = 22;
 const LINKED_FIELD: u64 = 40;
 /// Largest record that is read, in bytes. Older releases saved longer ones unchecked, which are
 /// skipped.
@@ -24,14 +26,27 @@ const MAX_SAVED_RECORD_BYTES: u64 = 1 << 20;
 /// Total size of the records that are read, in bytes.
 const MAX_FILE_BYTES: u64 = 64 << 20;
 
-/// Content of the file. Older releases wrote an encoded `causeway.federation.v1.GossipFrame`, and
-/// read this as one.
+/// Content of the file. Its numbers are those of `causeway.federation.v1.GossipFrame`, which the
+/// first release wrote. Releases up to 0.7.0 neither write nor read the signatures.
 #[derive(Clone, PartialEq, Message)]
 struct File {
     #[prost(message, repeated, tag = "4")]
     sites: Vec<GatewayRecord>,
+    #[prost(message, repeated, tag = "21")]
+    signed: Vec<SignedRecord>,
+    #[prost(message, repeated, tag = "22")]
+    chains: Vec<CertificateChain>,
     #[prost(string, repeated, tag = "40")]
     linked: Vec<String>,
+}
+
+/// The field that releases 0.2.0 to 0.7.0 added to each saved record.
+#[derive(Clone, PartialEq, Message)]
+struct Forwarders {
+    /// The datacenters that forwarded the record, the latest last. That is the record's own if the
+    /// record came from there or was signed, and an empty name if its certificate has expired.
+    #[prost(string, repeated, tag = "17")]
+    told_by: Vec<String>,
 }
 
 fn file(dir: &Path) -> PathBuf {
@@ -39,9 +54,13 @@ fn file(dir: &Path) -> PathBuf {
 }
 
 /// Saved records.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct SavedRecords {
+    /// All records, so that their addresses outlast a signature that is no longer valid.
     pub(crate) records: Vec<GatewayRecord>,
+    /// The signatures of those that have one, and the certificates that made them.
+    pub(crate) signed: Vec<SignedRecord>,
+    pub(crate) chains: Vec<CertificateChain>,
     /// Gateways that were ever linked, as `datacenter/gateway`.
     pub(crate) linked: BTreeSet<String>,
     /// Number of skipped records, too long or damaged.
@@ -71,7 +90,7 @@ pub(crate) fn load(dir: &Path) -> SavedRecords {
     saved
 }
 
-/// Reads an encoded `GossipFrame` record by record, so that long ones can be skipped without being
+/// Reads an encoded [`File`] record by record, so that long ones can be skipped without being
 /// read into memory.
 fn read(mut input: impl BufRead, saved: &mut SavedRecords) -> io::Result<()> {
     let mut all = 0;
@@ -83,7 +102,7 @@ fn read(mut input: impl BufRead, saved: &mut SavedRecords) -> io::Result<()> {
             }
             2 => {
                 let length = varint(&mut input)?;
-                let known = matches!(key >> 3, RECORDS_FIELD | LINKED_FIELD);
+                let known = matches!(key >> 3, RECORDS_FIELD | SIGNED_FIELD | CHAINS_FIELD | LINKED_FIELD);
                 if !known || length > MAX_SAVED_RECORD_BYTES || all + length > MAX_FILE_BYTES {
                     saved.skipped += usize::from(key >> 3 == RECORDS_FIELD);
                     if io::copy(&mut input.by_ref().take(length), &mut io::sink())? < length {
@@ -97,17 +116,33 @@ fn read(mut input: impl BufRead, saved: &mut SavedRecords) -> io::Result<()> {
                 if (bytes.len() as u64) < length {
                     return Err(io::ErrorKind::UnexpectedEof.into());
                 }
-                if key >> 3 == LINKED_FIELD {
-                    // A damaged name matches no gateway.
-                    saved.linked.extend(String::from_utf8(bytes));
-                    continue;
-                }
-                match GatewayRecord::decode(bytes.as_slice()) {
-                    Ok(record) => saved.records.push(record),
-                    Err(_) => saved.skipped += 1,
+                if add(key >> 3, bytes, saved).is_err() {
+                    saved.skipped += 1;
                 }
             }
             _ => return Err(io::Error::other("not a file of known datacenters")),
+        }
+    }
+    Ok(())
+}
+
+/// Adds the value of one field of the file.
+fn add(field: u64, bytes: Vec<u8>, saved: &mut SavedRecords) -> Result<(), prost::DecodeError> {
+    match field {
+        // A damaged name matches no gateway.
+        LINKED_FIELD => saved.linked.extend(String::from_utf8(bytes)),
+        SIGNED_FIELD => saved.signed.push(Message::decode(bytes.as_slice())?),
+        CHAINS_FIELD => saved.chains.push(Message::decode(bytes.as_slice())?),
+        _ => {
+            let record = GatewayRecord::decode(bytes.as_slice())?;
+            let told_by = Forwarders::decode(bytes.as_slice())?.told_by;
+            // What only a third datacenter has said may be invented.
+            let is_believed = told_by
+                .last()
+                .is_none_or(|last| last.is_empty() || *last == record.datacenter);
+            if is_believed {
+                saved.records.push(record);
+            }
         }
     }
     Ok(())
@@ -127,20 +162,14 @@ fn varint(input: &mut impl Read) -> io::Result<u64> {
 }
 
 /// Saves the records atomically. Blocks.
-pub(crate) fn save(
-    dir: &Path,
-    records: Vec<GatewayRecord>,
-    linked: Vec<String>,
-) -> std::io::Result<()> {
-    files::replace(
-        &file(dir),
-        File {
-            sites: records,
-            linked,
-        }
-        .encode_to_vec(),
-        files::PRIVATE,
-    )
+pub(crate) fn save(dir: &Path, saved: SavedRecords) -> std::io::Result<()> {
+    let content = File {
+        sites: saved.records,
+        signed: saved.signed,
+        chains: saved.chains,
+        linked: saved.linked.into_iter().collect(),
+    };
+    files::replace(&file(dir), content.encode_to_vec(), files::PRIVATE)
 }
 
 /// Loads or creates the key for QUIC stateless resets. With the same key after a restart, packets
@@ -168,6 +197,36 @@ mod tests {
 
     use super::*;
 
+    fn only(records: Vec<GatewayRecord>) -> SavedRecords {
+        SavedRecords {
+            records,
+            ..SavedRecords::default()
+        }
+    }
+
+    #[test]
+    fn an_old_file_yields_all_but_what_only_a_third_datacenter_has_said() {
+        for (told_by, is_kept) in [
+            (&[][..], true),
+            (&["b"], true),
+            (&["hub", ""], true),
+            (&["hub"], false),
+            (&["b", "hub"], false),
+        ] {
+            let record = GatewayRecord {
+                datacenter: "b".into(),
+                ..GatewayRecord::default()
+            };
+            let forwarders = Forwarders {
+                told_by: told_by.iter().map(|name| (*name).to_owned()).collect(),
+            };
+            let bytes = [record.encode_to_vec(), forwarders.encode_to_vec()].concat();
+            let mut saved = SavedRecords::default();
+            add(RECORDS_FIELD, bytes, &mut saved).unwrap();
+            assert_eq!(saved.records == [record], is_kept, "{told_by:?}");
+        }
+    }
+
     #[test]
     fn kept_over_a_restart_and_damage_is_survived() {
         let temporary = tempfile::tempdir().unwrap();
@@ -187,11 +246,18 @@ mod tests {
 
         let key = reset_key(&dir).unwrap();
         assert_eq!(reset_key(&dir).unwrap(), key);
-        save(&dir, records.clone(), vec!["b/g".to_owned()]).unwrap();
+        let all = SavedRecords {
+            signed: vec![SignedRecord::default()],
+            chains: vec![CertificateChain::default(); 2],
+            linked: BTreeSet::from(["b/g".to_owned()]),
+            ..only(records.clone())
+        };
+        save(&dir, all).unwrap();
+        assert_eq!((load(&dir).signed.len(), load(&dir).chains.len()), (1, 2));
         assert_eq!(loaded(), (records.clone(), 0));
         assert_eq!(load(&dir).linked, BTreeSet::from(["b/g".to_owned()]));
 
-        save(&dir, records.clone(), Vec::new()).unwrap();
+        save(&dir, only(records.clone())).unwrap();
         let whole = std::fs::read(file(&dir)).unwrap();
         for cut in 1..whole.len() {
             std::fs::write(file(&dir), &whole[..cut]).unwrap();
@@ -204,7 +270,7 @@ mod tests {
         std::fs::write(file(&dir), b"\xff\xff\xff").unwrap();
         assert_eq!(loaded(), (vec![], 1));
 
-        save(&dir, records.clone(), Vec::new()).unwrap();
+        save(&dir, only(records.clone())).unwrap();
         assert_eq!(loaded(), (records, 0));
     }
 
@@ -229,8 +295,7 @@ mod tests {
         };
         save(
             &dir,
-            vec![long.clone(), good.clone(), long.clone(), long],
-            Vec::new(),
+            only(vec![long.clone(), good.clone(), long.clone(), long]),
         )
         .unwrap();
         let saved = load(&dir);

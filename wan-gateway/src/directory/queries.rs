@@ -4,12 +4,12 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use causeway_proto::federation::v1::GatewayRecord;
+use causeway_proto::federation::v1::{GatewayRecord, SignedRecord};
 
 use super::hashed_neighbours::NamesByHash;
 use super::merge::Entry;
 use super::path::Graph;
-use super::{Directory, MAX_COLLEAGUES, MAX_SECOND_HAND, MAX_UNSIGNED, NameStatus};
+use super::{Directory, MAX_COLLEAGUES, NameStatus};
 
 impl Directory {
     /// Gateways of other datacenters to dial. Their own addresses come first, then those that
@@ -18,10 +18,10 @@ impl Directory {
     pub fn dialable(&self) -> impl Iterator<Item = Dialable<'_>> {
         let all: Vec<&Entry> = self.others_records().collect();
         let mut found = Vec::new();
-        for records in all.chunk_by(|one, next| one.combined.datacenter == next.combined.datacenter)
+        for records in all.chunk_by(|one, next| one.record.datacenter == next.record.datacenter)
         {
             // Most datacenters of a large federation only dial out.
-            let mut listed = records.iter().flat_map(|entry| &entry.combined.gateways);
+            let mut listed = records.iter().flat_map(|entry| &entry.record.gateways);
             if listed.all(|gateway| gateway.addresses.is_empty()) {
                 continue;
             }
@@ -30,10 +30,10 @@ impl Directory {
             let named = |own: bool| {
                 let all = records.iter().flat_map(|entry| {
                     entry
-                        .combined
+                        .record
                         .gateways
                         .iter()
-                        .map(move |listed| (&entry.combined, listed))
+                        .map(move |listed| (&entry.record, listed))
                 });
                 all.filter(move |(record, listed)| (listed.name == record.gateway) == own)
             };
@@ -43,11 +43,11 @@ impl Directory {
             for (gateway, own) in gateways.collect::<BTreeMap<_, _>>() {
                 let others = records
                     .iter()
-                    .filter(|entry| entry.combined.gateway != gateway);
+                    .filter(|entry| entry.record.gateway != gateway);
                 let witness = others.max_by_key(|entry| entry.alive);
                 let seen = witness.and_then(|other| {
                     other
-                        .combined
+                        .record
                         .gateways
                         .iter()
                         .find(|seen| seen.name == gateway)
@@ -60,7 +60,7 @@ impl Directory {
                 addresses.extend(more.cloned());
                 let datacenter = records
                     .first()
-                    .map_or("", |entry| entry.combined.datacenter.as_str());
+                    .map_or("", |entry| entry.record.datacenter.as_str());
                 found.push(Dialable {
                     datacenter,
                     gateway,
@@ -97,47 +97,21 @@ impl Directory {
 
     /// Records of this datacenter's gateways.
     pub(super) fn of(&self, datacenter: &str) -> impl Iterator<Item = &GatewayRecord> {
-        self.records_of(datacenter).map(|entry| &entry.combined)
+        self.records_of(datacenter).map(|entry| &entry.record)
     }
 
-    fn records_of(&self, datacenter: &str) -> impl Iterator<Item = &Entry> {
+    pub(super) fn records_of(&self, datacenter: &str) -> impl Iterator<Item = &Entry> {
         let records = self.records.range((datacenter.to_owned(), String::new())..);
         records
             .map(|(_, entry)| entry)
-            .take_while(move |entry| entry.combined.datacenter == datacenter)
+            .take_while(move |entry| entry.record.datacenter == datacenter)
     }
 
     /// Records of other datacenters' gateways that did not leave.
     fn others_records(&self) -> impl Iterator<Item = &Entry> {
         self.records
             .values()
-            .filter(|r| r.combined.datacenter != self.own.datacenter && !r.combined.left)
-    }
-
-    /// Unsigned records to send to a peer that signs: as many as it accepts, those received
-    /// first-hand first. Those reported by one other datacenter are limited to [`MAX_UNSIGNED`].
-    pub fn unsigned_to_forward(&self) -> BTreeSet<(String, String)> {
-        let unsigned = self
-            .records
-            .iter()
-            .filter(|(_, r)| r.proof().is_none() && r.combined.datacenter != self.own.datacenter);
-        let mut unsigned: Vec<_> = unsigned
-            .map(|(key, r)| (r.sources().len(), key, r.sources().last()))
-            .collect();
-        unsigned.sort_unstable();
-        let mut forwarded = BTreeMap::<_, usize>::new();
-        unsigned.retain(|(_, _, forwarder)| {
-            forwarder.is_none_or(|forwarder| {
-                let forwarded = forwarded.entry(forwarder).or_default();
-                *forwarded += 1;
-                *forwarded <= MAX_UNSIGNED
-            })
-        });
-        unsigned
-            .into_iter()
-            .take(MAX_SECOND_HAND)
-            .map(|(_, key, _)| key.clone())
-            .collect()
+            .filter(|r| r.record.datacenter != self.own.datacenter && !r.record.left)
     }
 
     /// Status of a datacenter's name.
@@ -158,21 +132,20 @@ impl Directory {
     pub fn datacenters(&self) -> BTreeMap<&str, NameStatus> {
         self.records
             .values()
-            .filter(|r| r.combined.datacenter != self.own.datacenter)
+            .filter(|r| r.record.datacenter != self.own.datacenter)
             .fold(BTreeMap::new(), |mut map, r| {
                 let known = map
-                    .entry(r.combined.datacenter.as_str())
+                    .entry(r.record.datacenter.as_str())
                     .or_insert(NameStatus::Left);
-                if !r.combined.left {
+                if !r.record.left {
                     *known = NameStatus::Yes;
                 }
                 map
             })
     }
 
-    /// All other datacenters that were not removed, and are or were proven.
+    /// All other datacenters that were not removed, also the members without a record.
     pub fn counted(&self, removed: &BTreeSet<String>) -> BTreeMap<&str, NameStatus> {
-        let all: Vec<&Entry> = self.records.values().collect();
         let mut counted = BTreeMap::from_iter(self.roster.iter().map(|(dc, has_left)| {
             (
                 dc.as_str(),
@@ -183,62 +156,29 @@ impl Directory {
                 },
             )
         }));
-        let recorded = all
-            .chunk_by(|one, next| one.combined.datacenter == next.combined.datacenter)
-            .filter_map(|records| {
-                let confirmed = records.iter().find(|entry| entry.is_confirmed())?;
-                let has_left = records.iter().all(|entry| entry.combined.left);
-                let status = if has_left {
-                    NameStatus::Left
-                } else {
-                    NameStatus::Yes
-                };
-                Some((confirmed.combined.datacenter.as_str(), status))
-            });
-        counted.extend(recorded);
+        counted.extend(self.datacenters());
         counted.retain(|dc, _| *dc != self.own.datacenter && !removed.contains(*dc));
         counted
     }
 
-    /// Other datacenters confirmed by one of their own gateways, signed or over its link, and thus
-    /// not invented. They stay proven after the certificate expires. So do those from files of
-    /// older releases, which list no source.
-    pub fn proven(&self) -> BTreeSet<&str> {
-        let confirmed = self.records.values().filter(|r| r.is_confirmed());
-        confirmed
-            .map(|r| r.combined.datacenter.as_str())
-            .filter(|dc| *dc != self.own.datacenter)
-            .collect()
-    }
-
-    /// Number of records of other gateways, proven or not.
+    /// Number of records of other gateways.
     pub fn size(&self) -> usize {
         self.records.len()
     }
 
-    /// Whether a datacenter is our own or proven: see [`Directory::proven`].
-    pub fn is_proven(&self, datacenter: &str) -> bool {
-        datacenter == self.own.datacenter || self.records_of(datacenter).any(Entry::is_confirmed)
-    }
-
-    /// Whether a gateway of this datacenter signed its record; then reports by others are ignored.
-    /// Not if it left, since the remaining gateways may run the previous release.
-    pub(super) fn signs(&self, datacenter: &str) -> bool {
-        self.records_of(datacenter)
-            .any(|entry| entry.proof().is_some() && !entry.combined.left)
-    }
-
-    /// The records to gossip: without unproven datacenters, which may be invented.
+    /// The records to gossip: our own, and those that have a signature.
     pub fn gossiped(&self) -> Vec<GatewayRecord> {
-        let others = self.gossiped_entries().map(Entry::outgoing);
+        let others = self.signed_entries().map(|entry| entry.record.clone());
         std::iter::once(self.own.clone()).chain(others).collect()
     }
 
-    pub(super) fn gossiped_entries(&self) -> impl Iterator<Item = &Entry> {
-        // Nearly all entries are confirmed, so their datacenter need not be looked up.
-        self.records
-            .values()
-            .filter(|entry| entry.is_confirmed() || self.is_proven(&entry.combined.datacenter))
+    pub(super) fn signed_entries(&self) -> impl Iterator<Item = &Entry> {
+        self.records.values().filter(|entry| entry.proof().is_some())
+    }
+
+    /// The signatures of other gateways' records.
+    pub fn proofs(&self) -> impl Iterator<Item = &SignedRecord> {
+        self.records.values().filter_map(Entry::proof)
     }
 
     pub(super) fn names_by_hash(&self) -> NamesByHash<'_> {
@@ -262,7 +202,7 @@ impl Directory {
     /// Neighbours that the gateways of each datacenter list by name.
     pub fn neighbours(&self) -> BTreeMap<String, BTreeSet<String>> {
         let mut map: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-        for record in std::iter::once(&self.own).chain(self.records.values().map(|r| &r.combined)) {
+        for record in std::iter::once(&self.own).chain(self.records.values().map(|r| &r.record)) {
             map.entry(record.datacenter.clone())
                 .or_default()
                 .extend(record.neighbours.iter().cloned());
@@ -274,7 +214,7 @@ impl Directory {
     /// gateway is linked.
     pub fn anomalies(&self, linked: impl Fn(&str, &str) -> bool) -> Anomalies {
         let mut found = Anomalies::default();
-        for datacenter in self.proven() {
+        for datacenter in self.datacenters().into_keys() {
             let all: Vec<&GatewayRecord> =
                 self.of(datacenter).filter(|record| !record.left).collect();
             let linked: Vec<&&GatewayRecord> = all
@@ -342,11 +282,8 @@ impl Directory {
             let mut listed = by.gateways.iter();
             listed.any(|gateway| gateway.name == name && !gateway.addresses.is_empty())
         };
-        let confirmed = self
-            .records_of(&record.datacenter)
-            .filter(|r| r.is_confirmed());
         let own = Some(&self.own).filter(|own| own.datacenter == record.datacenter);
-        let mut siblings = confirmed.map(|r| &r.combined).chain(own);
+        let mut siblings = self.of(&record.datacenter).chain(own);
         // Siblings list only gateways that have an address, and only so many.
         lists(record, &record.gateway)
             && siblings.any(|sibling| {
@@ -361,7 +298,7 @@ impl Directory {
         let mut graph = Graph::default();
         let mut open = BTreeSet::new();
         let names = OnceCell::new();
-        let others = self.records.values().map(|r| &r.combined);
+        let others = self.records.values().map(|r| &r.record);
         for record in std::iter::once(&self.own).chain(others.filter(|record| counts(record))) {
             let edges = graph.edges.entry(record.datacenter.clone()).or_default();
             for (i, neighbour) in record.neighbours.iter().enumerate() {
@@ -403,18 +340,12 @@ impl Directory {
         datacenter: &str,
         names: &OnceCell<NamesByHash<'a>>,
     ) -> Option<GatewayRecord> {
-        let own = Some((true, &self.own)).filter(|(_, own)| own.datacenter == datacenter);
-        let records = self
-            .records_of(datacenter)
-            .map(|entry| (entry.is_confirmed(), &entry.combined));
-        let mut all: Vec<(bool, &GatewayRecord)> = own.into_iter().chain(records).collect();
-
-        // Gateways known by hearsay add to confirmed ones, but replace none of their data.
-        all.sort_by_key(|(speaks, s)| (!s.left, *speaks, s.incarnation, s.version));
-        let all: Vec<&GatewayRecord> = all.into_iter().map(|(_, record)| record).collect();
+        let own = Some(&self.own).filter(|own| own.datacenter == datacenter);
+        let mut all: Vec<&GatewayRecord> = own.into_iter().chain(self.of(datacenter)).collect();
+        all.sort_by_key(|record| (!record.left, record.incarnation, record.version));
         let newest = *all.last()?;
 
-        // Gateways of older releases have no identity.
+        // A gateway has no identity until its servers have answered.
         let identity = all
             .iter()
             .rev()
@@ -450,14 +381,10 @@ impl Directory {
     }
 
     /// Leaves out gateways that stopped before they knew their identity, if others have one: they
-    /// may belong to another cluster that was refused this name. Gateways of older releases, which
-    /// do not sign, never have one.
+    /// may belong to another cluster that was refused this name.
     fn identified<'a>(&self, mut all: Vec<&'a GatewayRecord>) -> Vec<&'a GatewayRecord> {
-        let is_own = |s: &GatewayRecord| {
-            s.datacenter == self.own.datacenter && s.gateway == self.own.gateway
-        };
         if all.iter().any(|s| !s.left && !s.identity.is_empty()) {
-            all.retain(|s| !s.identity.is_empty() || s.until == 0 || is_own(s));
+            all.retain(|s| !s.identity.is_empty() || self.is_about_us(s));
         }
         all
     }

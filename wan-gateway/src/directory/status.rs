@@ -40,8 +40,7 @@ pub struct Status {
 }
 
 impl Status {
-    /// Status of all datacenters: our own first, then by state and round trip. Those known by
-    /// hearsay only are left out.
+    /// Status of all datacenters: our own first, then by state and round trip.
     pub fn show(
         &mut self,
         now: Instant,
@@ -62,10 +61,9 @@ impl Status {
         all.insert(&own, NameStatus::Yes);
 
         // A refused datacenter may have no record.
-        let uncounted = links.iter().filter(|(dc, link)| {
-            !all.contains_key(dc.as_str())
-                && (!link.name_taken.is_empty() || link.up && directory.known(dc) != NameStatus::No)
-        });
+        let uncounted = links
+            .iter()
+            .filter(|(dc, link)| !all.contains_key(dc.as_str()) && !link.name_taken.is_empty());
         let uncounted: Vec<String> = uncounted.map(|(dc, _)| dc.clone()).collect();
         all.extend(uncounted.iter().map(|dc| (dc.as_str(), NameStatus::Yes)));
 
@@ -151,7 +149,6 @@ pub fn index(statuses: &[GatewayStatus]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::directory::Source;
 
     #[test]
     #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
@@ -171,17 +168,9 @@ mod tests {
             ("b", "b", false),
             ("c", "c", false),
             ("d", "d", true),
-            ("b", "hearsay", false),
+            ("b", "made-up", false),
         ] {
-            directory.merge(
-                now,
-                Source {
-                    datacenter: from,
-                    unix_ms: 1,
-                    signs: false,
-                },
-                vec![record(dc, left)],
-            );
+            directory.merge_unsigned(now, 1, from, vec![record(dc, left)]);
         }
         let up = LinkView {
             up: true,

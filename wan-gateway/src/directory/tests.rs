@@ -4,11 +4,15 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 
-const HUB: Source<'_> = Source {
-    datacenter: "hub",
-    unix_ms: 1_800_000_000_000,
-    signs: false,
-};
+const NOW_MS: u64 = 1_800_000_000_000;
+
+impl Directory {
+    /// Merges records as if their signatures had been verified.
+    fn learn(&mut self, now: Instant, records: Vec<GatewayRecord>) -> MergeResult {
+        let signed = records.into_iter().map(|it| (it, SignedRecord::default()));
+        self.merge_signed(now, NOW_MS, signed.collect())
+    }
+}
 
 fn gateway_record(dc: &str, gw: &str, incarnation: u64, version: u64) -> GatewayRecord {
     GatewayRecord {
@@ -25,8 +29,8 @@ fn a_catalog_is_an_update_that_keeps_the_digest() {
     let now = Instant::now_for_tests();
     let mut a = Directory::new("a", "g", 5, vec![]);
     let mut b = Directory::new("b", "g", 6, vec![]);
-    b.merge(now, HUB, a.all_records());
-    a.merge(now, HUB, b.all_records());
+    b.learn(now, a.all_records());
+    a.learn(now, b.all_records());
     let digest = a.digest();
     let before = a.own().clone();
     assert_eq!(digest, b.digest());
@@ -37,7 +41,7 @@ fn a_catalog_is_an_update_that_keeps_the_digest() {
         ..CatalogSummary::default()
     });
     assert_eq!(a.digest(), digest);
-    let reported = b.merge(now, HUB, vec![a.own().clone()]);
+    let reported = b.learn(now, vec![a.own().clone()]);
     assert!(
         reported.updates.len() == 1 && !reported.topology_changed,
         "{reported:?}"
@@ -48,17 +52,17 @@ fn a_catalog_is_an_update_that_keeps_the_digest() {
     // A record that arrives again or late changes nothing, and our own earlier record does not
     // raise our incarnation.
     assert_eq!(
-        b.merge(now, HUB, vec![a.own().clone(), before.clone()]),
+        b.learn(now, vec![a.own().clone(), before.clone()]),
         MergeResult::default()
     );
     assert_eq!(
-        a.merge(now, HUB, vec![before.clone()]),
+        a.learn(now, vec![before.clone()]),
         MergeResult::default()
     );
 
     // A new version includes the current catalog.
     a.update(Vec::new(), BTreeSet::from(["b".to_owned()]));
-    let reported = b.merge(now, HUB, vec![a.own().clone()]);
+    let reported = b.learn(now, vec![a.own().clone()]);
     assert!(reported.updates.len() == 1 && reported.topology_changed);
     assert_eq!(b.merged("a").unwrap().catalog.unwrap().services, 3);
 
@@ -68,9 +72,7 @@ fn a_catalog_is_an_update_that_keeps_the_digest() {
         number: 1,
         ..CatalogSummary::default()
     });
-    b.merge(
-        now,
-        HUB,
+    b.learn(now,
         vec![GatewayRecord {
             catalog,
             ..gateway_record("a", "h", 1, 1)
@@ -101,7 +103,7 @@ fn catalogs_agree_in_any_order() {
         reported.shuffle(&mut rng);
         let mut other = Directory::new("b", "g", 1, vec![]);
         for record in reported {
-            other.merge(now, HUB, vec![record]);
+            other.learn(now, vec![record]);
         }
         assert_eq!(other.merged("a"), author.merged("a"), "seed {seed}");
     }
@@ -129,12 +131,12 @@ fn the_higher_record_wins_in_any_order() {
         });
     }
     let mut first = Directory::new("own", "g", 1, vec![]);
-    first.merge(now, HUB, reported.clone());
+    first.learn(now, reported.clone());
     for _ in 0..20 {
         reported.shuffle(&mut rng);
         let mut other = Directory::new("own", "g", 1, vec![]);
         for chunk in reported.chunks(7) {
-            other.merge(now, HUB, chunk.to_vec());
+            other.learn(now, chunk.to_vec());
             other.check_invariants();
         }
         assert_eq!(other.all_records(), first.all_records(), "seed {seed}");
@@ -142,8 +144,7 @@ fn the_higher_record_wins_in_any_order() {
     }
 }
 
-/// The gateway simulation has no signatures, so this test mixes all origins, with expiry and
-/// removal.
+/// In the gateway simulation no signature is lost, so this test mixes all origins, with expiry.
 #[test]
 fn invariants_hold_for_records_of_any_origin() {
     let now = Instant::now_for_tests();
@@ -168,25 +169,10 @@ fn invariants_hold_for_records_of_any_origin() {
 
             match rng.random_range(0..20) {
                 0 => _ = directory.distrust(&BTreeSet::from([Vec::new()])),
-                1 => _ = directory.forget_hearsay_from(&BTreeSet::from([peer.to_owned()])),
+                1 => _ = directory.restore(now, NOW_MS, vec![record]),
                 2 => _ = directory.expire(now + TOMBSTONE_TTL, |_| false),
-                3..6 => {
-                    _ = directory.merge_signed(
-                        now,
-                        HUB.unix_ms,
-                        vec![(record, SignedRecord::default())],
-                    )
-                }
-                _ => {
-                    _ = directory.merge(
-                        now,
-                        Source {
-                            datacenter: peer,
-                            ..HUB
-                        },
-                        vec![record],
-                    )
-                }
+                3..10 => _ = directory.learn(now, vec![record]),
+                _ => _ = directory.merge_unsigned(now, NOW_MS, peer, vec![record]),
             }
 
             // Fills the cache if the step cleared it, so that a step that wrongly keeps it is
@@ -202,25 +188,25 @@ fn an_update_is_reported_once() {
     let now = Instant::now_for_tests();
     let mut d = Directory::new("own", "g", 1, vec![]);
     assert_eq!(
-        d.merge(now, HUB, vec![gateway_record("b", "g", 1, 1)])
+        d.learn(now, vec![gateway_record("b", "g", 1, 1)])
             .updates
             .len(),
         1
     );
     assert_eq!(
-        d.merge(now, HUB, vec![gateway_record("b", "g", 1, 1)])
+        d.learn(now, vec![gateway_record("b", "g", 1, 1)])
             .updates
             .len(),
         0
     );
     assert_eq!(
-        d.merge(now, HUB, vec![gateway_record("b", "g", 2, 1)])
+        d.learn(now, vec![gateway_record("b", "g", 2, 1)])
             .updates
             .len(),
         1
     );
     assert_eq!(
-        d.merge(now, HUB, vec![gateway_record("b", "g", 1, 9)])
+        d.learn(now, vec![gateway_record("b", "g", 1, 9)])
             .updates
             .len(),
         0
@@ -231,9 +217,7 @@ fn an_update_is_reported_once() {
 fn nobody_speaks_for_us() {
     let now = Instant::now_for_tests();
     let mut d = Directory::new("own", "g", 5, vec!["1.2.3.4:1".into()]);
-    let merged = d.merge(
-        now,
-        HUB,
+    let merged = d.learn(now,
         vec![GatewayRecord {
             left: true,
             ..gateway_record("own", "g", 9, 4)
@@ -242,7 +226,7 @@ fn nobody_speaks_for_us() {
     assert!(merged.own && merged.updates.is_empty());
     assert!(!d.own().left && (d.own().incarnation, d.own().version) == (15, 1));
     assert!(
-        !d.merge(now, HUB, vec![gateway_record("own", "g", 9, 5)])
+        !d.learn(now, vec![gateway_record("own", "g", 9, 5)])
             .own
     );
 }
@@ -253,7 +237,7 @@ fn two_lives_with_clocks_gone_back_raise_themselves_to_different_numbers() {
     let raised = |birth| {
         let mut d = Directory::new("own", "g", birth, vec![]);
         assert!(
-            d.merge(now, HUB, vec![gateway_record("own", "g", 9000, 4)])
+            d.learn(now, vec![gateway_record("own", "g", 9000, 4)])
                 .own
         );
         d.own().incarnation
@@ -271,9 +255,7 @@ fn two_gateways_of_a_datacenter_do_not_overwrite_each_other() {
             addresses: vec![format!("{n}:1")],
         }]
     };
-    d.merge(
-        now,
-        HUB,
+    d.learn(now,
         vec![
             GatewayRecord {
                 gateways: gateway("g1"),
@@ -305,12 +287,12 @@ fn what_a_datacenter_says_when_it_leaves_is_taken_up() {
     );
     let mut other = Directory::new("b", "g", 1, vec![]);
     assert_eq!(
-        other.merge(now, HUB, vec![own.own().clone()]).updates.len(),
+        other.learn(now, vec![own.own().clone()]).updates.len(),
         1
     );
     own.leave();
     assert_eq!(
-        other.merge(now, HUB, vec![own.own().clone()]).updates.len(),
+        other.learn(now, vec![own.own().clone()]).updates.len(),
         1
     );
 }
@@ -328,7 +310,7 @@ fn a_gateway_is_learned_of_from_another_of_its_datacenter() {
     assert!(!one.set_colleagues(vec![gateway("g2", "h2:1")]));
 
     let mut other = Directory::new("b", "g", 1, vec![]);
-    other.merge(now, HUB, vec![one.own().clone()]);
+    other.learn(now, vec![one.own().clone()]);
     let known = |d: &Directory| -> Vec<String> {
         d.dialable()
             .map(|found| {
@@ -345,9 +327,7 @@ fn a_gateway_is_learned_of_from_another_of_its_datacenter() {
 
     // Its own address comes first. The one seen by its colleague counts too, as it may have moved
     // since it last announced itself.
-    other.merge(
-        now,
-        HUB,
+    other.learn(now,
         vec![
             Directory::new("a", "g2", 1, vec!["h3:1".into()])
                 .own()
@@ -358,13 +338,13 @@ fn a_gateway_is_learned_of_from_another_of_its_datacenter() {
 
     // The colleague no longer sees it.
     assert!(one.set_colleagues(vec![]));
-    other.merge(now, HUB, vec![one.own().clone()]);
+    other.learn(now, vec![one.own().clone()]);
     assert_eq!(known(&other), ["g1 h1:1 false", "g2 h3:1 false"]);
 
     // A third gateway with an older record makes no difference.
     let mut third = Directory::new("a", "g3", 1, vec!["h1:1".into()]);
     third.set_colleagues(vec![gateway("g2", "h9:1")]);
-    other.merge(now, HUB, vec![third.own().clone()]);
+    other.learn(now, vec![third.own().clone()]);
     other.linked(now + Duration::from_secs(1), "a", "g1");
     assert_eq!(
         known(&other),
@@ -377,14 +357,9 @@ fn a_gateway_that_moved_is_dialled_where_it_is() {
     let now = Instant::now_for_tests();
     let mut own = Directory::new("a", "g", 1, vec!["h1:1".into()]);
     let mut other = Directory::new("b", "g", 1, vec![]);
-    other.merge(now, HUB, vec![own.own().clone()]);
+    other.learn(now, vec![own.own().clone()]);
     assert!(own.set_addresses(vec!["h2:1".into()]) && !own.set_addresses(vec!["h2:1".into()]));
-    other.merge(
-        now,
-        Source {
-            datacenter: "a",
-            ..HUB
-        },
+    other.learn(now,
         vec![own.own().clone()],
     );
     assert_eq!(
@@ -399,21 +374,15 @@ fn a_gateway_that_moved_is_dialled_where_it_is() {
 #[test]
 fn a_gateway_that_restarts_with_its_clock_ahead_is_heard() {
     let now = Instant::now_for_tests();
-    let before = HUB.unix_ms - 1000;
+    let before = NOW_MS - 1000;
     let hour = 3_600_000;
-    let from_a = Source {
-        datacenter: "a",
-        ..HUB
-    };
     let mut other = Directory::new("b", "g", 1, vec![]);
     let at = |d: &Directory| {
         d.dialable()
             .map(|found| found.addresses)
             .collect::<Vec<_>>()
     };
-    other.merge(
-        now,
-        from_a,
+    other.learn(now,
         vec![
             Directory::new("a", "g", before, vec!["h1:1".into()])
                 .own()
@@ -423,12 +392,12 @@ fn a_gateway_that_restarts_with_its_clock_ahead_is_heard() {
     let mut own = Directory::new("a", "g", before + 48 * hour, vec!["h2:1".into()]);
     assert!(
         other
-            .merge(now, from_a, vec![own.own().clone()])
+            .learn(now, vec![own.own().clone()])
             .updates
             .is_empty()
     );
-    assert!(own.renumber(HUB.unix_ms) && !own.renumber(HUB.unix_ms));
-    other.merge(now, from_a, vec![own.own().clone()]);
+    assert!(own.renumber(NOW_MS) && !own.renumber(NOW_MS));
+    other.learn(now, vec![own.own().clone()]);
     assert_eq!(at(&other), [["h2:1".to_owned()]]);
 }
 
@@ -451,13 +420,7 @@ fn retired_gateways_and_two_clusters_of_one_name_are_noticed() {
         ..gateway_record("b", name, 1, 1)
     };
     let mut d = Directory::new("own", "g", 5, vec![]);
-    let of_b = Source {
-        datacenter: "b",
-        ..HUB
-    };
-    d.merge(
-        now,
-        of_b,
+    d.learn(now,
         vec![
             record("g1", &["g2"], "s1"),
             record("g2", &["g1"], "s1"),
@@ -476,9 +439,7 @@ fn retired_gateways_and_two_clusters_of_one_name_are_noticed() {
         Anomalies::default(),
         "nobody can tell"
     );
-    d.merge(
-        now,
-        of_b,
+    d.learn(now,
         vec![GatewayRecord {
             version: 2,
             ..record("g2", &[], "s9")
@@ -510,17 +471,12 @@ fn a_gateway_that_never_knew_its_identity_is_not_listed_with_those_that_do() {
             .map(|g| g.name)
             .collect::<Vec<_>>()
     };
-    d.merge(now, HUB, vec![record("double", 9, "", 7)]);
+    d.learn(now, vec![record("double", 9, "", 7)]);
     assert_eq!(listed(&d), ["double"], "nobody else says who b is");
-    d.merge(
-        now,
-        HUB,
-        vec![
-            record("g1", 1, "one", 7),
-            record("of-an-older-release", 1, "", 0),
-        ],
+    d.learn(now,
+        vec![record("g1", 1, "one", 7)],
     );
-    assert_eq!(listed(&d), ["g1", "of-an-older-release"]);
+    assert_eq!(listed(&d), ["g1"]);
     assert_eq!(d.merged("b").unwrap().incarnation, 1);
 }
 
@@ -529,33 +485,27 @@ fn a_datacenter_left_when_all_its_gateways_did() {
     let now = Instant::now_for_tests();
     let mut d = Directory::new("own", "g", 5, vec![]);
     assert_eq!(d.known("b"), NameStatus::No);
-    d.merge(
-        now,
-        HUB,
+    d.learn(now,
         vec![
             gateway_record("b", "g1", 1, 1),
             gateway_record("b", "g2", 1, 1),
         ],
     );
-    d.merge(
-        now,
-        HUB,
+    d.learn(now,
         vec![GatewayRecord {
             left: true,
             ..gateway_record("b", "g1", 1, 2)
         }],
     );
     assert_eq!(d.known("b"), NameStatus::Yes);
-    d.merge(
-        now,
-        HUB,
+    d.learn(now,
         vec![GatewayRecord {
             left: true,
             ..gateway_record("b", "g2", 1, 2)
         }],
     );
     assert_eq!(d.known("b"), NameStatus::Left);
-    d.merge(now, HUB, vec![gateway_record("b", "g2", 2, 1)]);
+    d.learn(now, vec![gateway_record("b", "g2", 2, 1)]);
     assert_eq!(d.known("b"), NameStatus::Yes, "it came back in a new life");
 }
 
@@ -563,9 +513,7 @@ fn a_datacenter_left_when_all_its_gateways_did() {
 fn records_expire() {
     let now = Instant::now_for_tests();
     let mut d = Directory::new("own", "g", 5, vec![]);
-    d.merge(
-        now,
-        HUB,
+    d.learn(now,
         vec![
             gateway_record("b", "g", 1, 1),
             GatewayRecord {
@@ -574,6 +522,8 @@ fn records_expire() {
             },
         ],
     );
+    assert!(!d.expire(now + 2 * UNSIGNED_RECORD_TTL, |_| false), "signed");
+    d.distrust(&BTreeSet::from([Vec::new()]));
     assert!(!d.expire(now + TOMBSTONE_TTL / 2, |_| false));
     d.linked(now + TOMBSTONE_TTL, "b", "g");
     assert!(d.expire(now + TOMBSTONE_TTL, |_| false));
@@ -585,274 +535,13 @@ fn records_expire() {
     assert!(d.expire(now + UNSIGNED_RECORD_TTL + TOMBSTONE_TTL, |_| false));
 }
 
-/// The search for paths reads all of them.
-#[test]
-fn neighbours_that_one_datacenter_tells_of_others_have_a_limit() {
-    let now = Instant::now_for_tests();
-    let mut d = Directory::new("own", "g", 5, vec![]);
-    let names: Vec<String> = (0..300).map(|n| format!("s{n}")).collect();
-    for version in 1..4 {
-        let linked = |name: &String| GatewayRecord {
-            neighbours: names.clone(),
-            ..gateway_record(name, "g", 1, version)
-        };
-        let merged = d.merge(now, HUB, names.iter().map(linked).collect());
-        assert_eq!(
-            (merged.updates.len(), merged.full),
-            (300, 300 - MAX_HEARSAY_EDGES / 300)
-        );
-        assert_eq!(
-            d.all_records()
-                .iter()
-                .map(|s| s.neighbours.len())
-                .sum::<usize>(),
-            MAX_HEARSAY_EDGES
-        );
-    }
-}
-
-#[test]
-fn one_datacenter_has_a_part_of_the_directory() {
-    let mut now = Instant::now_for_tests();
-    let mut d = Directory::new("own", "g", 5, vec![]);
-    let from = |datacenter| Source { datacenter, ..HUB };
-    let made_up = |by: &str| {
-        (0..MAX_RECORDS)
-            .map(|n| gateway_record(&format!("{by}-{n}"), "g", 1, 1))
-            .collect::<Vec<_>>()
-    };
-    let merged = d.merge(now, from("c"), made_up("c"));
-    assert_eq!(
-        (merged.updates.len(), merged.full),
-        (MAX_SECOND_HAND, MAX_RECORDS - MAX_SECOND_HAND)
-    );
-
-    // Another datacenter still has room, for itself and for others.
-    assert_eq!(
-        d.merge(
-            now,
-            from("hub"),
-            vec![
-                gateway_record("hub", "g", 1, 1),
-                gateway_record("b", "g", 1, 1)
-            ]
-        )
-        .updates
-        .len(),
-        2
-    );
-    for by in ["e", "f", "h"] {
-        d.merge(now, from(by), made_up(by));
-    }
-    assert_eq!(d.all_records().len(), MAX_RECORDS + 1);
-    assert_eq!(
-        d.merge(now, from("i"), vec![gateway_record("j", "g", 1, 1)])
-            .full,
-        1
-    );
-    assert_eq!(
-        d.merge(now, from("i"), vec![gateway_record("i", "g", 1, 1)])
-            .updates
-            .len(),
-        1,
-        "who speaks for itself is heard"
-    );
-    assert_eq!(d.all_records().len(), MAX_RECORDS + 1);
-
-    // Of one datacenter's gateways, the latest are kept.
-    for n in 0..MAX_GATEWAYS + 10 {
-        now += Duration::from_secs(1);
-        d.merge(
-            now,
-            from("i"),
-            vec![gateway_record("i", &format!("g{n}"), 1, 1)],
-        );
-    }
-    assert_eq!(d.of("i").count(), MAX_GATEWAYS);
-    assert!(
-        d.of("i")
-            .any(|s| s.gateway == format!("g{}", MAX_GATEWAYS + 9))
-    );
-}
-
-/// A signing neighbour forwards gateways of the previous release, which do not sign, during an
-/// upgrade: all to which it was linked itself, and a few known by hearsay. Invented datacenters
-/// must not take their room.
-#[test]
-fn no_more_unsigned_records_are_passed_on_than_are_taken() {
-    let now = Instant::now_for_tests();
-    let mut hub = Directory::new("hub", "g", 5, vec![]);
-    let mut other = Directory::new("own", "g", 5, vec![]);
-    let made_up = (0..1000)
-        .map(|n| gateway_record(&format!("a-{n}"), "g", 1, 1))
-        .collect();
-    hub.merge(
-        now,
-        Source {
-            datacenter: "liar",
-            ..HUB
-        },
-        made_up,
-    );
-    let signed = (0..100).map(|n| {
-        (
-            gateway_record(&format!("signed-{n}"), "g", 1, 1),
-            SignedRecord::default(),
-        )
-    });
-    hub.merge_signed(now, HUB.unix_ms, signed.collect());
-
-    let mut reported = |hub: &Directory| {
-        let reported = hub.unsigned_to_forward();
-        let is_told = |record: &GatewayRecord| {
-            reported.contains(&(record.datacenter.clone(), record.gateway.clone()))
-        };
-        let merged = other.merge(
-            now,
-            Source { signs: true, ..HUB },
-            hub.all_records().into_iter().filter(is_told).collect(),
-        );
-        assert_eq!(merged.full, 0);
-        assert_eq!(other.all_records().len(), 1 + reported.len());
-        (reported.len(), other.known("old-299"))
-    };
-    assert_eq!(reported(&hub), (MAX_UNSIGNED, NameStatus::No));
-
-    for old in (0..300).map(|n| format!("old-{n}")) {
-        hub.merge(
-            now,
-            Source {
-                datacenter: &old,
-                ..HUB
-            },
-            vec![gateway_record(&old, "g", 1, 1)],
-        );
-    }
-    assert_eq!(
-        reported(&hub),
-        (MAX_UNSIGNED + 300, NameStatus::Yes),
-        "all of the release before are known"
-    );
-    assert_eq!(reported(&hub), (MAX_UNSIGNED + 300, NameStatus::Yes));
-
-    // Regardless of what a neighbour sends.
-    let merged = other.merge(now, Source { signs: true, ..HUB }, hub.all_records());
-    assert!(
-        merged.full > 0 && other.all_records().len() == 2 + MAX_UNSIGNED + 400,
-        "{} {}",
-        merged.full,
-        other.all_records().len()
-    );
-}
-
-/// Its link is then shown as down, and not in its last state.
-#[test]
-fn a_datacenter_stays_proven_when_its_certificate_ends() {
-    let now = Instant::now_for_tests();
-    let mut d = Directory::new("own", "g", 5, vec![]);
-    d.merge(now, HUB, vec![gateway_record("heard-of", "g", 1, 1)]);
-    d.merge_signed(
-        now,
-        HUB.unix_ms,
-        vec![(gateway_record("b", "g", 1, 1), SignedRecord::default())],
-    );
-    assert!(d.distrust(&BTreeSet::from([Vec::new()])));
-    assert_eq!(d.proven(), BTreeSet::from(["b"]));
-    d.merge(now, HUB, vec![gateway_record("b", "g", 1, 2)]);
-    assert_eq!(d.proven(), BTreeSet::from(["b"]), "others tell more of it");
-}
-
-/// The previous release saved no sources. A datacenter that is unreachable during the upgrade is
-/// shown as such.
-#[test]
-fn a_datacenter_of_an_older_file_stays_proven_whatever_others_tell() {
-    let now = Instant::now_for_tests();
-    let mut d = Directory::new("own", "g", 5, vec![]);
-    d.restore(now, HUB.unix_ms, vec![gateway_record("b", "g", 1, 1)]);
-    for version in 2..4 {
-        d.merge(
-            now,
-            HUB,
-            vec![
-                gateway_record("b", "g", 1, version),
-                gateway_record("heard-of", "g", 1, version),
-            ],
-        );
-        assert_eq!(d.proven(), BTreeSet::from(["b"]));
-        let kept = d.saved();
-        d = Directory::new("own", "g", 5, vec![]);
-        d.restore(now, HUB.unix_ms, kept);
-        assert_eq!(d.proven(), BTreeSet::from(["b"]), "after a restart");
-    }
-}
-
-#[test]
-fn gateways_that_others_tell_of_replace_nothing() {
-    let now = Instant::now_for_tests();
-    let mut d = Directory::new("own", "g", 5, vec![]);
-    let server = |name: &str| {
-        vec![Server {
-            name: name.into(),
-            address: String::new(),
-        }]
-    };
-    d.merge(
-        now,
-        Source {
-            datacenter: "b",
-            ..HUB
-        },
-        vec![GatewayRecord {
-            servers: server("s1"),
-            ..gateway_record("b", "g", 1, 1)
-        }],
-    );
-    d.merge_signed(
-        now,
-        HUB.unix_ms,
-        vec![(gateway_record("signs", "g", 1, 1), SignedRecord::default())],
-    );
-
-    let further = |dc: &str| GatewayRecord {
-        servers: server("made-up"),
-        ..gateway_record(dc, "made-up", 9, 9)
-    };
-    d.merge(now, HUB, ["b", "signs", "made-up"].map(further).into());
-    assert_eq!(d.merged("b").unwrap().servers, server("s1"));
-    assert_eq!(
-        (d.of("b").count(), d.of("signs").count()),
-        (2, 1),
-        "of one that signs nothing is to be told"
-    );
-    assert_eq!(
-        d.counted(&BTreeSet::new()).into_keys().collect::<Vec<_>>(),
-        ["b", "signs"]
-    );
-    assert!(
-        d.gossiped()
-            .iter()
-            .all(|record| record.datacenter != "made-up")
-    );
-
-    // Its only signing gateway leaves; the remaining one does not sign yet.
-    let gone = GatewayRecord {
-        left: true,
-        ..gateway_record("signs", "g", 1, 2)
-    };
-    d.merge_signed(now, HUB.unix_ms, vec![(gone, SignedRecord::default())]);
-    d.merge(now, HUB, vec![gateway_record("signs", "older", 1, 1)]);
-    assert_eq!(d.known("signs"), NameStatus::Yes);
-}
-
 /// The gateway itself could not replace such a record, since its number is the time of its start.
 #[test]
 fn a_made_up_number_neither_silences_a_gateway_nor_raises_it() {
     let now = Instant::now_for_tests();
-    let mut d = Directory::new("own", "g", HUB.unix_ms, vec![]);
+    let mut d = Directory::new("own", "g", NOW_MS, vec![]);
     assert!(
-        !d.merge(
-            now,
-            HUB,
+        !d.learn(now,
             vec![gateway_record("own", "g", u64::MAX, u64::MAX)]
         )
         .own
@@ -861,12 +550,10 @@ fn a_made_up_number_neither_silences_a_gateway_nor_raises_it() {
         left: true,
         ..gateway_record("b", "g", u64::MAX, u64::MAX)
     };
-    d.merge(now, HUB, vec![left.clone()]);
+    d.learn(now, vec![left.clone()]);
     assert_eq!(d.known("b"), NameStatus::Left);
-    d.merge(
-        now,
-        HUB,
-        vec![gateway_record("b", "g", HUB.unix_ms, 1), left],
+    d.learn(now,
+        vec![gateway_record("b", "g", NOW_MS, 1), left],
     );
     assert_eq!(d.known("b"), NameStatus::Yes);
 }
@@ -902,51 +589,73 @@ fn the_links_of_a_gateway_that_its_sibling_gave_up_are_no_paths() {
     ] {
         let mut directory = Directory::new("a", "g", 1, vec![]);
         let records = vec![record("h1", by_h1, "b"), record("h2", by_h2, "dead")];
-        directory.merge(Instant::now_for_tests(), HUB, records);
+        directory.learn(Instant::now_for_tests(), records);
         let graph = directory.graph_without_failed();
         assert_eq!(graph.edges["hub"].keys().collect::<Vec<_>>(), expected);
     }
 }
 
-/// Nobody has the signature any longer, so peers that do not know the gateway refuse its record.
 #[test]
-fn a_dead_gateway_that_only_a_file_remembers_does_not_keep_digests_apart() {
+fn an_unsigned_record_counts_only_from_its_own_datacenter_and_goes_no_further() {
     let now = Instant::now_for_tests();
-    let learn = |directory: &mut Directory, record: &GatewayRecord| {
-        let signed = vec![(record.clone(), SignedRecord::default())];
-        directory.merge_signed(now, HUB.unix_ms, signed);
-    };
-    let dead = GatewayRecord {
-        until: HUB.unix_ms / 1000,
-        ..gateway_record("b", "dead", 1, 1)
-    };
-    let mut before = Directory::new("hub", "g", 5, vec![]);
-    learn(&mut before, &dead);
-    let mut restarted = Directory::new("hub", "g", 6, vec![]);
-    restarted.restore(now, HUB.unix_ms, before.saved());
-    let mut other = Directory::new("c", "g", 7, vec![]);
-    learn(&mut other, restarted.own());
-    learn(&mut restarted, other.own());
-    assert_ne!(restarted.digest(), other.digest(), "it would learn of b");
+    let mut d = Directory::new("own", "g", 5, vec![]);
+    d.learn(now, vec![gateway_record("b", "g", 1, 1)]);
+    let before = (d.digest(), d.inventory(), d.gossiped());
 
-    let mut successor = Directory::new("b", "new", 2, vec![]);
-    successor.renew(dead.until);
-    for directory in [&mut restarted, &mut other] {
-        learn(directory, successor.own());
-        learn(&mut successor, directory.own());
-    }
-    for directory in [&mut other, &mut successor] {
-        directory.merge(now, HUB, restarted.missing_from(&directory.inventory()));
-        assert_eq!(directory.digest(), restarted.digest());
-    }
+    let told = vec![
+        GatewayRecord {
+            left: true,
+            ..gateway_record("b", "g", 9, 9)
+        },
+        gateway_record("b", "made-up", 1, 1),
+        gateway_record("made-up", "g", 1, 1),
+        gateway_record("hub", "g", 1, 1),
+    ];
+    d.merge_unsigned(now, NOW_MS, "hub", told);
     assert_eq!(
-        [&restarted, &other, &successor].map(Directory::size),
-        [3, 2, 3]
+        d.datacenters(),
+        BTreeMap::from([("b", NameStatus::Yes), ("hub", NameStatus::Yes)])
     );
+    assert_eq!(d.size(), 2);
+    assert_eq!((d.digest(), d.inventory(), d.gossiped()), before);
+    assert_eq!(d.missing_from(&BTreeSet::new()), d.gossiped());
+}
 
-    // A peer that has the signature has something to send.
-    learn(&mut other, &dead);
-    assert_ne!(restarted.digest(), other.digest());
-    learn(&mut restarted, &dead);
-    assert_eq!(restarted.digest(), other.digest());
+/// Its link is then shown as down, and it is still dialled.
+#[test]
+fn a_datacenter_stays_known_without_its_signature() {
+    let now = Instant::now_for_tests();
+    let other = Directory::new("b", "g", 1, vec!["h1:1".into()]);
+    let mut expired = Directory::new("own", "g", 5, vec![]);
+    let alone = expired.digest();
+    expired.learn(now, vec![other.own().clone()]);
+    assert!(expired.distrust(&BTreeSet::from([Vec::new()])));
+    let mut upgraded = Directory::new("own", "g", 5, vec![]);
+    upgraded.restore(now, NOW_MS, vec![other.own().clone()]);
+
+    for mut d in [expired, upgraded] {
+        assert_eq!(d.known("b"), NameStatus::Yes);
+        assert_eq!(d.dialable().count(), 1);
+        assert_eq!(d.digest(), alone, "peers would synchronise in vain");
+        let signed = d.learn(now, vec![other.own().clone()]);
+        assert_eq!(signed.updates, [other.own().clone()]);
+        assert_ne!(d.digest(), alone);
+    }
+}
+
+#[test]
+fn a_datacenter_can_evict_only_its_own_gateways() {
+    let mut now = Instant::now_for_tests();
+    let mut d = Directory::new("own", "g", 5, vec![]);
+    d.learn(now, vec![gateway_record("b", "g", 1, 1)]);
+    for n in 0..MAX_GATEWAYS + 10 {
+        now += Duration::from_secs(1);
+        d.learn(now, vec![gateway_record("i", &format!("g{n}"), 1, 1)]);
+    }
+    assert_eq!(d.size(), MAX_GATEWAYS + 1);
+    assert!(d.record("i", "g9").is_none() && d.record("i", "g10").is_some());
+
+    let many = (0..MAX_RECORDS).map(|n| gateway_record(&format!("s{n}"), "g", 1, 1));
+    assert_eq!(d.learn(now, many.collect()).full, MAX_GATEWAYS + 1);
+    assert_eq!((d.size(), d.known("b")), (MAX_RECORDS, NameStatus::Yes));
 }

@@ -15,9 +15,6 @@ pub(super) const MAX_LIST_ENTRIES: usize = 1024;
 /// Longest address: a DNS name, a colon and a port.
 pub(super) const MAX_ADDRESS_BYTES: usize = 262;
 
-/// Datacenters remembered as having forwarded a record; the latest ones.
-const MAX_SOURCES: usize = 8;
-
 /// Other gateways of its datacenter in a gateway's record.
 pub(super) const MAX_COLLEAGUES: usize = MAX_ADDRESSES - 1;
 
@@ -62,20 +59,6 @@ pub(super) fn checked(mut record: GatewayRecord) -> Option<GatewayRecord> {
         .servers
         .retain(|s| name::node(&s.name).is_ok() && (s.address.is_empty() || address(&s.address)));
     fit(record, |_, _| {})
-}
-
-/// Takes the list of forwarding datacenters out of a record, and adds the peer's. Empty: received
-/// from its own datacenter.
-pub(super) fn take_sources(record: &mut GatewayRecord, forwarder: &str) -> Vec<String> {
-    let mut sources = std::mem::take(&mut record.told_by);
-    if forwarder == record.datacenter {
-        return Vec::new();
-    }
-    sources.retain(|dc| name::datacenter(dc).is_ok());
-    let many = sources.len().saturating_sub(MAX_SOURCES - 1);
-    sources.drain(..many);
-    sources.push(forwarder.to_owned());
-    sources
 }
 
 /// Shortens our own record. Hashes stand for the neighbours whose names do not fit.
@@ -208,30 +191,6 @@ mod tests {
             assert_eq!(checked(record.clone()), None, "{record:?}");
         }
         assert_eq!(checked(gateway_record()), Some(gateway_record()));
-    }
-
-    #[test]
-    fn a_record_names_the_datacenters_that_passed_it_on() {
-        let mut reported = GatewayRecord {
-            told_by: vec!["c".into(), "not one".into()],
-            ..gateway_record()
-        };
-        assert_eq!(take_sources(&mut reported.clone(), "d"), ["c", "d"]);
-        assert_eq!(
-            take_sources(&mut reported, "b"),
-            [""; 0],
-            "its own gateways are believed"
-        );
-        assert_eq!(reported, gateway_record());
-        let mut long = GatewayRecord {
-            told_by: (0..99).map(|n| n.to_string()).collect(),
-            ..gateway_record()
-        };
-        let sources = take_sources(&mut long, "d");
-        assert!(
-            sources.len() == MAX_SOURCES && sources.ends_with(&["98".into(), "d".into()]),
-            "{sources:?}"
-        );
     }
 
     #[test]

@@ -208,9 +208,6 @@ pub(crate) fn read_datagram(
     Some(LinkEvent::Probed {
         conn: link.id,
         digest: probe.digest,
-        is_of_older_release: probe.revision == 0,
-        their_ms: probe.unix_ms,
-        our_ms,
     })
 }
 

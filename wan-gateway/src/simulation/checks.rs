@@ -174,8 +174,7 @@ impl World {
         }
 
         for (i, gateway) in &members {
-            let mut known = gateway.directory().all_records();
-            known.iter_mut().for_each(|record| record.told_by.clear());
+            let known = gateway.directory().all_records();
             for (j, other) in &members {
                 if !known.contains(other.directory().own()) {
                     return Some(format!("{i} does not know {j} as it is now"));

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
-use causeway_proto::federation::v1::{GatewayRecord, GatewayStatus};
+use causeway_proto::federation::v1::{GatewayStatus};
 use causeway_proto::member::Members;
 use parking_lot::Mutex;
 use rand::SeedableRng;
@@ -50,8 +50,7 @@ pub struct Plan {
 /// The data directory.
 #[derive(Clone, Default)]
 pub struct Disk {
-    records: Vec<GatewayRecord>,
-    linked: Vec<String>,
+    records: SavedRecords,
     names: Names,
     membership: Membership,
 }
@@ -59,7 +58,7 @@ pub struct Disk {
 impl Disk {
     pub(super) fn write(&mut self, file: File) {
         match file {
-            File::Directory(records, linked) => (self.records, self.linked) = (records, linked),
+            File::Directory(records) => self.records = records,
             File::Names(names) => self.names = names,
         }
     }
@@ -161,11 +160,7 @@ impl Machine {
             first_linked_at: Mutex::default(),
         });
         let initial = InitialState {
-            records: SavedRecords {
-                records: saved.records,
-                linked: saved.linked.into_iter().collect(),
-                skipped: 0,
-            },
+            records: saved.records,
             names: saved.names,
             claims: watch::Sender::default(),
         };

@@ -91,14 +91,8 @@ impl Preface {
         let named = hello
             .alpn()?
             .find_map(|entry| entry.strip_prefix(GATEWAY_PREFIX.as_bytes()));
-        // Releases up to 0.4.0 name the gateway in the server name.
-        let by_name = || {
-            Some(ServerId::of(
-                hello.server_name()?.split_once(".gateway.")?.0,
-            ))
-        };
         Some(Self::Tls {
-            gateway: named.and_then(ServerId::parse).or_else(by_name),
+            gateway: named.and_then(ServerId::parse),
             carries_flows: hello.alpn()?.any(|entry| entry == FLOWS_ALPN),
         })
     }

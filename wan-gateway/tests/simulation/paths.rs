@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use causeway_gateway::simulation::World;
-use causeway_proto::federation::v1::GatewayStatus;
+use causeway_gateway::simulation::{Disk, World};
+use causeway_proto::federation::v1::{GatewayState, GatewayStatus};
 
 use super::{CONVERGENCE_TIMEOUT, all_reachable, at_rest, expect, hub, is_connected, seeds, wait};
 
@@ -36,6 +36,24 @@ fn datacenters_that_a_third_has_introduced_do_without_it() {
     });
     assert_answers(&mut world, 1, 2);
     assert_answers(&mut world, 2, 1);
+}
+
+/// Only the hub's file has the signature: the gateway that made it is down, and no other was there.
+#[test]
+fn a_restarted_hub_still_tells_of_a_datacenter_that_is_down() {
+    let mut plans = hub(3, 1);
+    let late = plans.pop().unwrap();
+    let mut world = at_rest(1, plans, BTreeSet::new());
+    world.kill(1, None);
+    world.kill(0, Some(Duration::from_secs(1)));
+    wait(&mut world, 5);
+
+    let late = world.add(late, Disk::default());
+    expect(&mut world, "the news", CONVERGENCE_TIMEOUT, |w| {
+        let directory = w.gateways[late].directory();
+        directory.proof("dc01", &w.gateways[1].plan.gateway).is_some()
+    });
+    assert_eq!(status(&world, late, 1).state(), GatewayState::Unreachable);
 }
 
 /// Both ends dial the link at once.

@@ -167,10 +167,7 @@ async fn datacenters_and_gateways_that_others_make_up_are_shown_nowhere() {
     rogue
         .send_records(vec![linked(record("made-up", "g", 1)), linked(gateway)])
         .await;
-    eventually("dc2 asks dc3 for a link to the made-up one", || {
-        rogue.has_received(b"made-up")
-    })
-    .await;
+    seen(&rogue, &two).await;
     for datacenter in [&one, &two] {
         let listed = format!("{:?}", datacenter.gateway().statuses().borrow());
         assert!(
@@ -184,53 +181,6 @@ async fn datacenters_and_gateways_that_others_make_up_are_shown_nowhere() {
         );
     }
     answered(&one, "dc2").await;
-}
-
-/// During an upgrade the hub may be the last one with the previous release, which signs nothing.
-/// Neither end can dial the other.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn datacenters_behind_a_hub_that_signs_nothing_are_linked() {
-    let federation = Federation::new(&["dc1", "dc2", "hub"]);
-    let silent = Silent::start().await;
-    let nowhere = vec![format!("127.0.0.1:{}", silent.port)];
-    let apart = async |name| {
-        federation
-            .datacenter(name)
-            .with(|c| c.advertise = nowhere.clone())
-            .start()
-            .await
-    };
-    let one = apart("dc1").await;
-    let two = apart("dc2").await;
-    let hub = [
-        Rogue::link(&federation, "hub", &one).await,
-        Rogue::link(&federation, "hub", &two).await,
-    ];
-    hub[0].relay_to(&hub[1]);
-    hub[1].relay_to(&hub[0]);
-
-    // The hub forwards the record of each end once that names the hub as neighbour.
-    let newest_record = |rogue: &Rogue, datacenter: &str| {
-        let records = rogue.frames().into_iter().flat_map(|frame| frame.records);
-        let linked = records.filter(|r| {
-            r.datacenter == datacenter && r.neighbours.iter().any(|name| name == "hub")
-        });
-        linked.max_by_key(|record| (record.incarnation, record.version))
-    };
-    let known = || [newest_record(&hub[0], "dc1"), newest_record(&hub[1], "dc2")];
-    eventually("the hub knows both", || known().iter().all(Option::is_some)).await;
-
-    let [first, second] = known().map(Option::unwrap);
-    let own = GatewayRecord {
-        neighbours: vec!["dc1".into(), "dc2".into()],
-        version: 2,
-        ..hub[0].record()
-    };
-    hub[0].send_records(vec![own.clone(), second]).await;
-    hub[1].send_records(vec![own, first]).await;
-    answered(&one, "dc2").await;
-    answered(&two, "dc1").await;
-    eventually("the hub relays", || one.path("dc2") == "relay via hub").await;
 }
 
 /// 256 invented gateways with ten addresses each, in one message.
@@ -387,7 +337,7 @@ async fn nobody_speaks_for_another_datacenter() {
     rogue.send_records(vec![highest.clone()]).await;
     rogue
         .send_records(
-            (0..4096)
+            (0..=4096)
                 .map(|n| record(&format!("made-up-{n}"), "g", 1))
                 .collect(),
         )
@@ -408,7 +358,7 @@ async fn nobody_speaks_for_another_datacenter() {
 
     // dc1 knows dc4 by gossip only, too.
     answered(&one, "dc4").await;
-    // A plausible incarnation changes nothing either, as dc4 signs its records.
+    // A plausible incarnation changes nothing either.
     let now = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .unwrap();

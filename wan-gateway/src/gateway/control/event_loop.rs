@@ -527,17 +527,7 @@ impl ControlLoop {
                 .connections
                 .links
                 .handle(now, Event::Doubted { conn: id }),
-            LinkEvent::Probed {
-                conn: id,
-                digest,
-                is_of_older_release,
-                their_ms,
-                our_ms,
-            } => {
-                if is_of_older_release {
-                    self.gossip
-                        .estimate_clock_skew(now, id, their_ms, our_ms, &self.connections);
-                }
+            LinkEvent::Probed { conn: id, digest } => {
                 self.connections
                     .links
                     .handle(now, Event::Probed { conn: id });
@@ -545,7 +535,6 @@ impl ControlLoop {
                     now,
                     id,
                     digest,
-                    is_of_older_release,
                     &mut self.connections,
                 );
             }

@@ -4,8 +4,7 @@
 //! A gateway sends an inventory, which the peer answers with the missing records, and with its
 //! own inventory if it lacks some itself. Digests also differ while updates wait in the queue of a
 //! thin line, which whole directories would keep full. Only a new gateway of a small federation gets
-//! the whole directory at once. Gateways of release 0.2.0 ignore inventories, and are sent the whole
-//! directory after their first probe.
+//! the whole directory at once.
 
 use std::time::{Duration, Instant};
 
@@ -53,8 +52,6 @@ impl Resync {
 pub(super) struct PeerProbe {
     /// Whether its digest equals ours.
     pub(super) is_same: bool,
-    /// Whether it answers inventories.
-    pub(super) takes_inventories: bool,
     /// Round trip of the link.
     pub(super) rtt: Duration,
 }
@@ -64,7 +61,6 @@ pub(super) struct PeerProbe {
 pub(super) struct PeerSync {
     /// When the whole directory or an inventory was last sent.
     sent_at: Option<Instant>,
-    has_sent_directory: bool,
     inventory_sent_at: Option<Instant>,
     /// When an inventory of the peer was last answered.
     answered_at: Option<Instant>,
@@ -75,19 +71,14 @@ pub(super) struct PeerSync {
 }
 
 impl PeerSync {
-    /// Notes that the whole directory is being sent.
-    pub(super) fn record_full_sync(&mut self, now: Instant) {
-        self.has_sent_directory = true;
-        self.record_sync(now);
-    }
-
     /// Notes that our inventory is being sent.
     pub(super) fn record_inventory(&mut self, now: Instant) {
         self.inventory_sent_at = Some(now);
         self.record_sync(now);
     }
 
-    fn record_sync(&mut self, now: Instant) {
+    /// Notes that the whole directory or our inventory is being sent.
+    pub(super) fn record_sync(&mut self, now: Instant) {
         self.sent_at = Some(now);
         self.mismatches = 0;
         self.futile_resends += 1;
@@ -111,31 +102,20 @@ impl PeerSync {
             .is_some_and(|at| now < at + INVENTORY_CROSSING_TIME)
     }
 
-    /// Returns what to send after a probe of the peer. `changed`: when our directory last changed.
-    pub(super) fn on_probe(
+    /// Whether to send our inventory after a probe of the peer. `changed`: when our directory last
+    /// changed.
+    pub(super) fn is_due(
         &mut self,
         now: Instant,
         probe: PeerProbe,
         changed: Instant,
         size: FederationSize,
-    ) -> Option<Resync> {
+    ) -> bool {
         let differs = self.compare(now, probe.is_same, changed, probe.rtt);
-        let is_owed = !probe.takes_inventories
-            && self.inventory_sent_at.is_some()
-            && !self.has_sent_directory;
-        if is_owed {
-            return Some(Resync::Directory);
-        }
-
         let interval = size
             .times(RESEND_INTERVAL_PER_DATACENTER, MAX_SCALED_INTERVAL)
             .max(probe.rtt * RESEND_ROUND_TRIPS);
-        let is_due = differs && self.sent_at.is_none_or(|at| now >= at + interval);
-        is_due.then_some(if probe.takes_inventories {
-            Resync::Inventory
-        } else {
-            Resync::Directory
-        })
+        differs && self.sent_at.is_none_or(|at| now >= at + interval)
     }
 
     /// Compares digests; returns whether an update seems to be lost.
@@ -171,49 +151,40 @@ mod tests {
         assert_eq!(Resync::at_greeting(size, true), Resync::Inventory);
         let probe = PeerProbe {
             is_same: false,
-            takes_inventories: true,
             rtt: Duration::from_secs(1),
         };
         let mut sync = PeerSync::default();
-        let sent = (0..20).filter_map(|second| {
+        let mut sent = 0;
+        for second in 0..20 {
             let now = start + Duration::from_secs(second);
-            sync.on_probe(now, probe, now, size)
-                .inspect(|_| sync.record_inventory(now))
-        });
-        assert_eq!(sent.collect::<Vec<_>>(), [Resync::Inventory; 4]);
+            if sync.is_due(now, probe, now, size) {
+                sync.record_inventory(now);
+                sent += 1;
+            }
+        }
+        assert_eq!(sent, 4);
     }
 
     #[test]
     #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
-    fn a_large_directory_is_sent_only_to_an_older_release_and_seldom() {
+    fn a_large_federation_gets_inventories_seldom() {
         let start = Instant::now();
-        let size = FederationSize(50);
-        for (takes_inventories, expected) in [(true, Resync::Inventory), (false, Resync::Directory)]
-        {
-            let mut sync = PeerSync::default();
-            sync.record_inventory(start);
-            let probe = PeerProbe {
-                is_same: false,
-                takes_inventories,
-                rtt: Duration::ZERO,
-            };
-            let mut sent = Vec::new();
-            // The directory changes all the time.
-            for ms in (300..12_000).step_by(300) {
-                let now = start + Duration::from_millis(ms);
-                if let Some(resync) = sync.on_probe(now, probe, now, size) {
-                    assert_eq!(resync, expected);
-                    sync.record_full_sync(now);
-                    sent.push(ms);
-                }
+        let mut sync = PeerSync::default();
+        sync.record_inventory(start);
+        let probe = PeerProbe {
+            is_same: false,
+            rtt: Duration::ZERO,
+        };
+        let mut sent = Vec::new();
+        // The directory changes all the time.
+        for ms in (300..12_000).step_by(300) {
+            let now = start + Duration::from_millis(ms);
+            if sync.is_due(now, probe, now, FederationSize(50)) {
+                sync.record_inventory(now);
+                sent.push(ms);
             }
-            let times: &[u64] = if takes_inventories {
-                &[5100, 10_200]
-            } else {
-                &[300, 5400, 10_500]
-            };
-            assert_eq!(sent, times);
         }
+        assert_eq!(sent, [5100, 10_200]);
     }
 
     #[test]
@@ -228,7 +199,7 @@ mod tests {
             "an update may be in flight"
         );
         assert!(sync.compare(at(150), false, at(0), rtt), "twice");
-        sync.record_full_sync(at(150));
+        sync.record_sync(at(150));
         assert!(
             !sync.compare(at(900), false, at(0), rtt),
             "not again so soon"
@@ -242,12 +213,12 @@ mod tests {
         let mut sent = 0;
         for ms in (1300..601_300).step_by(300) {
             if sync.compare(at(ms), false, at(0), rtt) {
-                sync.record_full_sync(at(ms));
+                sync.record_sync(at(ms));
                 sent += 1;
             }
         }
         assert!((8..=18).contains(&sent), "{sent} in ten minutes");
-        sync.record_full_sync(at(601_300));
+        sync.record_sync(at(601_300));
         assert!(
             !sync.compare(at(604_000), false, at(0), rtt)
                 && sync.compare(at(604_000), false, at(603_000), rtt)

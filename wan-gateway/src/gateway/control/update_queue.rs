@@ -21,13 +21,6 @@ const MAX_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct Batch(BTreeMap<(String, String), (Option<ConnId>, GatewayRecord)>);
 
 impl Batch {
-    /// The records that other gateways wrote.
-    pub(super) fn received(&self) -> impl Iterator<Item = &GatewayRecord> {
-        self.0
-            .values()
-            .filter_map(|(source, record)| source.map(|_| record))
-    }
-
     /// The records for a peer in this datacenter. `has_sent` says whether that peer has what
     /// arrived over a link.
     pub(super) fn for_peer(

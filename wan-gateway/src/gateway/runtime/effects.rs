@@ -215,7 +215,7 @@ impl EffectRunner {
 fn save(dir: &Path, file: File, is_retry: bool) -> bool {
     let path = dir.display();
     let written = match file {
-        File::Directory(records, linked) => persistence::save(dir, records, linked).inspect_err(|error| {
+        File::Directory(records) => persistence::save(dir, records).inspect_err(|error| {
             if !is_retry {
                 tracing::warn!(%path, %error, "cannot save the known datacenters; after a restart this gateway needs gateway.peers; retrying");
             }

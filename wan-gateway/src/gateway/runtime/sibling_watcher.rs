@@ -10,8 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_proto::channel::{Channel, MAX_MESSAGE_BYTES, Request};
-use causeway_proto::federation::v1::DirectoryRequest;
-use causeway_proto::federation::v1::directory_client::DirectoryClient;
 use causeway_proto::member::Members;
 use causeway_proto::meta::{Meta, ResponseMeta};
 use causeway_proto::peer::Role;
@@ -24,7 +22,7 @@ use prost::Message;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::DropGuard;
 use tonic::body::Body;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::calls::siblings::Sibling;
 use crate::config::Config;
@@ -172,12 +170,8 @@ async fn query(channel: &Channel, known: Known) -> Result<(u64, SiblingReport), 
         .call(request)
         .await
         .map_err(|error| Reason::Unreachable.status(error.text))?;
-    match Status::from_header_map(response.headers()) {
-        Some(status) if status.code() == Code::Unimplemented => {
-            return query_earlier_release(channel, &meta).await;
-        }
-        Some(status) => return Err(status),
-        None => {}
+    if let Some(status) = Status::from_header_map(response.headers()) {
+        return Err(status);
     }
 
     let index = ResponseMeta::read(response.headers()).index;
@@ -190,28 +184,4 @@ async fn query(channel: &Channel, known: Known) -> Result<(u64, SiblingReport), 
     let report =
         SiblingReport::decode(body).map_err(|error| Reason::Internal.status(error.to_string()))?;
     Ok((index, report))
-}
-
-/// A gateway of release 0.2.0 or earlier uses no siblings, so the status that it gives to servers
-/// is all its own.
-async fn query_earlier_release(
-    channel: &Channel,
-    meta: &Meta,
-) -> Result<(u64, SiblingReport), Status> {
-    let mut client =
-        DirectoryClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
-    let reply = client
-        .sites(meta.request(DirectoryRequest {
-            links: true,
-            ..DirectoryRequest::default()
-        }))
-        .await?;
-    let index = ResponseMeta::from_response(&reply).index;
-    Ok((
-        index,
-        SiblingReport {
-            statuses: reply.into_inner().gateways,
-            ..SiblingReport::default()
-        },
-    ))
 }

@@ -10,7 +10,7 @@ use causeway_util::clock::micros;
 use prost::Message;
 use tokio::sync::{Notify, mpsc, watch};
 
-use super::message::{Inventory, Probe, Question, REVISION, Report};
+use super::message::{Inventory, Probe, Question, Report};
 use crate::link::peer_limits::Bound;
 use crate::link::{ConnId, State};
 use crate::transport::connection::Transport;
@@ -268,7 +268,7 @@ impl Link {
         let probe = Probe {
             digest,
             unix_ms,
-            revision: REVISION,
+            revision: causeway_proto::previous_release::PROBE_REVISION,
             ..Probe::default()
         };
         self.conn.probe_sent();
@@ -307,10 +307,6 @@ pub(crate) enum LinkEvent {
     Probed {
         conn: ConnId,
         digest: u64,
-        /// Whether the peer runs release 0.2.0 or an earlier one.
-        is_of_older_release: bool,
-        their_ms: u64,
-        our_ms: u64,
     },
     Inventory(ConnId, Inventory),
     Drain(ConnId),

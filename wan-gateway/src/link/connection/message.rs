@@ -23,10 +23,6 @@ pub(super) const INVENTORY: u8 = 7;
 /// First byte of a one-way stream: the connection that [`FLOWS`] asked for will not come.
 pub(super) const NO_FLOWS: u8 = 8;
 
-/// Revision of these messages. From 1 on, the answer to a probe holds both clocks, and
-/// inventories are answered.
-pub(super) const REVISION: u32 = 1;
-
 /// A datagram that asks for a sign of life, or answers.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(super) struct Probe {
@@ -38,7 +34,7 @@ pub(super) struct Probe {
     /// The sender's clock, to detect skew.
     #[prost(uint64, tag = "3")]
     pub(super) unix_ms: u64,
-    /// The sender's [`REVISION`]; 0 up to release 0.2.0.
+    /// Only release 0.7.0 reads it; see [`causeway_proto::previous_release`].
     #[prost(uint32, tag = "4")]
     pub(super) revision: u32,
     /// In an answer: `unix_ms` of the probe.
@@ -168,7 +164,7 @@ mod tests {
             (100_000, 100_010, 119_000, Some(0)),
             (100_000, 160_010, 100_020, Some(59_990)),
             (100_000, 40_010, 100_020, Some(-59_990)),
-            // An answer of release 0.2.0, and one after our clock was set back.
+            // An answer without clocks, and one after our clock was set back.
             (0, 0, 100_020, None),
             (100_000, 100_010, 50_000, None),
         ] {

@@ -81,8 +81,6 @@ pub(super) struct GossipState {
     pub(super) greeted: bool,
     /// An inventory that overtook the peer's greeting.
     pub(super) early_inventory: Option<Inventory>,
-    /// Whether the peer signs its records, and so accepts signed ones.
-    pub(super) peer_signs: bool,
     /// Certificates that we sent to the peer, with which it verifies signatures.
     pub(super) sent_certificates: BTreeSet<Fingerprint>,
     /// Identity of the peer's datacenter, as its gateway claims.

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use causeway_proto::federation::v1::GatewayRecord;
 use tokio::sync::oneshot;
 
+use crate::directory::persistence::SavedRecords;
 use crate::federation::identity::Names;
 use crate::link::connection::handle::Link;
 use crate::link::connection::message::LinkMessage;
@@ -68,6 +68,6 @@ pub(crate) enum Effect {
 /// The content of a file in the data directory.
 pub(crate) enum File {
     /// The records of all gateways, and the keys of the targets that have answered.
-    Directory(Vec<GatewayRecord>, Vec<String>),
+    Directory(SavedRecords),
     Names(Names),
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_proto::federation::v1::GossipFrame;
+use causeway_proto::previous_release;
 use prost::Message;
 use rustls_pki_types::UnixTime;
 
@@ -14,7 +15,7 @@ use super::context::Context;
 use super::effect::Effect;
 use super::names::{self, NameGuard};
 use super::records::Records;
-use crate::directory::{MAX_RECORDS, MergeResult, SkewWarnings, Source};
+use crate::directory::{MAX_RECORDS, MergeResult, SkewWarnings};
 use crate::federation::signed_record::RecordError;
 use crate::gateway::control::gossip;
 use crate::gateway::control::peer_sync::Resync;
@@ -130,30 +131,17 @@ impl GossipReceiver {
             self.context.first_linked_at.lock().get_or_insert(now);
         }
 
-        let signs = connections
-            .active
-            .get(&id)
-            .is_some_and(|active| active.gossip.peer_signs);
         if !received.frame.signed.is_empty() {
             self.merge_signed(now, &mut received, connections, records, names);
         }
 
-        // Records from a removed datacenter may return through others.
         let Received {
-            datacenter,
-            mut frame,
-            ..
+            datacenter, frame, ..
         } = received;
-        let removed = self.context.removed.load();
-        frame
-            .records
-            .retain(|record| !record.told_by.iter().any(|dc| removed.contains(dc)));
-        let source = Source {
-            datacenter: &datacenter,
-            unix_ms: connections.signing_time_ms(),
-            signs,
-        };
-        let merged = records.directory.merge(now, source, frame.records);
+        let unix_ms = connections.signing_time_ms();
+        let merged = records
+            .directory
+            .merge_unsigned(now, unix_ms, &datacenter, frame.records);
         records
             .directory
             .linked(now, &datacenter, &frame.from_gateway);
@@ -198,7 +186,6 @@ impl GossipReceiver {
             return None;
         }
 
-        active.gossip.peer_signs |= !frame.signed.is_empty();
         Some(Received {
             link: id,
             datacenter,
@@ -307,27 +294,6 @@ impl GossipReceiver {
         }
     }
 
-    /// Estimates the skew of a peer's clock from a probe that it sent at `their_ms` and that
-    /// arrived at `our_ms`. It is for older releases, whose answers hold no clock.
-    pub(super) fn estimate_clock_skew(
-        &mut self,
-        now: Instant,
-        id: ConnId,
-        their_ms: u64,
-        our_ms: u64,
-        connections: &Connections,
-    ) {
-        let Some(active) = connections.active.get(&id) else {
-            return;
-        };
-        let one_way_ms = i64::try_from(active.link.conn.rtt().as_millis() / 2).unwrap_or(0);
-        let skew = their_ms
-            .cast_signed()
-            .wrapping_add(one_way_ms)
-            .wrapping_sub(our_ms.cast_signed());
-        self.record_clock_skew(now, id, skew, connections);
-    }
-
     /// Records a peer's clock minus ours, in milliseconds. Warns of a large skew.
     pub(super) fn record_clock_skew(
         &mut self,
@@ -392,6 +358,7 @@ fn apply_greeting(
     tracing::info!(
         datacenter = received.datacenter,
         gateway,
+        release = previous_release::of_greeting(&received.frame),
         link = id,
         "link established"
     );

@@ -1,13 +1,12 @@
 //! Computes and caches the paths to the other datacenters.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::connections::Connections;
 use super::context::{Context, MAX_ROUTES_INTERVAL};
 use super::records::Records;
-use crate::calls::relay::introductions::Introductions;
+use crate::directory::NameStatus;
 use crate::directory::path::DirectLink;
 use crate::directory::{Directory, path};
 use crate::gateway::control::gossip;
@@ -59,8 +58,6 @@ pub(super) struct PathCache {
     topology: Arc<path::Topology>,
     topology_version: Option<u64>,
     rebuild_at: Instant,
-    /// Datacenters known by hearsay only, to which a relayed link is to be opened for proof.
-    introductions: Introductions,
 }
 
 impl PathCache {
@@ -74,13 +71,7 @@ impl PathCache {
             topology: Arc::default(),
             topology_version: None,
             rebuild_at: now,
-            introductions: Introductions::default(),
         }
-    }
-
-    /// Datacenters that are known by hearsay only, and whose turn it is to prove that they exist.
-    pub(super) fn due_introductions(&self) -> impl Iterator<Item = &str> {
-        self.introductions.due()
     }
 
     /// Discards the paths if a direct link came or went. Relayed links are not part of any path.
@@ -159,15 +150,11 @@ impl PathCache {
             .collect();
         let mut table = topology.paths(&self.context.config.datacenter, &links, &[]);
 
-        // Datacenters known by hearsay may be invented. Only a few at a time have paths, so that
-        // real ones keep theirs.
-        let is_indirect = |routes: &Vec<path::Route>| routes.iter().all(|route| route.hops > 1);
-        let unproven = table
-            .iter()
-            .filter(|(dc, routes)| is_indirect(routes) && !records.directory.is_proven(dc));
-        let unproven: BTreeSet<String> = unproven.map(|(dc, _)| dc.clone()).collect();
-        self.introductions.update(now, &unproven);
-        table.retain(|dc, _| !unproven.contains(dc) || self.introductions.is_due(dc));
+        // A gateway can list any name as its neighbour. Only a record shows that it exists.
+        table.retain(|dc, routes| {
+            routes.iter().any(|route| route.hops == 1)
+                || records.directory.known(dc) != NameStatus::No
+        });
 
         let paths = Arc::new(Paths {
             direct,

@@ -28,13 +28,6 @@ const SAVE_DELAY: Duration = Duration::from_secs(2);
 /// Age at which our record is signed anew.
 const RENEWAL_AGE: Duration = Duration::from_secs(6 * 3600);
 
-/// The datacenter and the name of a gateway.
-type GatewayKey = (String, String);
-
-fn key_of(record: &GatewayRecord) -> GatewayKey {
-    (record.datacenter.clone(), record.gateway.clone())
-}
-
 /// The directory, and all that follows from a change of it: updates for peers, and a new file.
 pub(super) struct Records {
     context: Arc<Context>,
@@ -65,15 +58,27 @@ impl Records {
             directory.disable_relay();
         }
 
+        // The certificates may have expired or been revoked since they were saved.
+        let mut signer = RecordSigner::new(Arc::clone(&context.pki));
+        let time = context.certificate_time();
+        for chain in saved.chains {
+            // One at a time, because `learn` gives up on a list with many invalid ones.
+            signer.learn(vec![chain], time);
+        }
+        let mut verified = Vec::new();
+        for signed in saved.signed {
+            if let Ok(Some(record)) = signer.read(&signed, &[time], |_| true) {
+                verified.push((record, signed));
+            }
+        }
+        directory.merge_signed(now, context.unix_ms(), verified);
         let restored = directory.restore(now, context.unix_ms(), saved.records);
-        // A removal is saved at once and the directory later, so the file may predate it.
-        let is_outdated = directory.forget_hearsay_from(&context.removed.load());
         // The file is rewritten without the records that were refused.
-        let needs_rewrite = is_outdated || restored.refused + restored.full + saved.skipped > 0;
+        let needs_rewrite = restored.refused + restored.full + saved.skipped > 0;
 
         Self {
             directory,
-            signer: RecordSigner::new(Arc::clone(&context.pki)),
+            signer,
             name_proof: NameProof::default(),
             changed_at: now,
             updates: UpdateQueue::default(),
@@ -132,10 +137,8 @@ impl Records {
             self.other_records_changed(now);
         }
 
-        let mut updates = merged.updates;
-        updates.retain(|record| self.directory.is_proven(&record.datacenter));
-        if !updates.is_empty() {
-            self.queue_updates(now, Some(source), updates);
+        if !merged.updates.is_empty() {
+            self.queue_updates(now, Some(source), merged.updates);
         }
         if merged.own {
             self.queue_updates(now, None, vec![self.directory.own().clone()]);
@@ -164,13 +167,6 @@ impl Records {
         let Some(batch) = self.updates.take(now, size) else {
             return;
         };
-        let is_signed =
-            |r: &GatewayRecord| self.directory.proof(&r.datacenter, &r.gateway).is_some();
-        let unsigned = if batch.received().all(is_signed) {
-            BTreeSet::new()
-        } else {
-            self.directory.unsigned_to_forward()
-        };
 
         let Connections { active, links, .. } = connections;
         for (id, active) in active
@@ -181,7 +177,10 @@ impl Records {
             let records = batch.for_peer(&active.link.datacenter, has_sent);
             for chunk in gossip::chunks(records) {
                 tracing::trace!(link = *id, records = chunk.len(), "sending updates");
-                let frame = self.frame_for(&mut active.gossip, chunk, &unsigned);
+                let frame = self.frame_for(&mut active.gossip, &chunk);
+                if frame.signed.is_empty() {
+                    continue;
+                }
                 // Peers reject the records without these certificates, so they must arrive. A large
                 // federation compares digests too seldom to repair a loss in time.
                 let may_be_lost = frame.chains.is_empty() && size.gossips_eagerly();
@@ -217,7 +216,7 @@ impl Records {
         let mut frames = self.context.notice_frames(&self.context.removals.notices());
         match resync {
             Resync::Directory => {
-                active.gossip.sync.record_full_sync(now);
+                active.gossip.sync.record_sync(now);
                 frames.extend(self.frames_for(&mut active.gossip, self.directory.gossiped()));
             }
             Resync::Inventory => self.send_inventory(now, active, false),
@@ -280,7 +279,6 @@ impl Records {
         now: Instant,
         id: ConnId,
         digest: u64,
-        is_of_older_release: bool,
         connections: &mut Connections,
     ) {
         let size = connections.links.size();
@@ -291,15 +289,10 @@ impl Records {
         };
         let probe = PeerProbe {
             is_same: digest == self.directory.digest(),
-            takes_inventories: !is_of_older_release,
             rtt: active.link.conn.rtt(),
         };
-        if let Some(resync) = active
-            .gossip
-            .sync
-            .on_probe(now, probe, self.changed_at, size)
-        {
-            self.synchronise(now, id, resync, connections);
+        if active.gossip.sync.is_due(now, probe, self.changed_at, size) {
+            self.synchronise(now, id, Resync::Inventory, connections);
         }
     }
 
@@ -313,25 +306,14 @@ impl Records {
             return Vec::new();
         }
         peer.sent_certificates.clear();
-        let unsigned = self.directory.unsigned_to_forward();
         let chunks = gossip::chunks(records).into_iter();
         chunks
-            .map(|chunk| self.frame_for(peer, chunk, &unsigned))
+            .map(|chunk| self.frame_for(peer, &chunk))
             .collect()
     }
 
-    /// Puts records into a frame for a peer. If the peer signs its records, each goes with its
-    /// signature. It then receives a record without a signature only if that belongs to our own
-    /// datacenter or is in `unsigned`.
-    fn frame_for(
-        &mut self,
-        peer: &mut GossipState,
-        records: Vec<GatewayRecord>,
-        unsigned: &BTreeSet<GatewayKey>,
-    ) -> GossipFrame {
-        if !peer.peer_signs {
-            return self.context.frame(records);
-        }
+    /// Puts the signed form of records into a frame for a peer. A record without one is left out.
+    fn frame_for(&mut self, peer: &mut GossipState, records: &[GatewayRecord]) -> GossipFrame {
         let own = self.directory.own();
         let proofs = records
             .iter()
@@ -341,7 +323,6 @@ impl Records {
             proofs.map(|proof| proof.certificate.clone()).collect();
 
         let mut signed = Vec::new();
-        let mut plain = Vec::new();
         for record in records {
             let is_ours = record.datacenter == own.datacenter && record.gateway == own.gateway;
             let proof = if is_ours {
@@ -351,14 +332,8 @@ impl Records {
                     .proof(&record.datacenter, &record.gateway)
                     .cloned()
             };
-            match proof {
-                Some(proof) => signed.push(proof),
-                None => plain.push(record),
-            }
+            signed.extend(proof);
         }
-        plain.retain(|record| {
-            record.datacenter == own.datacenter || unsigned.contains(&key_of(record))
-        });
 
         let signers = signed
             .iter()
@@ -378,12 +353,12 @@ impl Records {
         GossipFrame {
             signed,
             chains,
-            ..self.context.frame(plain)
+            ..self.context.frame(Vec::new())
         }
     }
 
-    /// A frame with the proof of our name and with our own record, both signed and plain. Gateways
-    /// of older releases read the plain one.
+    /// A frame with the proof of our name and with our own record, both signed and plain. The
+    /// plain one establishes the link, even if the peer's clock makes the signature invalid.
     fn own_frame(&mut self, connections: &Connections) -> GossipFrame {
         let own = self.directory.own().clone();
         let signed: Vec<SignedRecord> = self.signer.sign(&own).into_iter().collect();
@@ -400,6 +375,7 @@ impl Records {
             chains,
             signed,
             name,
+            release: env!("CARGO_PKG_VERSION").to_owned(),
             ..self.context.frame(vec![own])
         }
     }
@@ -461,7 +437,7 @@ impl Records {
         for active in connections
             .active
             .values()
-            .filter(|active| active.gossip.greeted && active.gossip.peer_signs)
+            .filter(|active| active.gossip.greeted)
         {
             self.context.send(&active.link, [frame.clone()]);
         }
@@ -552,10 +528,16 @@ impl Records {
         self.file.mark_outdated();
         // If the file cannot be written now, `retry_save` tries again.
         if self.file.is_due(now) {
-            let records = self.directory.saved();
-            let linked = connections.links.answered();
-            self.context
-                .emit(self.file.write(File::Directory(records, linked)));
+            let signed: Vec<SignedRecord> = self.directory.proofs().cloned().collect();
+            let signers = signed.iter().map(|it| it.certificate.clone()).collect();
+            let saved = SavedRecords {
+                records: self.directory.all_records(),
+                chains: self.signer.chains(&signers),
+                signed,
+                linked: connections.links.answered().into_iter().collect(),
+                skipped: 0,
+            };
+            self.context.emit(self.file.write(File::Directory(saved)));
         }
     }
 }

@@ -81,10 +81,6 @@ impl RelayedLinks {
         let paths = cache.get(now, connections, records);
         let silent = silent_neighbours(now, &paths, &connections.links);
         self.track(now, &paths, &connections.links);
-        for datacenter in cache.due_introductions() {
-            self.selection.request(now, datacenter);
-        }
-
         self.track_paths(now, &paths);
         for action in self
             .selection

@@ -55,20 +55,11 @@ impl Trust {
         }
     }
 
-    /// Applies a change in the list of removed datacenters: closes their links, deletes records
-    /// known only from them, informs the others.
+    /// Applies a change in the list of removed datacenters: closes their links, and informs the
+    /// others. Their records stay, so that a readmitted one can be dialled.
     pub(super) fn apply_removals(&self, connections: &Connections, records: &mut Records) {
         self.close_removed_links(connections);
         records.invalidate_topology();
-
-        let now = self.context.now();
-        if records
-            .directory
-            .forget_hearsay_from(&self.context.removed.load())
-        {
-            records.mark_changed(now);
-            records.schedule_save(now);
-        }
 
         let removed = self.context.removed.load_full();
         let notices = self.context.removals.notices();
