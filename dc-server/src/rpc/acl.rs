@@ -27,7 +27,7 @@ use crate::access::login;
 use crate::access::login::LoginError;
 use crate::access::login::config::Config;
 use crate::access::neighbour::Neighbour;
-use crate::store::{State, Topic, acl_reference};
+use crate::store::{Topic, acl_reference};
 
 fn refused(error: &WriteError) -> Status {
     Reason::Refused.status(error.to_string())

@@ -1,6 +1,5 @@
 //! Service `Txn`.
 
-use causeway_proto::command::command::Command;
 use causeway_proto::meta::Meta;
 use causeway_proto::name::{ReservedKey, is_reserved_key};
 use causeway_proto::rejection::Reason;

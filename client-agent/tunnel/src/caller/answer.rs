@@ -1,4 +1,5 @@
 //! Waits for the other end's answer to the first frame of a stream.
+#![allow(clippy::disallowed_methods, reason = "times the answer")]
 
 use std::time::Duration;
 

@@ -2,6 +2,7 @@
 
 use causeway_proto::access::{DefaultPolicy, Secret, Tokens};
 use causeway_proto::acl::acl_client::AclClient;
+use causeway_proto::catalog::{Node, RegisterRequest, Service};
 
 use super::*;
 use crate::access::acl;

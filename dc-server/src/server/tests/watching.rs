@@ -2,7 +2,7 @@
 
 use causeway_proto::access::DefaultPolicy;
 use causeway_proto::acl::{self, item};
-use causeway_proto::catalog::{Check, NodeServicesRequest};
+use causeway_proto::catalog::{Check, Node, NodeServicesRequest, RegisterRequest, Service};
 use causeway_proto::command::{Command, command};
 use causeway_proto::config;
 use causeway_proto::config::config_client::ConfigClient;

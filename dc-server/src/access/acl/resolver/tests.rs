@@ -1,6 +1,6 @@
 //! Tests the replication of tokens, with a mock as the primary datacenter.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use causeway_proto::access::{DefaultPolicy, Tokens};
 use causeway_proto::acl::{Item, ItemsReply, ListRequest};

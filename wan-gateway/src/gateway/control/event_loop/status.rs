@@ -133,7 +133,7 @@ impl StatusPublisher {
                 true => (dc.as_str(), Reached::ByRelay),
                 false => (dc.as_str(), Reached::Not),
             }));
-        self.add_warnings(&mut views, &mut sources);
+        self.add_warnings(&mut views, &sources);
 
         let is_member = |status: &GatewayStatus| {
             status
