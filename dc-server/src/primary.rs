@@ -228,15 +228,9 @@ impl Primary {
         if let Some(stored) = self.parts.store.state().promoted().filter(|_| baseline) {
             record.baseline.clone_from(&stored.baseline);
         }
-        let members = self.parts.gateways.members.borrow().clone();
-        let outdated = members
-            .iter()
-            .filter(|member| member.is_server() && member.status != MemberStatus::Left)
-            .filter(|server| feature::of_tag(server.tag(tag::FEATURE_LEVEL)) < feature::PROMOTION);
         Standing {
             datacenter: self.parts.datacenter.clone(),
             primary_record: Some(record),
-            outdated: outdated.map(|server| server.name.clone()).collect(),
             copies_queries: self.parts.copies_queries,
             has_acls: self.parts.acls.is_some(),
             error: String::new(),

@@ -226,8 +226,7 @@ impl Inspector {
         }
     }
 
-    /// The findings of this datacenter, with the worst first. Fails as unimplemented while the
-    /// leader runs an earlier release.
+    /// The findings of this datacenter, with the worst first.
     pub fn whole(&self, request: ReportRequest) -> BoxFuture<'_, Result<ReportReply, Status>> {
         Box::pin(async move {
             let parts = &self.primary.parts;
@@ -258,7 +257,6 @@ impl Inspector {
             report.standby = self.primary.standby().unwrap_or_default();
             report.is_standby = report.standby == parts.datacenter;
 
-            let mut outdated = None;
             for (name, answer) in others {
                 match answer.map(Response::into_inner) {
                     Ok(part) => {
@@ -269,25 +267,12 @@ impl Inspector {
                         report.checks.extend(part.checks);
                         report.has_leader |= part.has_leader;
                     }
-                    Err(status) if status.code() == Code::Unimplemented => {
-                        let summary = format!("the server {name} runs release 0.3.0 or earlier");
-                        report.findings.push(
-                            Finding::new(Kind::Release, Severity::Unknown, &name, summary).costs(
-                                "Its configuration, certificates and state are not checked",
-                                "Upgrade it",
-                            ),
-                        );
-                        outdated = Some(status);
-                    }
                     Err(status) => report
                         .findings
                         .push(unhealthy_server(&name).because(status.message())),
                 }
             }
             if !report.has_leader {
-                if let Some(status) = outdated.filter(|_| self.consensus.live_leader().is_some()) {
-                    return Err(status);
-                }
                 let own = &parts.datacenter;
                 let finding = match self.pilot.awaited.lock().clone() {
                     Some(awaited) => Finding {

@@ -142,20 +142,10 @@ impl Member {
         is_excused && !self.is_server() && self.gateway_addr().is_none()
     }
 
-    /// Whether it runs release 0.1.0, which does not support key rotation.
-    pub fn is_first_release(&self) -> bool {
-        self.tag(tag::BUILD).ends_with(":causeway-0.1.0")
-    }
-
-    /// Whether it runs a release before 0.`wanted`.0.
-    pub fn is_before(&self, wanted: u32) -> bool {
-        is_build_before(self.tag(tag::BUILD), wanted)
-    }
-
     /// Its release, if that is too old to work together with this one.
     pub fn unsupported_release(&self) -> Option<&str> {
         let (_, release) = self.tag(tag::BUILD).split_once(":causeway-")?;
-        self.is_before(7).then_some(release)
+        is_build_before(self.tag(tag::BUILD), 7).then_some(release)
     }
 
     /// RPC address of a server.

@@ -14,6 +14,19 @@ pub fn of_greeting(greeting: &GossipFrame) -> &str {
     &greeting.release
 }
 
+/// The error for a node or datacenter whose answer shows that it is older than 0.7.0.
+pub fn too_old(who: &str) -> String {
+    format!("{who} runs a release before 0.7.0; upgrade it to 0.7.0 first")
+}
+
+/// The value of `ExportsReply.honours_selectors`. Without it, an agent of 0.7.0 refuses connections
+/// to a tag, filter or subset of this datacenter.
+pub const HONOURS_SELECTORS: bool = true;
+
+/// A header of a request for a promotion. Without it, a server of 0.7.0 turns a refusal into an
+/// error, which cannot list all differences.
+pub const READS_REFUSALS: &str = "x-causeway-reads-refusals";
+
 /// The revision in a link's probes. Without it, a gateway of 0.7.0 sends its whole directory each
 /// time that the digests differ.
 pub const PROBE_REVISION: u32 = 1;

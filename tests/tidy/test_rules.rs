@@ -9,7 +9,7 @@ use crate::sources::{all_sources, manifest, members, root};
 /// never run.
 #[test]
 fn ignored_tests_say_what_they_need_and_none_skips() {
-    const NEEDS: [&str; 14] = [
+    const NEEDS: [&str; 8] = [
         "root",
         "a browser",
         "Node",
@@ -18,12 +18,6 @@ fn ignored_tests_say_what_they_need_and_none_skips() {
         "Consul",
         "clients",
         "an earlier release",
-        "release 0.1.0",
-        "release 0.2.0",
-        "release 0.3.0",
-        "release 0.4.0",
-        "release 0.5.0",
-        "release 0.6.0",
     ];
     // A benchmark may leave out a rival that is not installed.
     let sources = all_sources().into_iter();

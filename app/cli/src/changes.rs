@@ -65,7 +65,6 @@ fn run(input: &Input) -> Outcome {
     let (links, others): (Vec<_>, Vec<_>) = kinds.iter().partition(|kind| **kind == "link");
     let mut queries = Vec::new();
     if kinds.is_empty() {
-        // An agent of release 0.2.0 ignores this parameter, but would reject the later kinds.
         queries.push("&all=true".to_owned());
     } else if !others.is_empty() {
         queries.push(

@@ -58,7 +58,7 @@ fn run(input: &Input) -> Outcome {
         Some(other) => return fail(&format!("-format must be pretty or json, not {other:?}")),
     };
     client::run(input, "Error reading the health verdict", |api| {
-        let mut reports = match api.read::<Vec<Verdict>>("/v1/health/verdict?checks") {
+        let reports = match api.read::<Vec<Verdict>>("/v1/health/verdict?checks") {
             Err(ApiError::Refused { code: 403, body }) => vec![Verdict {
                 datacenter: input.value("datacenter").unwrap_or(UNLISTED).to_owned(),
                 state: "hidden".to_owned(),
@@ -67,16 +67,12 @@ fn run(input: &Input) -> Outcome {
             }],
             Err(ApiError::Refused { code: 404, .. }) => {
                 return fail(
-                    "This agent has no health verdict, because it runs Consul or release 0.3.0 or \
-                     earlier. Ask an upgraded agent, or use the agent's own executable",
+                    "This agent has no health verdict, because it runs Consul or a release \
+                     before 0.7.0. Ask an upgraded agent, or use the agent's own executable",
                 );
             }
             reports => reports?,
         };
-        // An agent of 0.5.0 or earlier does not say so.
-        for finding in reports.iter_mut().flat_map(|it| &mut it.findings) {
-            finding.application |= Kind::named(&finding.name).is_some_and(Kind::is_application);
-        }
         print_out(&if is_json {
             format!("{:#}\n", json!(reports))
         } else {

@@ -227,7 +227,6 @@ impl Call<'_> {
             .on_nodes(&params.near, &params.node_meta);
         let found: ConsulResponse<Vec<ServiceHealth>> = self.document(read).await?;
         Ok(found.response(|found| health::ServiceHealthReply {
-            omitted: 0,
             instances: all(found),
         }))
     }

@@ -338,11 +338,7 @@ async fn request_renewal(channel: &Channel, request: &RenewRequest) -> Result<St
         {
             Ok(Ok(reply)) => return Ok(reply.into_inner().certificate),
             Ok(Err(status)) => {
-                // Gateways of release 0.2.0 find the command line's certificate invalid.
-                is_key_missing &= matches!(
-                    Reason::from_status(&status),
-                    Reason::NoPath | Reason::Invalid
-                );
+                is_key_missing &= Reason::from_status(&status) == Reason::NoPath;
                 refused.push(format!("{at}: {}", status.message()));
             }
             Err(_) => {

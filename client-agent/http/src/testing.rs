@@ -308,7 +308,6 @@ impl Health for Servers {
             usize::from(found)
         };
         Ok(self.answer(health::ServiceHealthReply {
-            omitted: 0,
             instances: vec![entry; many],
         }))
     }

@@ -32,13 +32,12 @@ pub(crate) struct Limits {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Exports {
     rules: Vec<ExportRule>,
-    honours_selectors: bool,
     contested: Vec<u32>,
 }
 
 impl Exports {
     /// Reads the response of `Status.Exports`, which contains only the rules for the calling
-    /// datacenter. Releases without `connect` grant nothing.
+    /// datacenter.
     pub(crate) fn of(reply: &ExportsReply) -> Self {
         let connects = |rule: &&ExportRule| {
             rule.operations
@@ -47,7 +46,6 @@ impl Exports {
         };
         Self {
             rules: reply.rules.iter().filter(connects).cloned().collect(),
-            honours_selectors: reply.honours_selectors,
             contested: reply.contested.clone(),
         }
     }
@@ -56,7 +54,7 @@ impl Exports {
     pub(crate) fn to_reply(&self) -> ExportsReply {
         ExportsReply {
             rules: self.rules.clone(),
-            honours_selectors: self.honours_selectors,
+            honours_selectors: causeway_proto::previous_release::HONOURS_SELECTORS,
             contested: self.contested.clone(),
             ..ExportsReply::default()
         }
@@ -144,11 +142,6 @@ impl Exports {
     /// Whether the service may be offered to whole networks.
     pub(crate) fn allow_listeners(&self, service: &str) -> bool {
         self.rules_for(service).any(|rule| rule.listeners)
-    }
-
-    /// Whether the datacenter can limit a connection to some of a service's instances.
-    pub(crate) fn honours_selectors(&self) -> bool {
-        self.honours_selectors
     }
 
     /// Whether two of the services have this virtual address and the same port.

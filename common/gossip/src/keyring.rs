@@ -92,12 +92,6 @@ pub enum KeyringError {
          file"
     )]
     OldKey,
-    /// The member runs release 0.1.0, which does not know the operation.
-    #[error(
-        "it runs an earlier release, which cannot take part: upgrade it, or force it out \
-         (force-leave) if it is gone"
-    )]
-    Earlier,
     /// An operator has to do this on the member.
     #[error("{0}")]
     ByHand(Box<str>),
@@ -106,7 +100,7 @@ pub enum KeyringError {
 /// Code of [`KeyringError::ByHand`]. Its text follows.
 pub(super) const BY_HAND: u8 = u8::MAX;
 
-const CODES: [KeyringError; 15] = [
+const CODES: [KeyringError; 14] = [
     KeyringError::NotThere,
     KeyringError::Primary,
     KeyringError::Empty,
@@ -121,18 +115,7 @@ const CODES: [KeyringError; 15] = [
     KeyringError::Unsigned,
     KeyringError::Shared,
     KeyringError::OldKey,
-    KeyringError::Earlier,
 ];
-
-impl KeyringOperation {
-    /// Whether release 0.1.0 knows the operation.
-    pub(super) fn is_old(&self) -> bool {
-        matches!(
-            self,
-            Self::List | Self::Install(_) | Self::Use(_) | Self::Remove(_)
-        )
-    }
-}
 
 impl KeyringError {
     /// Whether a retry is pointless before an operator has acted. While certificates are renewed,
@@ -140,7 +123,7 @@ impl KeyringError {
     fn needs_operator(&self, operation: &KeyringOperation) -> bool {
         match self {
             Self::ByHand(_) => true,
-            Self::Shared | Self::Earlier => {
+            Self::Shared => {
                 !matches!(operation, KeyringOperation::Authority(change) if change.step() == Step::Renew)
             }
             _ => false,
@@ -514,11 +497,11 @@ mod tests {
         let in_the_way = || {
             vec![
                 from_member("a", Ok(Err(KeyringError::Shared))),
-                from_member("b", Ok(Err(KeyringError::Earlier))),
+                from_member("b", Ok(Err(KeyringError::Shared))),
             ]
         };
         assert!(Report::of(&ends, in_the_way()).by_hand);
-        // An earlier release is found at the first step, and reported at once.
+        // Shared files are found at the first step, and reported at once.
         for (step, by_hand) in [
             (Step::Trust, true),
             (Step::Renew, false),
@@ -530,7 +513,7 @@ mod tests {
             };
             let replies = vec![
                 from_member("a", Ok(Ok(ring(&[1])))),
-                from_member("b", Ok(Err(KeyringError::Earlier))),
+                from_member("b", Ok(Err(KeyringError::Shared))),
             ];
             assert_eq!(
                 Report::of(&KeyringOperation::Authority(change.into()), replies).by_hand,

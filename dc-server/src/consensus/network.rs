@@ -104,7 +104,6 @@ impl RaftNetworkFactory<Types> for Network {
             target,
             peer: node.clone(),
             network: self.clone(),
-            streams: true,
         }
     }
 }
@@ -114,8 +113,6 @@ pub struct Link {
     target: u64,
     peer: Peer,
     network: Network,
-    /// Whether it supports streams of entries, as far as is known; earlier versions do not.
-    streams: bool,
 }
 
 impl Link {
@@ -150,7 +147,7 @@ impl Link {
     /// Sends entries on a stream. Ends with the input, or with the first message that the follower
     /// rejects.
     async fn stream<S>(
-        &mut self,
+        &self,
         input: S,
         deadline: Duration,
     ) -> Result<BoxStream<'static, AppendResult>, RPCError<Types>>
@@ -164,10 +161,7 @@ impl Link {
                 .await
             {
                 Ok(Ok(replies)) => replies.into_inner(),
-                Ok(Err(status)) => {
-                    self.streams = status.code() != Code::Unimplemented;
-                    return Err(failure(&status));
-                }
+                Ok(Err(status)) => return Err(failure(&status)),
                 Err(_) => return Err(self.silent(deadline)),
             };
         let to = (self.target, self.peer.node.clone());
@@ -201,7 +195,6 @@ impl Link {
             vote: Some(vote_out(&rpc.vote)),
             last_log: rpc.last_log_id.as_ref().map(log_id_out),
             pre_vote,
-            leader_transfer: rpc.leadership_transfer_from.is_some(),
             transfer_from: rpc.leadership_transfer_from.as_ref().map(vote_out),
             to: self.target,
         };
@@ -257,7 +250,7 @@ impl RaftNetworkV2<Types> for Link {
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
         // A heartbeat is a stream of one message, and is sent as a call.
-        if !self.streams || input.size_hint().1 == Some(1) {
+        if input.size_hint().1 == Some(1) {
             return stream_append_sequential(self, input, option);
         }
         Box::pin(async move {

@@ -327,14 +327,10 @@ impl Service for RaftService {
         }
         let raft = &self.follower.raft;
         let vote = vote_in(request.vote.as_ref()).map_err(malformed)?;
-        // A transfer overrides only the lease of the leader that ordered it. Releases up to 0.3.0 do
-        // not name that leader, whose term is the one before the candidate's.
+        // A transfer overrides only the lease of the leader that ordered it.
         let leadership_transfer_from = match &request.transfer_from {
             Some(from) => Some(vote_in(Some(from)).map_err(malformed)?),
-            None => Some(raft.metrics().borrow_watched().vote).filter(|leader| {
-                request.leader_transfer
-                    && vote.leader_id.term.checked_sub(1) == Some(leader.leader_id.term)
-            }),
+            None => None,
         };
         let rpc = VoteRequest {
             vote,

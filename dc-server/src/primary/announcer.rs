@@ -187,12 +187,6 @@ impl Primary {
         self.followed
             .lock()
             .insert(datacenter.to_owned(), theirs.datacenter);
-        if !standing.outdated.is_empty() {
-            return Err(Reason::Refused.status(format!(
-                "servers of an earlier release cannot follow a promotion ({}): upgrade them",
-                standing.outdated.join(", ")
-            )));
-        }
         let record = self.standing(true).primary_record;
         self.announce(datacenter, record.unwrap_or_default()).await
     }

@@ -8,7 +8,8 @@ use causeway_proto::acl::{
     ReplicationReply, ReplicationRequest, SharedItem, Standing,
 };
 use causeway_proto::meta::Meta;
-use causeway_proto::rejection::{Reason, is_acl_disabled};
+use causeway_proto::previous_release;
+use causeway_proto::rejection::Reason;
 use futures::StreamExt as _;
 use tonic::Status;
 
@@ -48,8 +49,7 @@ impl Primary {
         Ok(by_distance(known, &self.parts.datacenter))
     }
 
-    /// Asks a datacenter about its replication and its standing. That of an earlier release is
-    /// derived from what it says.
+    /// Asks a datacenter about its replication and its standing.
     pub(crate) async fn ask(
         &self,
         datacenter: &str,
@@ -65,35 +65,11 @@ impl Primary {
             ..to(datacenter)
         };
         let gateways = &self.parts.gateways;
-        let mut reply = match gateways
-            .call(
-                &meta,
-                READ_TIMEOUT,
-                request,
-                client!(AclClient::replication),
-            )
-            .await
-        {
-            Ok(reply) => reply.into_inner(),
-            Err(status) if is_acl_disabled(&status) => ReplicationReply::default(),
-            Err(status) => return Err(status),
+        let call = gateways.call(&meta, READ_TIMEOUT, request, client!(AclClient::replication));
+        let mut reply = call.await?.into_inner();
+        let Some(standing) = reply.standing.take() else {
+            return Err(Reason::Refused.status(previous_release::too_old(datacenter)));
         };
-        let standing = reply.standing.take().unwrap_or_else(|| Standing {
-            // Without access control it does not name its primary, which may be ours.
-            primary_record: Some(PrimaryRecord {
-                term: reply.term,
-                datacenter: reply.primary.clone(),
-                former: if reply.primary.is_empty() {
-                    vec![self.record().datacenter]
-                } else {
-                    Vec::new()
-                },
-                ..PrimaryRecord::default()
-            }),
-            outdated: vec!["its leader".to_owned()],
-            has_acls: !reply.primary.is_empty(),
-            ..Standing::default()
-        });
         // Only this server says whom it asked, and why that failed.
         let standing = Standing {
             datacenter: datacenter.to_owned(),

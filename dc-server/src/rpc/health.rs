@@ -8,7 +8,6 @@ use causeway_proto::health::{
     ChecksInStateRequest, ChecksReply, NodeChecksRequest, ServiceChecksRequest, ServiceHealthReply,
     ServiceHealthRequest,
 };
-use causeway_proto::meta::{Meta, Omit};
 use causeway_proto::rejection::Reason;
 use causeway_util::filter::Filter;
 use tonic::{Request, Response, Status};
@@ -16,8 +15,7 @@ use tonic::{Request, Response, Status};
 use super::{Log, Service};
 use crate::store::{CheckStatus, State, Topic};
 
-/// A service with fewer instances costs less to send than to follow in a view.
-const MIN_OMITTED_INSTANCES: usize = 5;
+
 
 /// Copies the checks into a response. The router applies the caller's filter, but leaving rows out
 /// here saves encoding and decoding them.
@@ -58,23 +56,10 @@ pub(crate) fn instances(
     state.sort_by_distance(near, &mut instances, |i| &i.node.name);
     (
         ServiceHealthReply {
-            omitted: 0,
             instances: instances.iter().map(|i| i.to_message()).collect(),
         },
         index,
     )
-}
-
-/// A response without the instances, if the caller should take them from a view.
-fn omitted(state: &State, service: &str) -> Option<(ServiceHealthReply, u64)> {
-    let count = state.service(service)?.instances().len();
-    let index = state.service_index(service);
-    let reply = ServiceHealthReply {
-        instances: Vec::new(),
-        omitted: count as u64,
-    };
-    // A restore lowers indexes, so a view from before it would seem to be newer.
-    (count >= MIN_OMITTED_INSTANCES && index > state.restored_at()).then_some((reply, index))
 }
 
 #[tonic::async_trait]
@@ -87,15 +72,8 @@ impl<L: Log> Health for Service<L> {
         if query.service.is_empty() {
             return Err(Reason::Invalid.status("Missing service name"));
         }
-        let omit = Meta::read(request.metadata().as_ref()).omit;
-        if omit == Omit::AtOnce
-            && let Some((reply, index)) = omitted(&self.store.state(), &query.service)
-        {
-            return Ok(self.answer(index).response(reply));
-        }
         self.read(&request, &[Topic::service(&query.service)], |state| {
-            let short = (omit == Omit::WhenDue).then(|| omitted(state, &query.service));
-            short.flatten().unwrap_or_else(|| instances(state, query))
+            instances(state, query)
         })
         .await
     }

@@ -129,21 +129,6 @@ impl<L: Log> Handlers<L> {
         let (Some(old), Some(read)) = (state.authority(), self.agent_secrets.get()) else {
             return Ok(None);
         };
-        // Earlier releases trust only one CA of agents at a time.
-        let is_outdated = |member: &&Member| {
-            (member.is_server() || member.gateway_addr().is_some())
-                && member.status != MemberStatus::Left
-                && member.is_before(6)
-        };
-        reply.outdated = self
-            .members()
-            .iter()
-            .filter(is_outdated)
-            .map(|member| member.name.clone())
-            .collect();
-        if !reply.outdated.is_empty() {
-            return Ok(None);
-        }
         let now = now_ms().div_ceil(1000);
         reply.agents_ca_expires =
             now + read().ok_or_else(still_starting)?.certificate_ttl.as_secs();

@@ -20,27 +20,11 @@ use crate::access::neighbour::Neighbour;
 use crate::primary::{Primary, inventory, record};
 use crate::store::KeyedWrite;
 
-/// Request header of agents that take a response without a record for a refusal. Those of release
-/// 0.2.0 would report it as a success.
-const READS_REFUSALS: &str = "x-causeway-reads-refusals";
 /// Upper bound on the items that an error names.
 const MAX_ITEMS_IN_ERROR: usize = 10;
 
 fn refused(text: impl ToString) -> Status {
     Reason::Refused.status(text.to_string())
-}
-
-/// Refuses a move that servers of an earlier release would apply to tokens only.
-fn require_upgraded(standing: &Standing) -> Result<(), Status> {
-    if standing.outdated.is_empty() {
-        return Ok(());
-    }
-    Err(refused(format!(
-        "{} has servers of an earlier release, which cannot follow a promotion ({}): upgrade them \
-         first",
-        standing.datacenter,
-        standing.outdated.join(", ")
-    )))
 }
 
 fn not_asked(datacenter: &str, status: &Status) -> Status {
@@ -79,19 +63,6 @@ fn moved(record: &PrimaryRecord, done: bool) -> MoveReply {
     }
 }
 
-/// Turns a refusal into an error for a caller that would not recognise it.
-fn for_caller(reply: MoveReply, reads_refusals: bool) -> Result<MoveReply, Status> {
-    if reads_refusals || reply.primary_record.is_some() {
-        return Ok(reply);
-    }
-    Err(refused(format!(
-        "Nothing was changed. The promotion would undo what other datacenters have of these \
-         items: {}. Promote the datacenter with the latest copy, or add -accept-loss at an \
-         upgraded agent",
-        named(&reply.differences)
-    )))
-}
-
 impl<L: Log> Service<L> {
     pub(super) fn primary(&self) -> Result<&Primary, Status> {
         self.primary
@@ -103,7 +74,6 @@ impl<L: Log> Service<L> {
     pub(super) async fn promote(&self, request: Request<MoveRequest>) -> Result<MoveReply, Status> {
         let meta = Meta::read(request.metadata().as_ref());
         let call = call_id(&request);
-        let reads_refusals = request.metadata().contains_key(READS_REFUSALS);
         let mut request = request.into_inner();
         if request.accept_source && request.to.is_empty() {
             return self.accept_source(request.accept_loss, &meta, call).await;
@@ -114,8 +84,7 @@ impl<L: Log> Service<L> {
         request.to.make_ascii_lowercase();
         self.log.current().await?;
         if request.force {
-            let reply = self.promote_by_force(&request, &meta, call).await?;
-            for_caller(reply, reads_refusals)
+            self.promote_by_force(&request, &meta, call).await
         } else {
             self.hand_over(request, &meta, call).await
         }
@@ -173,10 +142,6 @@ impl<L: Log> Service<L> {
         let mut concerned = primary.survey(&others).await;
         concerned.retain(|standing| is_concerned(&current, standing));
         concerned.push(primary.standing(false));
-        concerned
-            .iter()
-            .chain([&target])
-            .try_for_each(require_upgraded)?;
 
         if let Some(acls) = &self.acls {
             if acls.settings().tokens.get(TokenKind::Replication).is_none() {
@@ -271,7 +236,6 @@ impl<L: Log> Service<L> {
                 status.message()
             ))
         })?;
-        require_upgraded(&standing)?;
         let meta = Meta {
             datacenter: Some(current.to_owned()),
             hops: meta.hops + 1,
@@ -313,8 +277,6 @@ impl<L: Log> Service<L> {
                 .map_err(|status| not_asked(to, &status))?
                 .0
         };
-        require_upgraded(&target)?;
-        require_upgraded(&primary.standing(false))?;
         if target.has_acls != self.acls.is_some() {
             return Err(refused(format!(
                 "{to} and {own} differ in acl.enabled, so neither can be the primary of the other"
@@ -685,26 +647,5 @@ impl<L: Log> Service<L> {
             dropped,
             ..DescribeReply::default()
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_refusal_is_an_error_for_agents_of_an_earlier_release() {
-        let refusal = MoveReply {
-            differences: vec![SharedItem {
-                kind: "policy".into(),
-                name: "late".into(),
-                ..SharedItem::default()
-            }],
-            ..MoveReply::default()
-        };
-        assert!(for_caller(refusal.clone(), true).is_ok());
-        let status = for_caller(refusal, false).unwrap_err();
-        assert!(status.message().contains("policy late"), "{status:?}");
-        assert!(for_caller(moved(&PrimaryRecord::default(), true), false).is_ok());
     }
 }

@@ -93,24 +93,8 @@ pub(super) fn findings(primary: &Primary, prefixes: &ReplicatedPrefixes) -> Vec<
     findings.extend(acls.filter(|it| it.enabled).map(|it| tokens(own, &it)));
     if let Some(source) = primary.config_source() {
         findings.push(config_entries(own, &source));
-        let (state, from) = (parts.store.state(), &source.datacenter);
+        let from = &source.datacenter;
         findings.extend(queries(own, from).filter(|_| parts.copies_queries));
-        let progress = state.progress(Progress::CONFIG_ENTRIES, from, Some(state.primary_term()));
-        if source.known && progress.position.is_none() {
-            findings.push(
-                Finding::new(
-                    Kind::Release,
-                    Severity::Note,
-                    from,
-                    format!("the replicas in {own} are not protected"),
-                )
-                .because(format!("their source {from} runs release 0.3.0 or earlier"))
-                .costs(
-                    format!("If {from} comes back empty, they are erased"),
-                    format!("Upgrade the servers of {from}"),
-                ),
-            );
-        }
     }
     findings.extend(
         prefixes

@@ -19,8 +19,6 @@ pub const CONSISTENCY: HeaderName = HeaderName::from_static("causeway-consistenc
 pub const INDEX: HeaderName = HeaderName::from_static("causeway-index");
 /// Blocking query: see [`Meta::await_higher`].
 pub const AWAIT_HIGHER: HeaderName = HeaderName::from_static("causeway-await-higher");
-/// Blocking health query: see [`Omit`].
-pub const OMIT: HeaderName = HeaderName::from_static("causeway-omit");
 /// See [`Meta::filter`]; percent-encoded.
 pub const FILTER: HeaderName = HeaderName::from_static("causeway-filter");
 /// A longer filter is not sent, because all headers of a call must fit into 16 KiB.
@@ -105,19 +103,6 @@ impl Consistency {
             Self::Stale => "stale",
         }
     }
-}
-
-/// Permission to answer a blocking health query of a large service without its instances, which the
-/// caller takes from a view. Servers up to 0.3.0 ignore it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Omit {
-    /// The caller needs the instances.
-    #[default]
-    Never,
-    /// The caller has a view.
-    WhenDue,
-    /// The caller has no view yet. If one is worthwhile, the server responds without waiting.
-    AtOnce,
 }
 
 /// Idempotency key of a write. Servers replicate the keys of recent writes with their results, so
@@ -217,10 +202,8 @@ pub struct Meta {
     /// Consul's HTTP API expect. Otherwise any other index ends the wait, which tells replication,
     /// failover and agents up to 0.2.0 that their index is from another history.
     pub await_higher: bool,
-    /// Blocking health query: whether the instances may be left out.
-    pub omit: Omit,
     /// Read of a list: the server may leave out the [rows](crate::rows) that do not match this
-    /// expression. Servers up to 0.5.0 ignore it.
+    /// expression.
     pub filter: Option<Box<str>>,
     /// Blocking query: maximum wait; `None`: [`DEFAULT_WAIT`].
     pub wait: Option<Duration>,
@@ -270,12 +253,6 @@ impl Meta {
             (self.min_index > 0).then(|| self.min_index.to_string()),
         );
         put(AWAIT_HIGHER, self.await_higher.then(|| "1".to_owned()));
-        let omit = match self.omit {
-            Omit::Never => None,
-            Omit::WhenDue => Some("due"),
-            Omit::AtOnce => Some("now"),
-        };
-        put(OMIT, omit.map(str::to_owned));
         let filter = self.filter.as_ref().map(|text| percent::encode(text, true));
         put(FILTER, filter.filter(|text| text.len() <= MAX_FILTER_BYTES));
         put(WAIT, self.wait.map(|w| w.as_millis().to_string()));
@@ -319,11 +296,6 @@ impl Meta {
             },
             min_index: text(&INDEX).and_then(|v| v.parse().ok()).unwrap_or(0),
             await_higher: headers.contains_key(AWAIT_HIGHER),
-            omit: match text(&OMIT) {
-                Some("due") => Omit::WhenDue,
-                Some("now") => Omit::AtOnce,
-                _ => Omit::Never,
-            },
             filter: text(&FILTER)
                 .and_then(|v| String::from_utf8(percent::decode(v, false)?).ok())
                 .map(Into::into),
@@ -496,7 +468,6 @@ mod tests {
             consistency: Consistency::Stale,
             min_index: 7,
             await_higher: true,
-            omit: Omit::AtOnce,
             is_background: true,
             wait: Some(Duration::from_millis(1500)),
             hops: 2,

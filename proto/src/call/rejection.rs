@@ -37,8 +37,7 @@ pub enum Reason {
     Internal,
 }
 
-/// Suffix of the error for resources that are not exported; servers of 0.1.0 are recognised by
-/// them.
+/// Suffix of the error for resources that are not exported.
 const NOT_EXPORTED: &str = "is not exported to the datacenter that asks";
 
 /// Error for a resource that this datacenter does not export: a [`Reason::Denied`] that
@@ -54,11 +53,9 @@ pub fn not_exported(what: &str) -> Status {
 
 /// Whether a datacenter does not export the requested resource.
 pub fn is_not_exported(status: &Status) -> bool {
-    // Servers of 0.1.0 say it only in the text.
     status
         .metadata()
         .contains_key(super::meta::NOT_EXPORTED.as_str())
-        || status.message().ends_with(NOT_EXPORTED)
 }
 
 /// Error for a datacenter that was removed from the federation: a [`Reason::NoPath`] that
@@ -128,11 +125,9 @@ impl Interruption {
             .as_ref()
             .get(crate::meta::INTERRUPTED)
             .map(HeaderValue::as_bytes);
-        // Servers of 0.1.0 say it only in the text.
-        Self::ALL.into_iter().find(|it| match named {
-            Some(named) => named == it.as_str().as_bytes(),
-            None => status.message() == it.text(),
-        })
+        Self::ALL
+            .into_iter()
+            .find(|it| named == Some(it.as_str().as_bytes()))
     }
 }
 
@@ -165,11 +160,9 @@ pub fn acl_disabled() -> Status {
 
 /// Whether access control is off in the datacenter.
 pub fn is_acl_disabled(status: &Status) -> bool {
-    // Servers of 0.1.0 say it only in the text.
-    let is_named = status
+    status
         .metadata()
-        .contains_key(super::meta::ACL_DISABLED.as_str());
-    is_named || status.message().ends_with(crate::access::DISABLED)
+        .contains_key(super::meta::ACL_DISABLED.as_str())
 }
 
 /// Error for a token before the first one was created: a [`Reason::Denied`] that
@@ -185,7 +178,7 @@ pub fn acl_not_bootstrapped() -> Status {
     status
 }
 
-/// Whether the datacenter has no tokens yet. Servers of 0.1.0 do not say so.
+/// Whether the datacenter has no tokens yet.
 pub fn is_acl_not_bootstrapped(status: &Status) -> bool {
     status
         .metadata()
@@ -308,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn interrupted_writes_are_told_by_value_and_of_release_0_1_0_by_text() {
+    fn interrupted_writes_are_told_by_value_and_not_by_text() {
         for it in Interruption::ALL {
             let status = it.status();
             assert_eq!(
@@ -320,7 +313,7 @@ mod tests {
             );
             assert_eq!(
                 Interruption::from_status(&Reason::OutcomeUnknown.status(it.text())),
-                Some(it)
+                None
             );
             let reworded =
                 Status::with_metadata(status.code(), "something else", status.metadata().clone());
@@ -349,10 +342,7 @@ mod tests {
             is_not_exported(&refused)
                 && !is_not_exported(&Reason::Denied.status("Permission denied"))
         );
-        assert!(
-            is_not_exported(&Reason::Denied.status(refused.message())),
-            "as a server of 0.1.0 says it"
-        );
+        assert!(!is_not_exported(&Reason::Denied.status(refused.message())));
     }
 
     #[test]
@@ -370,10 +360,7 @@ mod tests {
         let refused = acl_disabled();
         assert_eq!(Reason::from_status(&refused), Reason::Refused);
         assert!(is_acl_disabled(&refused) && !is_acl_disabled(&Reason::Refused.status("no")));
-        assert!(
-            is_acl_disabled(&Reason::Refused.status(refused.message())),
-            "as a server of 0.1.0 says it"
-        );
+        assert!(!is_acl_disabled(&Reason::Refused.status(refused.message())));
     }
 
     #[test]

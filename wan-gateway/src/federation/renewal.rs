@@ -64,12 +64,10 @@ impl Renewal {
         if changes_authority
             && !succession::is_vouched_for(&authority, &certificate, domain, &request.proof)
         {
-            // With this reason the caller asks other gateways, and then its operators. Release
-            // 0.2.0 does so, too.
+            // With this reason the caller asks other gateways, and then its operators.
             return Err(Reason::NoPath.status(
                 "the certificate is from another CA than this gateway's: only `causeway \
-                 federation rotate authority` renews it, for a member that runs a later release \
-                 than 0.2.0",
+                 federation rotate authority` renews it",
             ));
         }
 

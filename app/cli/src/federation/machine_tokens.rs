@@ -187,7 +187,6 @@ fn revoke(api: &Api, input: &Input) -> Outcome {
         let Revocation {
             revoked,
             agents_ca_expires,
-            ref outdated,
             ..
         } = revocation;
         if !wants_json(input) {
@@ -199,14 +198,6 @@ fn revoke(api: &Api, input: &Input) -> Outcome {
                 ));
             }
             print_out(&describe_machines(&revocation));
-        }
-        if !outdated.is_empty() {
-            code = ExitCode::FAILURE;
-            eprintln!(
-                "{datacenter}: the CA for auto_encrypt is not replaced. Upgrade {}, and repeat \
-                 the command",
-                printable(&outdated.join(", "))
-            );
         }
         done.insert(datacenter, response);
     }

@@ -264,18 +264,7 @@ fn accept(input: &Input) -> Outcome {
         ""
     };
     client::run(input, "Error accepting this datacenter's data", |api| {
-        let (accepted, is_refused) =
-            match request_change(api, &format!("{PATH}?accept-source{switch}")) {
-                // An earlier release takes the request for a promotion without a datacenter.
-                Err(ApiError::Refused { code: 400, body }) => {
-                    return fail(&format!(
-                        "Nothing was changed. Check that this agent and the leader run release \
-                         0.4.0 or later, because one of them did not understand the request: {}",
-                        printable(&body)
-                    ));
-                }
-                answer => answer?,
-            };
+        let (accepted, is_refused) = request_change(api, &format!("{PATH}?accept-source{switch}"))?;
         if accepted.losses.is_empty() && accepted.not_compared.is_empty() {
             if is_refused {
                 return fail(

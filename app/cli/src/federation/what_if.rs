@@ -250,7 +250,7 @@ fn run(input: &Input) -> Outcome {
         let is_whole = input.bool("all") || !is_terminal();
         let (text, is_safe) = match input.bool("connect") {
             true => {
-                let results = rehearsal::run(api, &forecast.trials).ok_or("This agent cannot rehearse, because it runs release 0.6.0 or earlier. Upgrade it")?;
+                let results = rehearsal::run(api, &forecast.trials).ok_or("This agent cannot rehearse, because it runs a release before 0.7.0. Upgrade it to 0.7.0 first")?;
                 describe_rehearsal(
                     (&lost, &federation.own),
                     &forecast,

@@ -110,7 +110,7 @@ pub(crate) fn warn_of_left_clients(datacenter: &str, clients: &[String]) {
         return;
     }
     eprintln!(
-        "{datacenter}: these machines are away. Those that joined with a join token and run 0.7.0 catch up by \
+        "{datacenter}: these machines are away. Those that joined with a join token catch up by \
          themselves. The others need `causeway federation join` or new files to return: {}",
         crate::args::printable::some_of(clients)
     );

@@ -78,7 +78,7 @@ async fn call<T>(
     Err(match Reason::from_status(&status) {
         _ if status.code() == Code::Unimplemented => (
             Cause::Unproven,
-            "the server or its leader runs a release before 0.6.0: upgrade all servers".to_owned(),
+            causeway_proto::previous_release::too_old("the server or its leader"),
         ),
         Reason::Denied | Reason::Refused | Reason::Invalid | Reason::TooLarge => (refusal, text),
         _ => (Cause::Transient, text),

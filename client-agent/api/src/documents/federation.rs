@@ -106,8 +106,6 @@ pub struct Revocation {
     /// The end of the former CA for `auto_encrypt`, in Unix seconds; 0: none was retired.
     #[serde(rename = "AgentsCAExpires")]
     pub agents_ca_expires: u64,
-    /// The servers and gateways whose release prevents that.
-    pub outdated: Vec<String>,
     /// The running machines that keep their ACL tokens, although a thief may have joined as them.
     pub spared: Vec<String>,
     /// Whether the machine that is locked out got its ACL token without a join token, and so keeps it.

@@ -46,7 +46,7 @@ fn kind(name: &str) -> Result<i32, Failure> {
 /// A change of a link, and the gateway that recorded it.
 struct LinkJson<'a>(&'a PathChange, &'a str);
 
-/// Gateways of earlier releases set no index; the time serves as one.
+/// Changes that earlier releases saved have no index; the time serves as one.
 fn index(change: &PathChange) -> u64 {
     change.index.max(change.time_ms)
 }
@@ -247,8 +247,7 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
     }
     let mut options = call.options()?;
     let mut kinds: Vec<i32> = kinds.into_iter().map(kind).collect::<Result<_, _>>()?;
-    let names_later_kind = kinds.iter().any(|kind| *kind > i32::from(Kind::Leader));
-    // Without kinds, servers list those of release 0.2.0, whose clients know no others.
+    // Without kinds, servers list only the first four.
     if kinds.is_empty() && call.params.flag("all")? {
         kinds.extend(KINDS.map(|(_, kind)| i32::from(kind)));
     }
@@ -262,12 +261,6 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
     let authors = match reply.authors() {
         journal::Authors::Shown => Some(Authors::Shown),
         journal::Authors::Hidden => Some(Authors::Hidden),
-        journal::Authors::Unsupported if names_later_kind => {
-            return Err(Failure::internal(
-                "the server runs release 0.2.0, which does not record the kinds acl, config and \
-                 drain: upgrade it",
-            ));
-        }
         journal::Authors::Unsupported => None,
     };
     let journal = Journal {

@@ -3,6 +3,7 @@
 
 use causeway_api::documents::acl::{LostWrite, PrimaryMove, PrimaryStatus, PrimaryView};
 use causeway_proto::acl::acl_client::AclClient;
+use causeway_proto::previous_release;
 use causeway_proto::acl::{DescribeRequest, Difference, MoveRequest, SharedItem, Standing};
 use http::{Method, StatusCode};
 use tonic::metadata::MetadataValue;
@@ -11,9 +12,7 @@ use crate::call::{Call, call_once};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 
-/// Request header that tells servers that this agent takes a response without a record for a
-/// refusal. Without it they return an error, which cannot list all differences.
-const READS_REFUSALS: &str = "x-causeway-reads-refusals";
+
 
 fn lost_write(item: SharedItem) -> LostWrite {
     let change = match item.difference() {
@@ -31,19 +30,11 @@ fn lost_write(item: SharedItem) -> LostWrite {
 
 fn view(standing: Standing) -> PrimaryView {
     let record = standing.primary_record.unwrap_or_default();
-    let error = match (standing.error, standing.outdated.join(", ")) {
-        (error, outdated) if error.is_empty() && !outdated.is_empty() => {
-            format!(
-                "servers of an earlier release cannot follow a promotion ({outdated}): upgrade them"
-            )
-        }
-        (error, _) => error,
-    };
     PrimaryView {
         datacenter: standing.datacenter,
         primary: record.datacenter,
         term: record.term,
-        error,
+        error: standing.error,
         problem: standing.problem,
     }
 }
@@ -79,7 +70,7 @@ pub(super) async fn promote(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut request = meta.request(request);
     request
         .metadata_mut()
-        .insert(READS_REFUSALS, MetadataValue::from_static("true"));
+        .insert(previous_release::READS_REFUSALS, MetadataValue::from_static("true"));
     let mut client =
         AclClient::new(call.channel()).max_decoding_message_size(crate::call::MAX_RESPONSE_BYTES);
     let (reply, _) = crate::call::once(&meta, client.move_primary(request)).await?;

@@ -150,12 +150,10 @@ async fn ask_servers(call: &Call<'_>, name: &str, request: ReportRequest) -> Ans
     let failure = Failure::from_status(&status, false);
     let limit = match Reason::from_status(&status) {
         _ if status.code() == Code::Unimplemented => {
-            let summary =
-                format!("{name}, or a node on the way there, runs release 0.3.0 or earlier");
+            let summary = format!("{name} runs a release before 0.7.0");
             Finding::new(Kind::Release, Severity::Unknown, name, summary).costs(
-                "Only its leader and its health checks are known. Replicas in or of such a \
-                 release are not protected from a source that comes back empty",
-                "Upgrade the servers and gateways",
+                "That release does not work together with this one",
+                "Upgrade it to 0.7.0 first",
             )
         }
         // Only the gateway of a Consul datacenter refuses the method.

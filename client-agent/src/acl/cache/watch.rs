@@ -19,8 +19,7 @@ use super::{Acls, SERVER_TIMEOUT};
 
 /// How long the servers hold a request for a change.
 const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(30);
-/// Interval between requests that the servers do not hold: for a token that does not exist, and if
-/// they run an earlier release.
+/// Interval between requests that the servers do not hold, as for a token that does not exist.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the first answer is awaited before `acl.down_policy` applies. An agent needs a moment
 /// to find its servers.

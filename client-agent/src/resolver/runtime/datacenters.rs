@@ -183,7 +183,7 @@ impl Inner {
                         self.wake.notified().await;
                     }
                     index = self.fetch_datacenters(index).await.unwrap_or(0);
-                    // Gateways of earlier releases do not hold the request.
+                    // Without an index, the request has failed or was not held.
                     let delay = if index > 0 { DATACENTERS_QUERY_DELAY } else { DATACENTERS_POLL_INTERVAL };
                     sleep(delay.mul_f64(0.8 + rand::random::<f64>() * 0.4)).await;
                 } => {}

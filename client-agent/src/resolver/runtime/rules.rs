@@ -20,9 +20,9 @@ use crate::resolver::Rules;
 
 /// How long the servers hold a request for the rules.
 const RULES_QUERY_WAIT: Duration = Duration::from_secs(300);
-/// The same while servers of an earlier release hide some entries: they do not respond when the
-/// token gets more permissions. Nor do they respond when an empty primary is accepted.
-const FILTERED_RULES_QUERY_WAIT: Duration = Duration::from_secs(10);
+/// The same while the entries may await a restore: servers do not respond when an empty primary is
+/// accepted.
+const HELD_RULES_QUERY_WAIT: Duration = Duration::from_secs(10);
 /// How long requests may fail before that is logged. They do so at each start, until the agent has
 /// found its servers.
 const FAILURE_LOG_DELAY: Duration = Duration::from_secs(5);
@@ -158,8 +158,8 @@ impl Inner {
         loop {
             // After a failure it must not block, so that the end of the failure is noticed.
             let min_index = if failures == 0 { last.index } else { 0 };
-            let wait = if last.filtered || holds {
-                FILTERED_RULES_QUERY_WAIT
+            let wait = if holds {
+                HELD_RULES_QUERY_WAIT
             } else {
                 RULES_QUERY_WAIT
             };
@@ -175,13 +175,6 @@ impl Inner {
                 Ok((mut reply, answer)) => {
                     if std::mem::take(&mut is_logged) {
                         tracing::info!("the failover rules can be read again");
-                    }
-                    if answer.filtered && !last.filtered {
-                        tracing::warn!(
-                            "a server of an earlier release hides config entries from the token \
-                             for DNS, and failover rules among them do not apply; upgrade the \
-                             servers, or let that token read all services"
-                        );
                     }
                     last = answer;
                     failures = 0;
@@ -234,7 +227,6 @@ impl Inner {
                 Err(status) => {
                     failures = failures.saturating_add(1);
                     let since = *failing_since.get_or_insert_with(Instant::now);
-                    // Only servers of an earlier release deny this call.
                     let is_denied = Reason::from_status(&status) == Reason::Denied;
                     if is_denied {
                         self.stop_awaiting_rules();

@@ -36,7 +36,7 @@ impl Inner {
         let (views, role) = (&self.parts.views, role.unwrap_or_default());
         let place = planned.draw_substitute(views, &role, refused, &mut rand::rng())?;
 
-        let mut selector = planned.selector(&exports).ok()?.clone();
+        let mut selector = planned.selector().ok()?.clone();
         if let Some(row) = host.row() {
             add_tags(&mut selector, row);
         }
@@ -83,7 +83,7 @@ impl Inner {
         };
 
         let (planned, views) = (selected.planned(&self.parts.resolver), &self.parts.views);
-        let mut selector = match planned.selector(&exports) {
+        let mut selector = match planned.selector() {
             Ok(selector) => selector.clone(),
             Err(error) => return Some(Err(error)),
         };

@@ -56,7 +56,7 @@ impl ConnectablePorts {
         let own = evaluated.ports.clone();
         let obstacle = evaluated
             .planned
-            .selector(exports)
+            .selector()
             .err()
             .filter(|_| !evaluated.planned.is_provisional);
         if own.is_empty() || obstacle.is_some() {

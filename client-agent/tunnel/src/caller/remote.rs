@@ -27,7 +27,7 @@ pub struct Remote<'a> {
 }
 
 /// Whether only instances with a port of this name listen at its numbers. The service's own address
-/// then serves the name, as it does in release 0.2.0.
+/// then serves the name.
 fn is_selected_by_number(port_name: &str, view: &ServiceView) -> bool {
     if port_name.is_empty() {
         return false;

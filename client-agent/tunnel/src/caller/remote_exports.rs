@@ -135,7 +135,7 @@ impl Inner {
                     why = status.message(),
                     "cannot list the services that a datacenter exports"
                 );
-                // Release 0.1.0 and datacenters that run Consul know no exports.
+                // Datacenters that run Consul know no exports.
                 let is_refusal = status.code() == tonic::Code::Unimplemented
                     || matches!(
                         Reason::from_status(&status),

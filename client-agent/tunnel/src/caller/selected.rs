@@ -38,11 +38,6 @@ pub(super) enum SelectionError {
     Filter(Arc<FilterError>),
     #[error(transparent)]
     Limit(#[from] LimitError),
-    #[error(
-        "its datacenter runs release 0.2.0, which cannot limit connections to a tag, filter or \
-         subset; upgrade that datacenter"
-    )]
-    EarlierRelease,
 }
 
 /// The target that one version of the rules plans for a name.
@@ -59,17 +54,13 @@ pub(super) struct Planned {
 }
 
 impl Planned {
-    /// The selector that connections carry to a datacenter with these exports.
-    pub(super) fn selector(&self, exports: &Exports) -> Result<&Selector, SelectionError> {
+    /// The selector that connections carry.
+    pub(super) fn selector(&self) -> Result<&Selector, SelectionError> {
         if self.is_provisional {
             return Err(SelectionError::RulesUnknown);
         }
         let target = self.target.as_ref().map_err(Clone::clone)?;
-        let selector = target.matcher.selector();
-        if selector.is_narrow() && !exports.honours_selectors() {
-            return Err(SelectionError::EarlierRelease);
-        }
-        Ok(selector)
+        Ok(target.matcher.selector())
     }
 
     /// Whether the name has a subset that the rules no longer define.

@@ -50,7 +50,7 @@ const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_AWAITED_AGENTS: usize = 65_536;
 
 /// Header of a registration: the agent is a gateway that can be a deputy. Header of a fetched stream:
-/// it is to be one. Gateways of release 0.6.0 and before know neither.
+/// it is to be one.
 pub(crate) const DEPUTY: HeaderName = HeaderName::from_static("causeway-flow-deputy");
 
 /// The node to which a stream is passed.

@@ -90,8 +90,7 @@ impl ConnectError {
         let obstacle = if target.is_vouched {
             "is not one of them"
         } else {
-            "has not proven its name: its agent token needs node:write, and the agent and the \
-             gateways a release later than 0.2.0"
+            "has not proven its name: its agent token needs node:write"
         };
         let text = format!(
             "{service} is exported only to the nodes in \"from_nodes\", and {from_node} of {from} \

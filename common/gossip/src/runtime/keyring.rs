@@ -324,17 +324,7 @@ impl Gossip {
         let others = members
             .iter()
             .filter(|m| m.name != own && m.name != without && m.is_alive());
-        let (earlier, others): (Vec<_>, Vec<_>) =
-            others.partition(|m| m.is_first_release() && !operation.is_old());
-        replies.extend(
-            earlier
-                .into_iter()
-                .map(|m| (m.name.clone(), Ok(Err(KeyringError::Earlier)))),
-        );
-        let others: Vec<_> = others
-            .into_iter()
-            .map(|m| (m.name.clone(), m.addr))
-            .collect();
+        let others: Vec<_> = others.map(|m| (m.name.clone(), m.addr)).collect();
         let relays = usize::try_from(relays.min(MAX_RELAYS)).unwrap_or_default();
         let mut requests = Vec::new();
 

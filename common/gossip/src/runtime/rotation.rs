@@ -299,18 +299,10 @@ impl Gossip {
             return Ok(Report { nodes, ..left });
         }
 
-        let members = self.link().members.borrow().clone();
-        let is_earlier = |name: &String| {
-            members
-                .iter()
-                .any(|m| m.name == *name && m.is_first_release())
-        };
-        let by_hand = error.is_some() && messages.keys().all(is_earlier);
         Ok(Report {
             nodes,
             messages,
             error,
-            by_hand,
             ..Report::default()
         })
     }
@@ -336,8 +328,6 @@ enum ReplaceError {
     /// The node tried, and reported this failure.
     #[error("{0}")]
     Reported(String),
-    #[error("{}", KeyringError::Earlier)]
-    Unsupported,
     #[error("{}", .0.message())]
     Call(Status),
     #[error("no answer within {} s", NODE_TIMEOUT.as_secs())]
@@ -365,7 +355,6 @@ async fn replace_there(
                 reply.messages.into_values().next().unwrap_or(reply.error),
             )),
         },
-        Ok(Err(status)) if status.code() == Code::Unimplemented => Err(ReplaceError::Unsupported),
         Ok(Err(status)) => Err(ReplaceError::Call(status)),
         Err(_) => Err(ReplaceError::Timeout),
     }

@@ -834,49 +834,6 @@ async fn a_server_that_left_blocks_a_rotation_until_it_is_pruned() {
     }
 }
 
-/// An agent of release 0.1.0 cannot say whether it uses a token that ends. It is reported with what
-/// to do, and not waited for.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_that_cannot_take_part_in_a_rotation_are_named() {
-    let mut old = config("old");
-    old.tags
-        .insert(tag::BUILD.to_owned(), "1.8.7:causeway-0.1.0".to_owned());
-    let nodes = [
-        Node::start(config("new")).await,
-        Node::start(old).await,
-        Node::start(config("other")).await,
-    ];
-    nodes
-        .iter()
-        .for_each(|node| node.gossip.set_settings(Arc::new(NoFiles)));
-    for node in &nodes[1..] {
-        assert_eq!(node.join(&nodes[0]).await, Ok(1));
-        nodes[0]
-            .sees(&node.gossip.0.name, MemberStatus::Alive)
-            .await;
-    }
-    let token = |last: u8| format!("9f2b7c1e-0000-4000-8000-00000000000{last}");
-    let secrets = vec![Replacement {
-        old: token(1),
-        new: token(2),
-        ..Replacement::default()
-    }];
-    let reply = nodes[0]
-        .gossip
-        .replace(Request::new(ReplaceRequest {
-            here: false,
-            secrets,
-        }))
-        .await
-        .unwrap();
-    let reply = reply.into_inner();
-    assert!(reply.by_hand && reply.messages.len() == 1, "{reply:?}");
-    assert!(
-        reply.messages["old"].contains("earlier release"),
-        "{reply:?}"
-    );
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_program_of_retry_join_is_asked_again_when_its_nodes_are_replaced() {
     let (agent, old) = (

@@ -336,7 +336,7 @@ impl Policy {
             contested: Vec::new(),
             datacenter: datacenter.to_owned(),
             open: rules.is_none(),
-            honours_selectors: true,
+            honours_selectors: causeway_proto::previous_release::HONOURS_SELECTORS,
             rules: rules
                 .into_iter()
                 .flatten()

@@ -66,7 +66,10 @@ fn has_joined(state: &State, members: &[Member], node: &str) -> Result<bool, Sta
         || stored(state, LOCK_OUT).any(|record| record.services == [node]);
     // Such a server would give the new gossip key to every member.
     let is_outdated = |it: &&Member| {
-        it.is_server() && it.is_alive() && it.is_before(7) && !(has_joined && it.name == node)
+        it.is_server()
+            && it.is_alive()
+            && it.unsupported_release().is_some()
+            && !(has_joined && it.name == node)
     };
     if let Some(Member { name, .. }) = members.iter().find(is_outdated) {
         return refuse(format!(

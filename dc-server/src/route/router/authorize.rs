@@ -8,7 +8,7 @@ use causeway_proto::access::{self, Access, Authorizer, DENIED};
 use causeway_proto::catalog::{RegisterRequest, ServiceHealth};
 use causeway_proto::health::ServiceHealthRequest;
 use causeway_proto::kv;
-use causeway_proto::meta::{Meta, Omit, direct_caller};
+use causeway_proto::meta::{Meta, direct_caller};
 use causeway_proto::method::{Kind, Method};
 use causeway_proto::rejection::Reason;
 use tokio::time::timeout_at;
@@ -176,9 +176,6 @@ impl Router {
                 ..call.clone()
             };
             inner.meta.filter = None;
-            if call.meta.omit != Omit::Never && !exports_view(&rights, &call.body) {
-                inner.meta.omit = Omit::Never;
-            }
             let attempt = if call.method.kind == Kind::Read {
                 tokio::select! {
                     attempt = self.with_position(&inner, from, proof) => attempt?,
@@ -301,15 +298,6 @@ impl Router {
                     };
                     &itemized
                 }
-                AccessDecision::Part(_)
-                    if call.meta.omit != Omit::Never
-                        && !sees_all_instances(rights, &call.body, &self.store.state()) =>
-                {
-                    let mut whole = call.clone();
-                    whole.meta.omit = Omit::Never;
-                    itemized = whole;
-                    &itemized
-                }
                 _ => call,
             };
             // A handler may filter early only if nothing is hidden from the caller.
@@ -394,28 +382,6 @@ impl Router {
 
 fn sees_catalog(rights: &Authorizer) -> bool {
     rights.can_read_all(access::Kind::Node) && rights.can_read_all(access::Kind::Service)
-}
-
-/// Whether nothing is filtered from the response to a health query. Only then may its caller take
-/// the instances from a view, which another token may have opened.
-fn sees_all_instances(rights: &Authorizer, request: &Bytes, state: &State) -> bool {
-    // Rules depend on the case of a name, which may differ between the instances.
-    let reads_each = |query: ServiceHealthRequest| {
-        state.service(&query.service).is_some_and(|row| {
-            let mut instances = row.instances().values();
-            instances.all(|instance| rights.service(&instance.service.name, Access::Read))
-        })
-    };
-    rights.can_read_all(access::Kind::Node)
-        && (rights.can_read_all(access::Kind::Service) || message(request).is_ok_and(reads_each))
-}
-
-/// Whether `exports` shows a datacenter the same in a view as in the response to a health query.
-fn exports_view(rights: &Rights, request: &Bytes) -> bool {
-    let has_details = |family| rights.services(family, Op::Read);
-    has_details(Family::View) == has_details(Family::Health)
-        && message::<ServiceHealthRequest>(request)
-            .is_ok_and(|query| rights.service(Family::View, Op::Read, &query.service))
 }
 
 /// Resolves a call's token. A datacenter that executes its copy of a prepared query presents a

@@ -8,7 +8,7 @@ use causeway_proto::config;
 use causeway_proto::config::config_client::ConfigClient;
 use causeway_proto::health::NodeChecksRequest;
 use causeway_proto::health::health_client::HealthClient;
-use causeway_proto::meta::{FROM, Omit};
+use causeway_proto::meta::FROM;
 use causeway_proto::peer::Peer;
 use causeway_proto::view::view_event::Change;
 use causeway_proto::view::views_client::ViewsClient;
@@ -446,27 +446,14 @@ async fn a_crowd_is_admitted_in_turns_and_gets_merged_changes() {
 #[tokio::test]
 async fn a_change_of_a_large_service_costs_one_instance() {
     let watched = Watched::start().await;
-    let all = (0..500).map(|n| watched.register("web", &format!("n{n}"), ""));
-    let before = all.max().unwrap();
+    for n in 0..500 {
+        watched.register("web", &format!("n{n}"), "");
+    }
     let agent = watched.agent();
     let mut view = open(&agent, "dns", "web").await.unwrap();
     watched.messages.lock().clear();
 
     let index = watched.register("web", "n7", "changed");
-    let query = Meta {
-        omit: Omit::WhenDue,
-        ..meta("dns", before)
-    };
-    let request = query.request(ServiceHealthRequest {
-        service: "web".into(),
-        ..ServiceHealthRequest::default()
-    });
-    let reply = HealthClient::new(agent)
-        .service_health(request)
-        .await
-        .unwrap();
-    assert_eq!(ResponseMeta::from_response(&reply).index, index);
-    assert_eq!(reply.get_ref().omitted, 500);
     assert_eq!(next_change(&mut view).await.unwrap().index, index);
     assert!(watched.messages.lock().iter().sum::<usize>() < 500);
 }

@@ -108,7 +108,7 @@ enum CleanupError {
     Acl(Status),
     #[error(transparent)]
     Timeout(#[from] tokio::time::error::Elapsed),
-    #[error("the servers keep an unused ACL token: they may run release 0.1.0")]
+    #[error("the servers keep an unused ACL token")]
     NotDeleted,
 }
 
@@ -330,8 +330,7 @@ impl JoinService {
                 // Access control was switched off.
                 Err(status) if is_acl_disabled(&status) => return Ok(()),
                 Err(status) if !is_denied(&status) => return Err(CleanupError::Acl(status)),
-                // Either it was deleted already, or it exists and the servers run 0.1.0, which
-                // deletes only tokens of logins.
+                // It may have been deleted already, which the next call shows.
                 Err(_) => {}
             }
             match client.own(meta.request(OwnRequest {})).await {

@@ -5,7 +5,7 @@ use http::HeaderName;
 use prost::Message;
 
 /// Takes the place of a method in a blocking query for a [`SiblingReport`], which is the body of
-/// the response. Gateways of earlier releases refuse it as an unknown method.
+/// the response.
 pub(crate) const PATH: &str = "/causeway.siblings/Report";
 /// Header of that query: the [`SiblingReport::digest`] of the last response.
 pub(crate) const KNOWN_DIGEST: HeaderName = HeaderName::from_static("causeway-known-digest");

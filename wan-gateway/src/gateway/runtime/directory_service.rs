@@ -160,7 +160,7 @@ impl Examiner {
             },
             Ok(Err(_)) => "no link to ask it over".to_owned(),
             Err(_) => format!(
-                "its gateway did not answer within {} s: it hangs, or is of an older release",
+                "its gateway did not answer within {} s",
                 REMOTE_CHECK_TIMEOUT.as_secs()
             ),
         };

@@ -279,7 +279,7 @@ pub(super) fn join(input: &Input, token: &Token) -> Result<String, FederationErr
             let paths = Vec::from_iter(changes.iter().map(|(path, _)| path.display().to_string()));
             format!(
                 "{node} has the current settings of {name}, and may register {services}. A running \
-                 agent takes them up by itself, but one of 0.6.0 or earlier needs a restart. \
+                 agent takes them up by itself. \
                  These files have changed:\n  {}\n",
                 paths.join("\n  ")
             )

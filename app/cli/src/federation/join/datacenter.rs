@@ -147,8 +147,8 @@ fn servers(machine: &Machine<'_>) -> Result<Vec<(String, u16)>, FederationError>
     }
 }
 
-/// Instructions if access control is on and the response has no tokens, as from older releases: the
-/// new datacenter may not read the tokens of others.
+/// Instructions if access control is on and the response has no tokens: the new datacenter
+/// may not read the tokens of others.
 fn token_instructions(name: &str, access: &Access) -> String {
     let Access {
         primary,
@@ -171,8 +171,7 @@ fn token_instructions(name: &str, access: &Access) -> String {
         "\nAccess control is on, here too (default policy {default_policy}); {primary} keeps the \
          tokens, and made none for {name}. There:\n\n{servers}{copies}\nTheir SecretIDs go into \
          the configuration of {name}: \"acl\": {{ \"tokens\": {{ \"agent\": \"...\", \
-         \"replication\": \"...\" }} }}.\nThe second one needs acl = \"write\" for as long as \
-         {primary} runs release 0.1.0.\n"
+         \"replication\": \"...\" }} }}.\n"
     )
 }
 

@@ -24,7 +24,7 @@ use crate::federation::company_ca;
 
 /// Lifetime of the new authority in days, as in `tls ca create`.
 const VALIDITY_DAYS: u32 = 1825;
-/// How often a silent member is asked for its keys. One of an earlier release never confirms them.
+/// How often a silent member is asked for its keys.
 const CONFIRM_ATTEMPTS: u32 = 5;
 
 /// Both authorities, stored in a [`state_file`] until the rotation is complete.
@@ -586,8 +586,7 @@ pub(super) fn rotate(
         Outcome::Done => {}
         Outcome::ByHand => {
             eprintln!(
-                "\nNo gateway has the CA key, or these nodes, their servers or that gateway run \
-                 release 0.2.0, so nobody renews these certificates. Upgrade such nodes, or run \
+                "\nNo gateway has the CA key, so nobody renews these certificates. Run \
                  each \"causeway tls cert create\" above with\n  -ca {} -key {}\nand put the two \
                  files that it makes in the place of those that are named with it. No restart is \
                  needed",
@@ -621,8 +620,8 @@ pub(super) fn rotate(
     if !kept.is_empty() {
         eprintln!(
             "Warning: these nodes have kept their private keys, or have not confirmed new ones, so a \
-             stolen key may still work:\n{}\nUpgrade them and the gateways with the CA key to 0.6.0, \
-             give each certificate a key of its own, and rotate again.",
+             stolen key may still work:\n{}\nGive \
+             each certificate a key of its own, and rotate again.",
             kept.join("\n")
         );
     }

@@ -94,7 +94,7 @@ fn add_findings(federation: &mut Federation, verdict: Verdict) -> Option<String>
     match is_known {
         true if !is_hidden => (!gaps.is_empty()).then(|| gaps.join("; ")),
         _ => verdict.incomplete.or(Some(
-            "it has no working gateway, or a node runs release 0.6.0 or earlier".to_owned(),
+            "it has no working gateway, or a node runs a release before 0.7.0".to_owned(),
         )),
     }
 }

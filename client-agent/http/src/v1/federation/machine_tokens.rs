@@ -88,7 +88,6 @@ pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
                 revoked: reply.revoked,
                 machines: reply.machines,
                 agents_ca_expires: reply.agents_ca_expires,
-                outdated: reply.outdated,
                 spared: reply.spared,
                 never_joined: reply.never_joined,
                 last_lock_out: reply.last_lock_out,

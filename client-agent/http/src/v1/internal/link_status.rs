@@ -126,18 +126,6 @@ fn with_links(status: &GatewayStatus) -> Option<DatacenterLinks> {
     })
 }
 
-/// Whether the requested datacenter answered. Servers of earlier releases ask their own gateway
-/// instead.
-fn is_of(reply: &DirectoryReply, datacenter: &str) -> bool {
-    let own = reply
-        .gateways
-        .iter()
-        .filter(|status| status.local)
-        .filter_map(|status| status.record.as_ref());
-    own.into_iter()
-        .any(|record| record.datacenter.eq_ignore_ascii_case(datacenter))
-}
-
 /// Asks a gateway of this datacenter, or of `?dc=`, for its links and its last `changes`. The
 /// gateway in this process answers if there is one.
 pub(crate) async fn query_gateway(
@@ -168,13 +156,7 @@ pub(crate) async fn query_gateway(
             allowed(authorizer, Permission::Operator(Access::Read))
         })
         .await?;
-    let (reply, answer) = answer?;
-    if let Some(datacenter) = datacenter.filter(|datacenter| !is_of(&reply, datacenter)) {
-        return Err(Failure::internal(format!(
-            "servers of this datacenter cannot ask {datacenter} for its links: upgrade them"
-        )));
-    }
-    Ok((reply, answer))
+    answer
 }
 
 pub(crate) async fn federation(call: &Call<'_>) -> Result<Reply, Failure> {
@@ -282,22 +264,5 @@ mod tests {
             }],
         });
         assert_eq!(serde_json::to_value(HistoryJson(&reply)).unwrap(), expected);
-    }
-
-    #[test]
-    fn another_datacenter_is_not_taken_for_the_one_that_was_asked() {
-        let record = |datacenter: &str, local| GatewayStatus {
-            record: Some(GatewayRecord {
-                datacenter: datacenter.into(),
-                ..GatewayRecord::default()
-            }),
-            local,
-            ..GatewayStatus::default()
-        };
-        let reply = DirectoryReply {
-            gateways: vec![record("dc1", true), record("dc2", false)],
-            ..DirectoryReply::default()
-        };
-        assert!(is_of(&reply, "DC1") && !is_of(&reply, "dc2"));
     }
 }

@@ -10,13 +10,13 @@ use crate::call::{Call, read};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 
-/// `None`: the counts are those of an earlier release.
-fn tallies(reply: InventoryReply) -> Option<BTreeMap<String, Tally>> {
+/// Servers send the instances instead of counts if the token may see only some of them.
+fn tallies(reply: InventoryReply) -> BTreeMap<String, Tally> {
     if let Some(counts) = reply.counts {
         return counts
             .services
             .into_iter()
-            .map(|count| Some((count.name, count.tally?)))
+            .map(|count| (count.name, count.tally.unwrap_or_default()))
             .collect();
     }
     let mut all = BTreeMap::<String, Tally>::new();
@@ -31,7 +31,7 @@ fn tallies(reply: InventoryReply) -> Option<BTreeMap<String, Tally>> {
                 .count(service, checks);
         }
     }
-    Some(all)
+    all
 }
 
 pub(super) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
@@ -49,20 +49,11 @@ pub(super) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
         stays_local: tally.stays_local,
         peers: tally.peers,
     };
-    for counts in [true, false] {
-        let request = InventoryRequest {
-            counts,
-            ..InventoryRequest::default()
-        };
-        let (reply, answer) = read!(call, &mut options, CatalogClient<_>, inventory, request)?;
-        if let Some(all) = tallies(reply) {
-            return Ok(call
-                .json(&all.into_iter().map(document).collect::<Vec<_>>())?
-                .meta(&answer));
-        }
-        options.meta.min_index = 0;
-    }
-    Err(Failure::internal(
-        "the servers sent no instances to count; upgrade them",
-    ))
+    let request = InventoryRequest {
+        counts: true,
+        ..InventoryRequest::default()
+    };
+    let (reply, answer) = read!(call, &mut options, CatalogClient<_>, inventory, request)?;
+    let all: Vec<_> = tallies(reply).into_iter().map(document).collect();
+    Ok(call.json(&all)?.meta(&answer))
 }

@@ -71,21 +71,13 @@ pub(crate) async fn rotate(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut client =
         KeyringsClient::new(call.channel()).max_decoding_message_size(MAX_RESPONSE_BYTES);
 
-    let mut is_earlier = false;
-    let mut note_release = |reply: Result<Response<OperateReply>, Status>| {
-        is_earlier = reply
-            .as_ref()
-            .is_err_and(|status| status.code() == Code::Unimplemented);
-        reply
-    };
-
     let result = match call.rest.as_str() {
         "gossip" => {
             let request = meta.request(RotateRequest {
                 relay_factor: RELAY_FACTOR,
                 without: call.params.get("without").to_owned(),
             });
-            once(&meta, async { note_release(client.rotate(request).await) }).await
+            once(&meta, client.rotate(request)).await
         }
         "authority" => {
             let change = authority(&call.body)
@@ -97,13 +89,13 @@ pub(crate) async fn rotate(call: &Call<'_>) -> Result<Reply, Failure> {
                 ..OperateRequest::default()
             };
             let request = meta.request(request);
-            once(&meta, async { note_release(client.operate(request).await) }).await
+            once(&meta, client.operate(request)).await
         }
         "secrets" => {
             let secrets = secrets(&call.body)
                 .map_err(|e| Failure::bad(format!("Request decode failed: {e}")))?;
             let request = meta.request(secrets);
-            once(&meta, async { note_release(client.replace(request).await) }).await
+            once(&meta, client.replace(request)).await
         }
         _ => {
             return Err(Failure::new(
@@ -113,11 +105,6 @@ pub(crate) async fn rotate(call: &Call<'_>) -> Result<Reply, Failure> {
         }
     };
 
-    if is_earlier {
-        let text =
-            "its servers or gateways run an earlier release, which cannot take part: upgrade them";
-        return Err(Failure::new(StatusCode::CONFLICT, text));
-    }
     let (reply, _) = result?;
     if !reply.error.is_empty() {
         return Err(failed(&reply));

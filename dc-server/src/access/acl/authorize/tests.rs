@@ -285,7 +285,6 @@ fn instances_are_left_out_where_their_node_or_service_is_not_seen() {
     let all = vec![instance("n", "web"), instance("o", "web")];
     let answer = Bytes::from(
         ServiceHealthReply {
-            omitted: 0,
             instances: all.clone(),
         }
         .encode_to_vec(),

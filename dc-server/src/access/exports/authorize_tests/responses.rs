@@ -273,7 +273,6 @@ fn output_of_node_checks_stays_here() {
     );
 
     let health = health::ServiceHealthReply {
-        omitted: 0,
         instances: vec![instance(&input)],
     };
     let health: health::ServiceHealthReply = left(Filter::Health, family, &health).unwrap();
