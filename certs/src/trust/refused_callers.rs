@@ -1,9 +1,10 @@
 //! Remembers datacenters whose gateways were refused for their certificates. For datacenters that
 //! only dial out, this is the only sign of the problem. Pure.
 
-use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
+use lru::LruCache;
 use parking_lot::Mutex;
 use rustls::{CertificateError, Error};
 use rustls_pki_types::UnixTime;
@@ -14,11 +15,17 @@ use crate::verify::InvalidTime;
 /// Retention; refused gateways dial again sooner.
 const REFUSAL_RETENTION: Duration = Duration::from_secs(3600);
 /// Maximum number of datacenters.
-const MAX_DATACENTERS: usize = 1024;
+const MAX_DATACENTERS: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 /// Last refusal by datacenter, with its time since 1970.
-#[derive(Debug, Default)]
-pub(crate) struct RefusedCallers(Mutex<BTreeMap<String, (Duration, Error)>>);
+#[derive(Debug)]
+pub(crate) struct RefusedCallers(Mutex<LruCache<String, (Duration, Error)>>);
+
+impl Default for RefusedCallers {
+    fn default() -> Self {
+        Self(Mutex::new(LruCache::sparse(MAX_DATACENTERS)))
+    }
+}
 
 /// Time at which a certificate refused for this reason verifies against our authority. `None`: it
 /// may be of another authority, so its names prove nothing.
@@ -40,25 +47,17 @@ impl RefusedCallers {
     }
 
     pub(crate) fn refused(&self, datacenter: String, now: Duration, reason: &Error) {
-        let mut all = self.0.lock();
-        if all.len() >= MAX_DATACENTERS && !all.contains_key(&datacenter) {
-            let oldest = all
-                .iter()
-                .min_by_key(|(_, (at, _))| *at)
-                .map(|(name, _)| name.clone());
-            oldest.and_then(|name| all.remove(&name));
-        }
-        all.insert(datacenter, (now, reason.clone()));
+        self.0.lock().put(datacenter, (now, reason.clone()));
     }
 
     pub(crate) fn accepted(&self, datacenter: &str) {
-        self.0.lock().remove(datacenter);
+        self.0.lock().pop(datacenter);
     }
 
     /// Reason of the last refusal, if it was recent.
     pub(crate) fn reason(&self, datacenter: &str, now: Duration) -> Option<Error> {
         let all = self.0.lock();
-        all.get(datacenter)
+        all.peek(datacenter)
             .filter(|(at, _)| now.saturating_sub(*at) < REFUSAL_RETENTION)
             .map(|(_, reason)| reason.clone())
     }
@@ -81,7 +80,7 @@ mod tests {
         assert_eq!(all.reason("dc3", at(10) + REFUSAL_RETENTION), None);
         all.accepted("dc3");
         assert!(all.is_empty());
-        for n in 0..=MAX_DATACENTERS as u64 {
+        for n in 0..=MAX_DATACENTERS.get() as u64 {
             all.refused(format!("dc{n}"), at(n), &revoked);
         }
         assert_eq!(all.reason("dc0", at(1)), None, "the oldest made room");

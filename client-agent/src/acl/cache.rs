@@ -3,7 +3,7 @@
 
 mod watch;
 
-use std::collections::HashMap;
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,6 +13,7 @@ use causeway_proto::acl::{ReplicationRequest, ResolveReply, ResolveRequest};
 use causeway_proto::channel::Channel;
 use causeway_proto::meta::{Consistency, Meta};
 use causeway_proto::rejection::{Reason, is_acl_not_bootstrapped};
+use lru::LruCache;
 use parking_lot::{Mutex, MutexGuard};
 use ring::digest::{SHA256, digest};
 use tonic::Status;
@@ -20,7 +21,7 @@ use tonic::Status;
 use super::{AclError, DownPolicy, Permissions, Settings, TokenIdentity, recovery};
 
 /// Maximum number of cached tokens.
-const MAX_TOKENS: usize = 4096;
+const MAX_TOKENS: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 /// How long an unknown token is cached.
 const UNKNOWN_TTL: Duration = Duration::from_millis(250);
 /// Minimum interval between checks of a token that a blocking query uses.
@@ -55,7 +56,7 @@ struct Inner {
     settings: Settings,
     recovery: Arc<TokenIdentity>,
     /// Identities by the digest of the secret.
-    cache: Mutex<HashMap<[u8; 32], CacheEntry>>,
+    cache: Mutex<LruCache<[u8; 32], CacheEntry>>,
 }
 
 /// Resolves tokens. A cheap handle; clones share the cache.
@@ -76,7 +77,7 @@ impl Acls {
             channel,
             settings,
             recovery,
-            cache: Mutex::default(),
+            cache: Mutex::new(LruCache::sparse(MAX_TOKENS)),
         }))
     }
 
@@ -85,7 +86,7 @@ impl Acls {
         &self.0.settings.tokens
     }
 
-    fn cache(&self) -> MutexGuard<'_, HashMap<[u8; 32], CacheEntry>> {
+    fn cache(&self) -> MutexGuard<'_, LruCache<[u8; 32], CacheEntry>> {
         self.0.cache.lock()
     }
 
@@ -113,7 +114,7 @@ impl Acls {
     fn known_without_servers(&self, key: &[u8; 32]) -> Option<Known> {
         let settings = &self.0.settings;
         let cache = self.cache();
-        let entry = cache.get(key)?;
+        let entry = cache.peek(key)?;
         let holds = (settings.down == DownPolicy::Extend || entry.at.elapsed() < settings.ttl)
             && entry.until.is_none_or(|until| until > Instant::now());
         entry.identity.clone().ok().filter(|_| holds)
@@ -139,7 +140,7 @@ impl Acls {
     async fn lookup(&self, secret: Option<&str>, max_age: Duration) -> Result<Known, AclError> {
         let key = key(secret);
         let mut before = None;
-        if let Some(entry) = self.cache().get(&key) {
+        if let Some(entry) = self.cache().peek(&key) {
             if entry.until.is_some_and(|until| until <= Instant::now()) {
                 return Err(AclError::NotFound);
             }
@@ -205,7 +206,7 @@ impl Acls {
     /// entry expires, at the latest.
     pub async fn revoked(&self, secret: Option<&str>, was: &TokenIdentity) {
         loop {
-            let until = self.cache().get(&key(secret)).and_then(|entry| entry.until);
+            let until = self.cache().peek(&key(secret)).and_then(|entry| entry.until);
             let left = until.map(|until| until.saturating_duration_since(Instant::now()));
             let wait = self.0.settings.ttl.max(CHECK_INTERVAL);
             tokio::time::sleep(left.map_or(wait, |left| left.min(wait))).await;
@@ -248,7 +249,7 @@ impl Acls {
                 // If it was deleted instead, the cache must not stand in for a leader that does not
                 // answer.
                 if !is_acl_not_bootstrapped(&status) {
-                    self.cache().remove(&key(secret));
+                    self.cache().pop(&key(secret));
                 }
                 let meta = Meta {
                     consistency: Consistency::Default,
@@ -290,21 +291,13 @@ impl Acls {
 
     fn remember(&self, key: [u8; 32], new: CacheEntry) {
         let mut cache = self.cache();
-        if cache.len() >= MAX_TOKENS {
+        if cache.len() >= MAX_TOKENS.get() {
             cache.retain(|_, entry| entry.identity.is_ok());
         }
-        if cache.len() >= MAX_TOKENS && !cache.contains_key(&key) {
-            // Unknown tokens do not evict valid ones.
-            if new.identity.is_err() {
-                return;
-            }
-            let oldest = cache
-                .iter()
-                .min_by_key(|(_, entry)| entry.at)
-                .map(|(key, _)| *key);
-            oldest.and_then(|key| cache.remove(&key));
+        // Unknown tokens do not evict valid ones.
+        if new.identity.is_ok() || cache.len() < MAX_TOKENS.get() || cache.contains(&key) {
+            cache.put(key, new);
         }
-        cache.insert(key, new);
     }
 }
 
@@ -521,7 +514,7 @@ mod tests {
         let (acls, servers) = agent(DownPolicy::Extend, Duration::from_secs(30));
         let identity = acls.lookup(Some("good"), Duration::ZERO).await.unwrap();
         acls.cache().clear();
-        for n in 0..=MAX_TOKENS {
+        for n in 0..=MAX_TOKENS.get() {
             let mut key = [0; 32];
             key[..8].copy_from_slice(&n.to_be_bytes());
             acls.remember(
@@ -538,7 +531,7 @@ mod tests {
             acls.resolve(Some("good")).await.unwrap();
         }
         assert_eq!(servers.requests.load(Ordering::SeqCst), before + 1);
-        assert!(acls.cache().len() <= MAX_TOKENS);
+        assert!(acls.cache().len() <= MAX_TOKENS.get());
     }
 
     #[tokio::test]

@@ -6,7 +6,6 @@
     reason = "the clock, chance and tasks of answers that are renewed"
 )]
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,6 +13,7 @@ use causeway_agent::views::view::backoff;
 use causeway_proto::meta::ResponseMeta;
 use causeway_proto::rejection::Reason;
 use futures::future::BoxFuture;
+use lru::LruCache;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
@@ -40,10 +40,10 @@ struct CachedResponse<T> {
     task: Option<AbortHandle>,
 }
 
-struct Entries<T>(Mutex<BTreeMap<String, CachedResponse<T>>>);
+struct Entries<T>(Mutex<LruCache<String, CachedResponse<T>>>);
 
 impl<T> Entries<T> {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, CachedResponse<T>>> {
+    fn lock(&self) -> MutexGuard<'_, LruCache<String, CachedResponse<T>>> {
         self.0.lock()
     }
 
@@ -71,17 +71,17 @@ impl<T> Entries<T> {
     /// it is dropped.
     fn index_to_await(&self, key: &str, now: Instant) -> Option<u64> {
         let mut entries = self.lock();
-        let entry = entries.get(key)?;
+        let entry = entries.peek(key)?;
         if now.saturating_duration_since(entry.last_requested) < IDLE_TIMEOUT {
             return Some(entry.value.1.index);
         }
-        entries.remove(key);
+        entries.pop(key);
         None
     }
 
     fn renewed(&self, key: &str, answer: Result<Arc<(T, ResponseMeta)>, Instant>) {
         let mut entries = self.lock();
-        let Some(entry) = entries.get_mut(key) else {
+        let Some(entry) = entries.peek_mut(key) else {
             return;
         };
         match answer {
@@ -133,18 +133,15 @@ impl<T: Send + Sync + 'static> Refreshed<T> {
             return;
         }
         if entries.len() >= MAX_RESPONSES
-            && let Some(oldest) = entries
-                .iter()
-                .min_by_key(|(_, entry)| entry.last_requested)
-                .map(|(key, _)| key.clone())
-            && let Some(task) = entries.remove(&oldest).and_then(|entry| entry.task)
+            && let Some((_, oldest)) = entries.pop_lru()
+            && let Some(task) = oldest.task
         {
             task.abort();
         }
         let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
         let task = tasks.spawn(renew(Arc::clone(&self.entries), key.clone(), fetch));
-        entries.insert(
+        entries.put(
             key,
             CachedResponse {
                 value,
@@ -167,7 +164,7 @@ async fn renew<T>(entries: Arc<Entries<T>>, key: String, fetch: Fetch<T>) {
             }
             // The next request gets the refusal itself.
             Err(failure) if failure.reason == Some(Reason::Denied.as_str()) => {
-                entries.lock().remove(&key);
+                entries.lock().pop(&key);
                 return;
             }
             Err(_) => {

@@ -1,11 +1,11 @@
 //! Keeps the state of clients' tokens: their permissions, and the views and choices that they cannot
 //! share with the agent's own token. The rules are the same for all.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_util::tasks::Tasks;
+use lru::LruCache;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::DropGuard;
@@ -32,8 +32,14 @@ struct Client {
 }
 
 /// The decisions for clients, by token; `None`: the anonymous one.
-#[derive(Default)]
-pub(super) struct Clients(Mutex<HashMap<Option<String>, Client>>);
+pub(super) struct Clients(Mutex<LruCache<Option<String>, Client>>);
+
+impl Default for Clients {
+    fn default() -> Self {
+        // Tokens in use may exceed the limit.
+        Self(Mutex::new(LruCache::unbounded()))
+    }
+}
 
 impl Resolver {
     /// The decisions for a client with this token.
@@ -42,21 +48,20 @@ impl Resolver {
         let now = Instant::now();
         let mut clients = inner.clients.0.lock();
         while clients.len() >= MAX_TOKENS
-            && !clients.contains_key(&token)
+            && !clients.contains(&token)
             && let Some(oldest) = clients
                 .iter()
-                .filter(|(_, client)| Arc::strong_count(&client.decisions) == 1)
-                .min_by_key(|(_, client)| client.used)
+                .rfind(|(_, client)| Arc::strong_count(&client.decisions) == 1)
                 .map(|(token, _)| token.clone())
         {
-            clients.remove(&oldest);
+            clients.pop(&oldest);
         }
 
         let start = || Client {
             decisions: Arc::new(inner.start_client(token.clone())),
             used: now,
         };
-        let client = clients.entry(token.clone()).or_insert_with(start);
+        let client = clients.get_or_insert_mut(token.clone(), start);
         client.used = now;
         Arc::clone(&client.decisions)
     }
@@ -65,8 +70,8 @@ impl Resolver {
 impl Clients {
     pub(super) fn resolvers(&self) -> Vec<Resolver> {
         let all = self.0.lock();
-        all.values()
-            .map(|it| it.decisions.resolver.clone())
+        all.iter()
+            .map(|(_, client)| client.decisions.resolver.clone())
             .collect()
     }
 }

@@ -9,6 +9,7 @@ use causeway_agent::views::ServiceView;
 use causeway_proto::catalog::ServiceHealth;
 use causeway_proto::selector::{LimitError, Selector, hide_details};
 use causeway_util::filter::FilterError;
+use lru::LruCache;
 use parking_lot::Mutex;
 
 use crate::frame::Target;
@@ -48,7 +49,6 @@ struct Cached {
     view: Arc<ServiceView>,
     picked: Picked,
     patterns: usize,
-    used_at: Instant,
 }
 
 /// A service in lower case, and a selector.
@@ -57,7 +57,7 @@ type Key = (String, Selector);
 /// Finds the instances where flows may end.
 pub(super) struct Picker {
     datacenter: String,
-    cached: Mutex<HashMap<Key, Cached>>,
+    cached: Mutex<LruCache<Key, Cached>>,
     /// The time at which each calling datacenter has paid for its new selectors.
     paid_at: Mutex<HashMap<String, Instant>>,
 }
@@ -66,7 +66,7 @@ impl Picker {
     pub(super) fn new(datacenter: &str) -> Self {
         Self {
             datacenter: datacenter.to_owned(),
-            cached: Mutex::default(),
+            cached: Mutex::new(LruCache::unbounded()),
             paid_at: Mutex::default(),
         }
     }
@@ -100,10 +100,7 @@ impl Picker {
 
         let patterns = selector.max_patterns();
         let key = (target.service.to_lowercase(), selector);
-        let known = self.cached.lock().get_mut(&key).map(|known| {
-            known.used_at = now;
-            known.clone()
-        });
+        let known = self.cached.lock().get(&key).cloned();
         let matcher = match known {
             Some(known) if Arc::ptr_eq(&known.view, view) => return Ok(known.picked),
             Some(known) => known.matcher,
@@ -127,7 +124,6 @@ impl Picker {
             view: view.clone(),
             picked: picked.clone(),
             patterns,
-            used_at: now,
         };
         self.store(key, result);
         Ok(picked)
@@ -156,18 +152,17 @@ impl Picker {
     /// Keeps a result, and drops those that were used least recently if the cache is too large.
     fn store(&self, key: Key, result: Cached) {
         let mut cached = self.cached.lock();
-        cached.insert(key, result);
+        cached.put(key, result);
         loop {
             let is_full = cached.len() > MAX_CACHED;
-            let patterns: usize = cached.values().map(|one| one.patterns).sum();
+            let patterns: usize = cached.iter().map(|(_, one)| one.patterns).sum();
             let oldest = cached
                 .iter()
-                .filter(|(_, one)| is_full || patterns > MAX_CACHED_PATTERNS && one.patterns > 0)
-                .min_by_key(|(_, one)| one.used_at);
+                .rfind(|(_, one)| is_full || patterns > MAX_CACHED_PATTERNS && one.patterns > 0);
             let Some(key) = oldest.map(|(key, _)| key.clone()) else {
                 return;
             };
-            cached.remove(&key);
+            cached.pop(&key);
         }
     }
 }
@@ -293,7 +288,7 @@ mod tests {
                 "compiled again"
             );
         }
-        let kept: usize = picker.cached.lock().values().map(|one| one.patterns).sum();
+        let kept: usize = picker.cached.lock().iter().map(|(_, one)| one.patterns).sum();
         assert!(kept <= MAX_CACHED_PATTERNS, "{kept}");
     }
 }

@@ -26,6 +26,7 @@ use causeway_proto::channel::{Channel, Request};
 use causeway_proto::meta::{Consistency, Meta};
 use causeway_proto::rejection::{Reason, acl_not_bootstrapped};
 use causeway_util::clock::since_epoch;
+use lru::LruCache;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -110,7 +111,7 @@ struct Inner {
     /// Identities by accessor ID, with the table index from which they were computed.
     own: RwLock<HashMap<String, (u64, Arc<Identity>)>>,
     /// The primary's answers by derived key.
-    primary_answers: Mutex<HashMap<DerivedToken, PrimaryAnswer>>,
+    primary_answers: Mutex<LruCache<DerivedToken, PrimaryAnswer>>,
     /// Keys derived for other datacenters, by datacenter.
     derived: Mutex<HashMap<String, Accessors>>,
     /// Keys derived for the failover of copied prepared queries, by datacenter.
@@ -175,7 +176,7 @@ impl Acls {
             store,
             gateways,
             own: RwLock::default(),
-            primary_answers: Mutex::default(),
+            primary_answers: Mutex::new(LruCache::unbounded()),
             derived: Mutex::default(),
             lent: Mutex::default(),
             leases: Mutex::default(),
@@ -365,7 +366,7 @@ impl Acls {
                 .0
                 .primary_answers
                 .lock()
-                .get(&key)
+                .peek(&key)
                 .is_some_and(is_unknown)
     }
 
@@ -528,7 +529,7 @@ impl Acls {
         };
         let mut before = None;
         let mut unexpired = None;
-        if let Some(answer) = inner.primary_answers.lock().get_mut(&key) {
+        if let Some(answer) = inner.primary_answers.lock().peek_mut(&key) {
             let holds = if answer.identity.is_some() {
                 inner.settings.ttl
             } else {
@@ -623,18 +624,14 @@ impl Acls {
         if answers.len() >= MAX_IDENTITIES {
             answers.retain(|_, answer| answer.identity.is_some());
         }
-        if answers.len() >= MAX_IDENTITIES && !answers.contains_key(&key) {
+        if answers.len() >= MAX_IDENTITIES && !answers.contains(&key) {
             // Unknown tokens never evict known ones.
             if identity.is_none() {
                 return;
             }
-            let oldest = answers
-                .iter()
-                .min_by_key(|(_, answer)| answer.at)
-                .map(|(key, _)| *key);
-            oldest.and_then(|key| answers.remove(&key));
+            answers.pop_lru();
         }
-        answers.insert(
+        answers.put(
             key,
             PrimaryAnswer {
                 identity,

@@ -2,7 +2,7 @@
 //! results.
 #![allow(clippy::disallowed_methods, reason = "reads the clock")]
 
-use std::collections::HashMap;
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,6 +11,7 @@ use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::{ReplicationRequest, ResolveReply, ResolveRequest};
 use causeway_proto::meta::{Meta, direct_caller};
 use causeway_proto::rejection::Reason;
+use lru::LruCache;
 use parking_lot::{Mutex, MutexGuard};
 use tonic::Status;
 
@@ -23,7 +24,7 @@ pub(super) const CACHE_TTL: Duration = Duration::from_secs(2);
 /// The timeout of a lookup, which may take three requests.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of cached results.
-const MAX_CACHED_RESULTS: usize = 4096;
+const MAX_CACHED_RESULTS: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
 /// The identity of a token; `None`: ACLs are disabled.
 pub(super) type Caller = Option<Arc<Identity>>;
@@ -32,7 +33,7 @@ pub(super) type Caller = Option<Arc<Identity>>;
 type Key = (String, Option<DerivedToken>);
 
 /// Results with the time of their lookup.
-type Cache = HashMap<Key, (Instant, Caller)>;
+type Cache = LruCache<Key, (Instant, Caller)>;
 
 pub(super) struct Tokens {
     settings: Settings,
@@ -43,7 +44,7 @@ impl Tokens {
     pub(super) fn new(settings: Settings) -> Self {
         Self {
             settings,
-            cache: Mutex::default(),
+            cache: Mutex::new(LruCache::sparse(MAX_CACHED_RESULTS)),
         }
     }
 
@@ -95,28 +96,19 @@ impl Tokens {
         let found = tokio::time::timeout(LOOKUP_TIMEOUT, self.look_up(&key.0, key.1)).await;
         match found.unwrap_or_else(|_| Err(Reason::Deadline.status("the lookup timed out"))) {
             Ok(caller) => {
-                let mut cache = self.cache();
-                if cache.len() >= MAX_CACHED_RESULTS
-                    && let Some(oldest) = cache
-                        .iter()
-                        .min_by_key(|(_, (at, _))| *at)
-                        .map(|(key, _)| key.clone())
-                {
-                    cache.remove(&oldest);
-                }
-                cache.insert(key, (Instant::now(), caller.clone()));
+                self.cache().put(key, (Instant::now(), caller.clone()));
                 Ok(caller)
             }
             Err(status) if Reason::from_status(&status) == Reason::Denied => {
-                self.cache().remove(&key);
+                self.cache().pop(&key);
                 Err(Reason::Denied.status(NOT_FOUND))
             }
             Err(status) => match cached.filter(|_| self.settings.down == DownPolicy::Extend) {
                 Some((_, caller)) => {
                     // Not every call waits for the timeout.
-                    self.cache()
-                        .entry(key)
-                        .and_modify(|(at, _)| *at = Instant::now());
+                    if let Some((at, _)) = self.cache().get_mut(&key) {
+                        *at = Instant::now();
+                    }
                     Ok(caller)
                 }
                 None => Err(Reason::Unreachable.status(format!(

@@ -7,11 +7,11 @@
     reason = "resolves names in tasks of their own"
 )]
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
@@ -53,8 +53,15 @@ impl Entry {
 }
 
 /// The names that were looked up, as `host:port`.
-#[derive(Debug, Default)]
-pub(crate) struct Lookups(Mutex<BTreeMap<String, watch::Sender<Entry>>>);
+#[derive(Debug)]
+pub(crate) struct Lookups(Mutex<LruCache<String, watch::Sender<Entry>>>);
+
+impl Default for Lookups {
+    fn default() -> Self {
+        // The cache must not evict by itself, because a running lookup has to stay.
+        Self(Mutex::new(LruCache::unbounded()))
+    }
+}
 
 impl Lookups {
     /// Returns at least one address. The caller sets the deadline for a first lookup.
@@ -111,14 +118,13 @@ impl Lookups {
 
     fn entry(&self, name: &str) -> Result<watch::Sender<Entry>, DialError> {
         let mut names = self.0.lock();
-        if names.len() >= MAX_REMEMBERED && !names.contains_key(name) {
-            let idle = names.iter().filter(|(_, entry)| !entry.borrow().is_running);
-            let oldest = idle.min_by_key(|(_, entry)| entry.borrow().started);
+        if names.len() >= MAX_REMEMBERED && !names.contains(name) {
+            let oldest = names.iter().rfind(|(_, entry)| !entry.borrow().is_running);
             let busy = || DialError::new(Fault::Name, "too many lookups wait for the resolver");
             let oldest = oldest.ok_or_else(busy)?.0.clone();
-            names.remove(&oldest);
+            names.pop(&oldest);
         }
-        Ok(names.entry(name.to_owned()).or_default().clone())
+        Ok(names.get_or_insert_ref(name, watch::Sender::default).clone())
     }
 
     /// Makes this address of a name the first to be dialled.

@@ -493,7 +493,7 @@ async fn with_unreplicated_token(age: Duration, primary: Channel) -> Acls {
         index,
     };
     let key = DerivedToken::new(SECRET, "dc2");
-    acls.0.primary_answers.lock().insert(key, earlier);
+    acls.0.primary_answers.lock().put(key, earlier);
     acls
 }
 
@@ -521,7 +521,7 @@ async fn an_unreplicated_token_keeps_its_ttl_while_the_primary_is_unreachable() 
 async fn a_token_that_expires_while_the_primary_is_asked_is_refused() {
     let silent = Channel::from_fn(|_: Request| std::future::pending());
     let acls = with_unreplicated_token(TOKEN_RECHECK_INTERVAL, silent).await;
-    for answer in acls.0.primary_answers.lock().values_mut() {
+    for (_, answer) in acls.0.primary_answers.lock().iter_mut() {
         let identity = Arc::get_mut(answer.identity.as_mut().unwrap()).unwrap();
         identity.deadline = Some(tokio::time::Instant::now() + LOOKUP_TIMEOUT / 2);
     }
