@@ -11,6 +11,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use causeway_proto::access::Authorizer;
+use causeway_util::series::{Sample, Summary, Value};
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use tokio::sync::mpsc;
@@ -18,8 +19,8 @@ use tokio::sync::mpsc;
 use self::hidden::restrict;
 use self::names::MetricNames;
 
-/// Renders all metrics in Prometheus' text format.
-pub type RenderMetrics = Arc<dyn Fn() -> String + Send + Sync>;
+/// Reads the current values of all series.
+pub type ReadMetrics = Arc<dyn Fn() -> Vec<Sample> + Send + Sync>;
 
 /// Length of an interval in seconds.
 pub const INTERVAL_SECONDS: u64 = 10;
@@ -63,7 +64,7 @@ type Key = (String, BTreeMap<String, String>);
 struct SummaryMetric {
     count: u64,
     sum: f64,
-    /// Minimum and maximum of the last minutes, as the exporter reports them.
+    /// Minimum and maximum of the last minute.
     min: f64,
     max: f64,
 }
@@ -74,22 +75,6 @@ struct MetricsSnapshot {
     gauges: BTreeMap<Key, f64>,
     counters: BTreeMap<Key, f64>,
     samples: BTreeMap<Key, SummaryMetric>,
-}
-
-/// Parses `name{a="b"} value`.
-fn line(text: &str) -> Option<(&str, BTreeMap<String, String>, f64)> {
-    let (head, value) = text.rsplit_once(' ')?;
-    let value = value.parse().ok()?;
-    let Some((name, labels)) = head.split_once('{') else {
-        return Some((head, BTreeMap::new(), value));
-    };
-    let labels = labels
-        .strip_suffix('}')?
-        .split("\",")
-        .filter_map(|pair| pair.split_once("=\""))
-        .map(|(k, v)| (k.to_owned(), v.trim_end_matches('"').to_owned()))
-        .collect();
-    Some((name, labels, value))
 }
 
 #[allow(
@@ -107,59 +92,27 @@ fn float(value: u64) -> f64 {
 }
 
 impl MetricsSnapshot {
-    /// Parses Prometheus' text format, as our exporter writes it.
-    fn of(text: &str) -> Self {
-        let mut kinds: BTreeMap<&str, &str> = BTreeMap::new();
-        let mut reading = Self::default();
-        for row in text.lines() {
-            if let Some(kind) = row.strip_prefix("# TYPE ") {
-                kinds.extend(kind.split_once(' '));
-                continue;
-            }
-
-            let Some((name, mut labels, value)) = line(row).filter(|_| !row.starts_with('#'))
-            else {
-                continue;
-            };
-            match kinds.get(name).copied() {
-                Some("gauge") => {
-                    reading.gauges.insert((name.to_owned(), labels), value);
+    fn of(samples: &[Sample]) -> Self {
+        let mut snapshot = Self::default();
+        for Sample { key, value } in samples {
+            let labels = key.labels.iter();
+            let labels = labels.map(|(label, value)| (label.to_string(), value.to_string()));
+            let key = (key.name.to_string(), labels.collect());
+            match value {
+                Value::Gauge(value) => _ = snapshot.gauges.insert(key, *value),
+                Value::Counter(total) => _ = snapshot.counters.insert(key, float(*total)),
+                Value::Summary(summary) => {
+                    let summary = SummaryMetric {
+                        count: summary.count,
+                        sum: summary.sum,
+                        min: summary.quantiles.first().map_or(0.0, |(_, value)| *value),
+                        max: summary.quantiles.last().map_or(0.0, |(_, value)| *value),
+                    };
+                    snapshot.samples.insert(key, summary);
                 }
-                Some("counter") => {
-                    reading.counters.insert((name.to_owned(), labels), value);
-                }
-                Some(_) => {
-                    let quantile = labels.remove("quantile");
-                    let sample = reading
-                        .samples
-                        .entry((name.to_owned(), labels))
-                        .or_default();
-                    match quantile.as_deref() {
-                        Some("0") => sample.min = value,
-                        Some("1") => sample.max = value,
-                        _ => {}
-                    }
-                }
-                None => match name.rsplit_once('_') {
-                    Some((base, "sum")) => {
-                        reading
-                            .samples
-                            .entry((base.to_owned(), labels))
-                            .or_default()
-                            .sum = value;
-                    }
-                    Some((base, "count")) => {
-                        reading
-                            .samples
-                            .entry((base.to_owned(), labels))
-                            .or_default()
-                            .count = whole(value);
-                    }
-                    _ => {}
-                },
             }
         }
-        reading
+        snapshot
     }
 
     /// Metrics with another name or unit in Consul: the durations of requests by method and path,
@@ -407,7 +360,7 @@ pub(crate) type Write = fn(&MetricsJson) -> Bytes;
 
 /// The metrics of this process.
 pub struct Metrics {
-    render: RenderMetrics,
+    read: ReadMetrics,
     naming: ArcSwap<MetricNames>,
     state: Mutex<State>,
     followers: Mutex<Vec<Follower>>,
@@ -425,8 +378,8 @@ const MAX_FOLLOWERS: usize = 16;
 /// Number of intervals queued for a client before it is dropped.
 const FOLLOWER_QUEUE_CAPACITY: usize = 6;
 
-/// The values stay text until somebody asks for an interval. An agent has four series for each remote
-/// name, and parsing thousands of them would be most of its work at rest.
+/// An interval is computed only when somebody asks for it. An agent has four series for each remote
+/// name, and comparing thousands of them would be most of its work at rest.
 #[derive(Clone)]
 struct State {
     /// The start of the current interval.
@@ -439,27 +392,27 @@ struct State {
 struct Reading {
     /// Seconds since 1970.
     at: u64,
-    text: Arc<str>,
+    samples: Arc<[Sample]>,
 }
 
 impl Reading {
-    fn new(now: u64, text: &str) -> Self {
+    fn new(now: u64, samples: Vec<Sample>) -> Self {
         Self {
             at: now - now % INTERVAL_SECONDS,
-            text: text.into(),
+            samples: samples.into(),
         }
     }
 }
 
 impl Metrics {
     /// `now`: seconds since 1970.
-    pub fn new(render: RenderMetrics, naming: MetricNames, now: u64) -> Self {
+    pub fn new(read: ReadMetrics, naming: MetricNames, now: u64) -> Self {
         let state = State {
-            current: Reading::new(now, ""),
+            current: Reading::new(now, Vec::new()),
             previous: None,
         };
         Self {
-            render,
+            read,
             naming: ArcSwap::from_pointee(naming),
             state: Mutex::new(state),
             followers: Mutex::default(),
@@ -477,7 +430,7 @@ impl Metrics {
 
     /// Completes an interval. Call it every [`INTERVAL_SECONDS`] seconds.
     pub fn tick(&self, now: u64) {
-        let reading = Reading::new(now, &(self.render)());
+        let reading = Reading::new(now, (self.read)());
         let mut state = self.state();
         state.previous = Some(std::mem::replace(&mut state.current, reading));
         drop(state);
@@ -516,11 +469,11 @@ impl Metrics {
     fn interval_for(&self, token: Option<&Authorizer>) -> (Vec<Measurement>, u64) {
         let State { current, previous } = self.state().clone();
         let (start, end) = match previous {
-            Some(previous) => (previous, current.text),
-            None => (current, (self.render)().into()),
+            Some(previous) => (previous, current.samples),
+            None => (current, (self.read)().into()),
         };
         let [before, after] =
-            [&start.text, &end].map(|text| MetricsSnapshot::of(&restrict(text, token)));
+            [&start.samples, &end].map(|all| MetricsSnapshot::of(&restrict(all, token)));
         (between(&before, &after, &self.naming.load()), start.at)
     }
 
@@ -534,82 +487,112 @@ impl Metrics {
     /// metric as in Consul. It lacks the names that a token may not read.
     pub fn prometheus(&self, token: Option<&Authorizer>) -> String {
         let naming = self.naming.load();
-        let whole = (self.render)();
-        let text = restrict(&whole, token);
-        let mut out = String::with_capacity(text.len() * 2);
-        // The exporter's help text for the next family, the current family, and the name to show it
-        // by, if any.
-        let mut help = None;
-        let mut family = "";
-        let mut shown = None;
-
-        for row in text.lines() {
-            if let Some(rest) = row.strip_prefix("# HELP ") {
-                help = rest.split_once(' ').map(|(_, words)| words);
+        let samples = restrict(&(self.read)(), token);
+        let mut text = String::new();
+        for family in samples.chunk_by(|one, next| one.key.name == next.key.name) {
+            let Some(Sample { key, value }) = family.first() else {
                 continue;
+            };
+            let name = dotted(&key.name);
+            if naming.shows(name, matches!(value, Value::Gauge(_))) {
+                let name = underscored(&naming.plain(name));
+                let help = catalog::help(&key.name).unwrap_or(&name);
+                write_family(&name, help, family, &mut text);
             }
-            if let Some((name, kind)) = row
-                .strip_prefix("# TYPE ")
-                .and_then(|rest| rest.split_once(' '))
-            {
-                family = name;
-                let is_shown = naming.shows(dotted(name), kind == "gauge");
-                shown = is_shown.then(|| underscored(&naming.plain(dotted(name))));
-                let help = help.take().or_else(|| catalog::help(family));
-                if let Some(name) = &shown {
-                    out.push_str(&format!("# HELP {name} {}\n", help.unwrap_or(name)));
-                }
-            }
-
-            match &shown {
-                _ if row.is_empty() => {}
-                None => continue,
-                Some(name) if name == family => out.push_str(row),
-                Some(name) => out.push_str(&row.replacen(family, name, 1)),
-            }
-            out.push('\n');
         }
 
-        for (name, sample) in MetricsSnapshot::of(&text).consuls() {
+        for (name, SummaryMetric { count, sum, .. }) in MetricsSnapshot::of(&samples).consuls() {
             if !naming.shows(&name, false) {
                 continue;
             }
             let name = underscored(&naming.plain(&name));
-            out.push_str(&format!(
-                "# HELP {name} Time to answer, in milliseconds.\n# TYPE {name} \
-                 summary\n{name}_sum {}\n{name}_count {}\n\n",
-                sample.sum, sample.count
-            ));
+            let summary = Summary {
+                count,
+                sum,
+                quantiles: Vec::new(),
+            };
+            let family = [Sample::new(&name, &[], Value::Summary(Box::new(summary)))];
+            write_family(
+                &name,
+                "Time to answer, in milliseconds.",
+                &family,
+                &mut text,
+            );
         }
-        out
+        text
     }
+}
+
+/// Appends the samples of one metric in Prometheus' text format.
+fn write_family(name: &str, help: &str, samples: &[Sample], text: &mut String) {
+    let kind = match samples.first().map(|sample| &sample.value) {
+        Some(Value::Counter(_)) => "counter",
+        Some(Value::Gauge(_)) => "gauge",
+        Some(Value::Summary(_)) => "summary",
+        None => return,
+    };
+    text.push_str(&format!("# HELP {name} {help}\n# TYPE {name} {kind}\n"));
+    for sample in samples {
+        sample.write(name, text);
+    }
+    text.push('\n');
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const TEXT: &str = "# HELP a x\n# TYPE a gauge\na 1.5\n\n# TYPE consul_raft_apply counter\nconsul_raft_apply \
-         3\n# TYPE b counter\nb{m=\"GET\",p=\"x,y\"} 3\n# TYPE c summary\nc{quantile=\"0\"} \
-         1\nc{quantile=\"1\"} 4\nc_sum 10\nc_count 4\n# TYPE consul_runtime_sys_bytes \
-         gauge\nconsul_runtime_sys_bytes 7\n# TYPE consul_http_request_seconds \
-         summary\nconsul_http_request_seconds_sum{method=\"GET\",path=\"/v1/kv/\",code=\"2xx\"} \
-         0.5\nconsul_http_request_seconds_count{method=\"GET\",path=\"/v1/kv/\",code=\"2xx\"} \
-         5\nconsul_http_request_seconds_sum{method=\"GET\",path=\"/v1/kv/\",code=\"4xx\"} \
-         0.1\nconsul_http_request_seconds_count{method=\"GET\",path=\"/v1/kv/\",code=\"4xx\"} 1\n";
+    fn summary(count: u64, sum: f64) -> Value {
+        Value::Summary(Box::new(Summary {
+            count,
+            sum,
+            quantiles: vec![(0.0, 1.0), (1.0, 4.0)],
+        }))
+    }
 
-    fn metrics(text: Arc<Mutex<String>>) -> Metrics {
+    fn samples() -> Vec<Sample> {
+        let requests = |code, value| {
+            let labels = [("method", "GET"), ("path", "/v1/kv/"), ("code", code)];
+            Sample::new("consul_http_request_seconds", &labels, value)
+        };
+        vec![
+            Sample::new("consul_raft_apply", &[], Value::Counter(3)),
+            Sample::new("c", &[], summary(4, 10.0)),
+            Sample::new("a", &[], Value::Gauge(1.5)),
+            Sample::new("b", &[("p", "x\",y")], Value::Counter(3)),
+            Sample::new("consul_runtime_sys_bytes", &[], Value::Gauge(7.0)),
+            requests("2xx", summary(5, 0.5)),
+            requests("4xx", summary(1, 0.1)),
+        ]
+    }
+
+    #[test]
+    fn a_label_is_escaped_for_prometheus_only() {
+        let metrics = metrics(Arc::new(Mutex::new(samples())));
+        let (measured, _) = metrics.last_interval();
+        let b = measured.iter().find(|one| one.name == "b").unwrap();
+        assert_eq!(b.labels["p"], r#"x",y"#);
+        let text = metrics.prometheus(None);
+        assert!(text.contains(r#"b{p="x\",y"} 3"#), "{text}");
+        assert!(text.contains("c{quantile=\"1\"} 4\nc_sum 10\nc_count 4\n"));
+    }
+
+    fn metrics(current: Arc<Mutex<Vec<Sample>>>) -> Metrics {
         let naming = MetricNames {
             host: "h".into(),
             ..MetricNames::default()
         };
-        Metrics::new(Arc::new(move || text.lock().clone()), naming, 1_795_289_525)
+        Metrics::new(
+            Arc::new(move || current.lock().clone()),
+            naming,
+            1_795_289_525,
+        )
     }
 
     #[test]
     fn followers_get_each_interval_and_slow_ones_are_dropped() {
         let write: Write = |shown| serde_json::to_vec(shown).unwrap().into();
-        let metrics = Metrics::new(Arc::new(|| TEXT.to_owned()), MetricNames::default(), 100);
+        let metrics = Metrics::new(Arc::new(samples), MetricNames::default(), 100);
         let mut lines = metrics.follow(write, None).unwrap();
         metrics.tick(110);
         let line = lines.try_recv().unwrap();
@@ -633,8 +616,8 @@ mod tests {
 
     #[test]
     fn an_interval_counts_what_happened_in_it() {
-        let text = Arc::new(Mutex::new(TEXT.to_owned()));
-        let metrics = metrics(text.clone());
+        let current = Arc::new(Mutex::new(samples()));
+        let metrics = metrics(current.clone());
         let show = || serde_json::to_value(metrics.shown(None)).unwrap();
         let named = |all: &serde_json::Value, kind: &str, name: &str| {
             all[kind]
@@ -649,10 +632,8 @@ mod tests {
         assert_eq!(running["Timestamp"], "2026-11-21 19:32:00 +0000 UTC");
         assert_eq!(named(&running, "Counters", "consul.raft.apply")["Count"], 3);
         metrics.tick(1_795_289_530);
-        *text.lock() = TEXT
-            .replace("consul_raft_apply 3", "consul_raft_apply 8")
-            .replace("c_sum 10", "c_sum 16")
-            .replace("c_count 4", "c_count 6");
+        current.lock()[0].value = Value::Counter(8);
+        current.lock()[1].value = summary(6, 16.0);
         assert_eq!(
             show(),
             running,
@@ -681,8 +662,10 @@ mod tests {
 
     #[test]
     fn an_unknown_value_is_shown_to_prometheus_only() {
-        let text = "# TYPE known gauge\nknown 0\n\n# TYPE unknown gauge\nunknown NaN\n";
-        let metrics = metrics(Arc::new(Mutex::new(text.to_owned())));
+        let metrics = metrics(Arc::new(Mutex::new(vec![
+            Sample::new("known", &[], Value::Gauge(0.0)),
+            Sample::new("unknown", &[], Value::Gauge(f64::NAN)),
+        ])));
         let names: Vec<String> = metrics
             .last_interval()
             .0
@@ -695,7 +678,7 @@ mod tests {
 
     #[test]
     fn requests_are_shown_as_consul_names_them() {
-        let metrics = metrics(Arc::new(Mutex::new(TEXT.to_owned())));
+        let metrics = metrics(Arc::new(Mutex::new(samples())));
         let shown = serde_json::to_value(metrics.shown(None)).unwrap();
         let samples = shown["Samples"].as_array().unwrap();
         let kv = samples
@@ -711,7 +694,7 @@ mod tests {
             "{text}"
         );
         assert!(
-            text.contains("# HELP a x\n# TYPE a gauge")
+            text.contains("# HELP a a\n# TYPE a gauge")
                 && text.contains("# HELP b b\n# TYPE b counter"),
             "{text}"
         );
@@ -724,7 +707,7 @@ mod tests {
 
     #[test]
     fn what_is_not_wanted_is_not_shown_and_names_begin_as_configured() {
-        let metrics = metrics(Arc::new(Mutex::new(TEXT.to_owned())));
+        let metrics = metrics(Arc::new(Mutex::new(samples())));
         let rules = vec![("dc.http".into(), false), ("a".into(), false)];
         metrics.set_naming(MetricNames {
             prefix: "dc".into(),

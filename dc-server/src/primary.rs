@@ -36,14 +36,12 @@ use std::sync::Arc;
 use causeway_proto::acl::{PrimaryRecord, Standing};
 use causeway_proto::channel::Channel;
 use causeway_proto::config::Source;
-use causeway_proto::member::{MemberStatus, tag};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::access::acl::primary::{primary, published};
 use crate::access::acl::{self, Acls};
 use crate::continuity::{Continuity, Environment, founding};
-use crate::feature;
 use crate::gateways::Gateways;
 use crate::replicate::config::replicator::ConfigReplica;
 use crate::store::Store;

@@ -40,7 +40,7 @@ use causeway_util::clock::unix_ms;
 use causeway_util::duration;
 use futures::future::{BoxFuture, join_all};
 use tokio::time::timeout;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use self::dates::FirstSeen;
 use self::hashes::Comparison;

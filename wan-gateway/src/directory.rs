@@ -373,7 +373,12 @@ impl Directory {
 
     /// Restores saved records after a restart. Those with a valid signature should come first,
     /// through [`Directory::merge_signed`].
-    pub fn restore(&mut self, now: Instant, unix_ms: u64, saved: Vec<GatewayRecord>) -> MergeResult {
+    pub fn restore(
+        &mut self,
+        now: Instant,
+        unix_ms: u64,
+        saved: Vec<GatewayRecord>,
+    ) -> MergeResult {
         let mut merged = MergeResult::default();
         for record in saved {
             self.apply(now, unix_ms, record, Origin::Remembered, &mut merged);
@@ -431,7 +436,7 @@ impl Directory {
         let entry = self
             .records
             .get(&(datacenter.to_owned(), gateway.to_owned()))?;
-        (!entry.record.left).then(|| entry.record.incarnation)
+        (!entry.record.left).then_some(entry.record.incarnation)
     }
 
     /// Signature of a gateway's newest record.

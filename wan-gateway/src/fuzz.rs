@@ -172,11 +172,7 @@ fn gossip(data: &[u8]) {
     let mut other = Directory::new("dc2", "other", 1 << 40, Vec::new());
     merge(&mut other, directory.all_records());
     let received_records: Vec<_> = directory.all_records();
-    assert!(
-        merge(&mut other, received_records)
-            .updates
-            .is_empty()
-    );
+    assert!(merge(&mut other, received_records).updates.is_empty());
 
     for (datacenter, _) in directory.datacenters() {
         assert!(

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::SystemTime;
 
 use causeway_api::documents::verdict::{Finding, UNLISTED, Verdict};
-use causeway_proto::findings::{Kind, MAINTENANCE, STANDBY};
+use causeway_proto::findings::{MAINTENANCE, STANDBY};
 use causeway_util::{clock, time};
 use serde_json::json;
 

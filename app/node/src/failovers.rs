@@ -141,7 +141,9 @@ fn add_substitute(finding: &mut Finding, survey: &Survey) {
 fn unchecked(own: &str, name: &str, error: Option<&Status>) -> Option<Finding> {
     let reason = match error {
         None => "it has not answered yet",
-        Some(status) if status.code() == Code::Unimplemented => "it runs a release before 0.7.0; upgrade it to 0.7.0 first",
+        Some(status) if status.code() == Code::Unimplemented => {
+            "it runs a release before 0.7.0; upgrade it to 0.7.0 first"
+        }
         // It runs Consul, which another note says.
         Some(status) if Reason::from_status(status) == Reason::Refused => return None,
         Some(status) => status.message(),

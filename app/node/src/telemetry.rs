@@ -1,5 +1,6 @@
 //! Process metrics, aggregated into the intervals of `agent/metrics`.
 
+mod recorder;
 pub(crate) mod sinks;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,10 +19,10 @@ use causeway_proto::status::StatsRequest;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_util::clock::since_epoch;
 use causeway_util::series::{self, Counts};
-use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use self::recorder::Recorder;
 use self::sinks::Sinks;
 use super::shared::Shared;
 
@@ -45,10 +46,11 @@ pub(super) fn moved_names() -> Counts<4> {
 }
 
 /// Installs the recorder of metrics; `None`: there is already one.
-pub(super) fn install() -> Option<PrometheusHandle> {
-    let handle = PrometheusBuilder::new().install_recorder().ok()?;
+pub(super) fn install() -> Option<Arc<Recorder>> {
+    let recorder = Arc::new(Recorder::new());
+    metrics::set_global_recorder(Arc::clone(&recorder)).ok()?;
     count_panics();
-    Some(handle)
+    Some(recorder)
 }
 
 /// A panic ends only its own task, so nothing else would show it.
@@ -70,25 +72,25 @@ fn count_panics() {
 /// of this process.
 pub(super) fn start(
     shared: &Shared,
-    handle: PrometheusHandle,
+    recorder: Arc<Recorder>,
     naming: MetricNames,
     (server, members): (Option<Channel>, watch::Receiver<Members>),
     tap: crate::log::Tap,
     sinks: Sinks,
 ) -> Arc<Metrics> {
-    let upkeep = handle.clone();
+    let upkeep = Arc::clone(&recorder);
     shared.spawn(async move {
         loop {
             tokio::time::sleep(UPKEEP_INTERVAL).await;
-            upkeep.run_upkeep();
+            upkeep.fold();
         }
     });
-    let render = move || {
-        let mut text = handle.render();
-        series::render(&mut text);
-        text
+    let read = move || {
+        let mut samples = series::read();
+        samples.extend(recorder.read());
+        samples
     };
-    let metrics = Arc::new(Metrics::new(Arc::new(render), naming, now()));
+    let metrics = Arc::new(Metrics::new(Arc::new(read), naming, now()));
     shared.tasks.spawn(run(
         metrics.clone(),
         server,
@@ -254,14 +256,12 @@ mod tests {
 
     #[test]
     fn a_panic_on_any_thread_is_counted() {
-        let recorder = PrometheusBuilder::new().build_recorder();
+        let recorder = Recorder::new();
         metrics::with_local_recorder(&recorder, count_panics);
         assert!(std::thread::spawn(|| panic!("on purpose")).join().is_err());
-        let text = recorder.handle().render();
-        let count = text
-            .lines()
-            .find_map(|line| line.strip_prefix("causeway_panics_total "));
-        assert!(count.is_some_and(|count| count != "0"), "{text}");
+        let samples = recorder.read();
+        assert_eq!(&*samples[0].key.name, "causeway_panics_total");
+        assert!(matches!(samples[0].value, series::Value::Counter(1..)));
     }
 
     #[test]

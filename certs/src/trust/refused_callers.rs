@@ -84,6 +84,6 @@ mod tests {
             all.refused(format!("dc{n}"), at(n), &revoked);
         }
         assert_eq!(all.reason("dc0", at(1)), None, "the oldest made room");
-        assert_eq!(all.0.lock().len(), MAX_DATACENTERS);
+        assert_eq!(all.0.lock().len(), MAX_DATACENTERS.get());
     }
 }

@@ -34,6 +34,7 @@ use causeway_proto::status::status_server::StatusServer;
 use causeway_proto::status::{self};
 use causeway_proto::txn::txn_server::{Txn, TxnServer};
 use causeway_proto::txn::{self};
+use causeway_util::series;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
@@ -911,7 +912,7 @@ pub(crate) fn context(servers: &Servers) -> (Context, Arc<FakeRegistry>) {
         reload: Arc::new(|| Box::pin(async { Ok(None) })),
         leave: Arc::new(|| Box::pin(async { Ok(()) })),
         metrics: Some(Arc::new(Metrics::new(
-            Arc::new(|| "# TYPE a gauge\na 1\n".to_owned()),
+            Arc::new(|| vec![series::Sample::new("a", &[], series::Value::Gauge(1.0))]),
             MetricNames::default(),
             0,
         ))),

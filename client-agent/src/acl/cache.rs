@@ -206,7 +206,10 @@ impl Acls {
     /// entry expires, at the latest.
     pub async fn revoked(&self, secret: Option<&str>, was: &TokenIdentity) {
         loop {
-            let until = self.cache().peek(&key(secret)).and_then(|entry| entry.until);
+            let until = self
+                .cache()
+                .peek(&key(secret))
+                .and_then(|entry| entry.until);
             let left = until.map(|until| until.saturating_duration_since(Instant::now()));
             let wait = self.0.settings.ttl.max(CHECK_INTERVAL);
             tokio::time::sleep(left.map_or(wait, |left| left.min(wait))).await;

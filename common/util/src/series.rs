@@ -1,29 +1,23 @@
 //! Metric series that end with their subject, such as a service or a finding.
 //!
 //! The recorder of the `metrics` crate keeps each series for the life of the process, which suits labels
-//! with few values. A [`Series`] is a field of its subject's table entry, and is rendered only while that
-//! entry exists. Entries with equal labels share one value.
+//! with few values. A [`Series`] is a field of its subject's table entry, and is read only while that
+//! entry exists. Entries with equal labels share one value. Both kinds are read as [`Sample`]s.
 
 mod counts;
+mod sample;
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use parking_lot::Mutex;
 
 pub use self::counts::Counts;
+pub use self::sample::{Key, Sample, Summary, Value};
 
-/// The series that have a holder. Their order groups them by metric, as the text format requires.
+/// The series that have a holder.
 static ALL: Mutex<BTreeMap<Arc<Key>, Arc<Shared>>> = Mutex::new(BTreeMap::new());
-
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Key {
-    name: &'static str,
-    /// As they are written between the braces.
-    labels: Box<str>,
-}
 
 #[derive(Debug)]
 struct Shared {
@@ -46,13 +40,8 @@ fn is_counter(name: &str) -> bool {
 impl Series {
     /// Holds the series with this name and these labels. A new one begins at 0.
     pub fn new(name: &'static str, labels: &[(&str, impl AsRef<str>)]) -> Self {
-        let written = labels.iter().map(|(label, value)| {
-            let value = value.as_ref().replace('\\', r"\\");
-            let value = value.replace('"', "\\\"").replace('\n', r"\n");
-            format!("{label}=\"{value}\"")
-        });
-        let labels = Vec::from_iter(written).join(",").into();
-        let key = Arc::new(Key { name, labels });
+        let labels = labels.iter().map(|(label, value)| (*label, value.as_ref()));
+        let key = Arc::new(Key::new(name, labels));
         let mut all = ALL.lock();
         let shared = all.entry(Arc::clone(&key)).or_insert_with(|| {
             Arc::new(Shared {
@@ -100,26 +89,30 @@ impl Drop for Series {
     }
 }
 
-/// Appends all series, in the text format of Prometheus.
-pub fn render(text: &mut String) {
-    let mut last = "";
+/// The current values of all series.
+pub fn read() -> Vec<Sample> {
+    let mut samples = Vec::new();
     for (key, shared) in ALL.lock().iter() {
-        let Key { name, labels } = &**key;
-        if std::mem::replace(&mut last, name) != *name {
-            let kind = if is_counter(name) { "counter" } else { "gauge" };
-            let _ = writeln!(text, "# TYPE {name} {kind}");
-        }
-        let _ = match shared.value.load(Relaxed) {
-            count if is_counter(name) => writeln!(text, "{name}{{{labels}}} {count}"),
-            bits => writeln!(text, "{name}{{{labels}}} {}", f64::from_bits(bits)),
+        let bits = shared.value.load(Relaxed);
+        let value = if is_counter(&key.name) {
+            Value::Counter(bits)
+        } else {
+            Value::Gauge(f64::from_bits(bits))
         };
+        samples.push(Sample {
+            key: Arc::clone(key),
+            value,
+        });
     }
+    samples
 }
 
-/// The rendered series that contain a text, for tests.
+/// The series that contain a text, as Prometheus gets them, for tests.
 pub fn matching(part: &str) -> Vec<String> {
     let mut text = String::new();
-    render(&mut text);
+    for sample in read() {
+        sample.write(&sample.key.name, &mut text);
+    }
     let lines = text.lines().filter(|line| line.contains(part));
     lines.map(str::to_owned).collect()
 }
@@ -134,15 +127,12 @@ mod tests {
         let (first, second) = (new(), new());
         first.increment(1);
         second.increment(2);
-        let expected = [
-            "# TYPE shared_total counter",
-            r#"shared_total{name="a\"\\\nb"} 3"#,
-        ];
+        let expected = [r#"shared_total{name="a\"\\\nb"} 3"#];
         drop(first);
         assert_eq!(matching("shared_"), expected);
 
         drop(second);
-        assert!(ALL.lock().keys().all(|key| key.name != "shared_total"));
+        assert!(ALL.lock().keys().all(|key| &*key.name != "shared_total"));
     }
 
     #[test]

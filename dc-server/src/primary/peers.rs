@@ -65,7 +65,12 @@ impl Primary {
             ..to(datacenter)
         };
         let gateways = &self.parts.gateways;
-        let call = gateways.call(&meta, READ_TIMEOUT, request, client!(AclClient::replication));
+        let call = gateways.call(
+            &meta,
+            READ_TIMEOUT,
+            request,
+            client!(AclClient::replication),
+        );
         let mut reply = call.await?.into_inner();
         let Some(standing) = reply.standing.take() else {
             return Err(Reason::Refused.status(previous_release::too_old(datacenter)));

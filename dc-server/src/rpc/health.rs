@@ -8,14 +8,13 @@ use causeway_proto::health::{
     ChecksInStateRequest, ChecksReply, NodeChecksRequest, ServiceChecksRequest, ServiceHealthReply,
     ServiceHealthRequest,
 };
+use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
 use causeway_util::filter::Filter;
 use tonic::{Request, Response, Status};
 
 use super::{Log, Service};
 use crate::store::{CheckStatus, State, Topic};
-
-
 
 /// Copies the checks into a response. The router applies the caller's filter, but leaving rows out
 /// here saves encoding and decoding them.

@@ -229,7 +229,8 @@ impl<L: Log> Service<L> {
                 self.datacenter
             )));
         }
-        let (standing, _) = primary.ask(current, false).await.map_err(|status| {
+        // A failure of the move itself would leave its outcome open, and that of a question does not.
+        primary.ask(current, false).await.map_err(|status| {
             Reason::from_status(&status).status(format!(
                 "the primary datacenter {current} cannot be asked for a handover: {}. If it is \
                  lost, add -force",

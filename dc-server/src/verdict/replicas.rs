@@ -14,7 +14,6 @@ use causeway_util::uuid;
 use super::now_ms;
 use crate::primary::Primary;
 use crate::replicate::keys::ReplicatedPrefixes;
-use crate::store::history::Progress;
 
 /// Lag from which a replica counts as stuck. A healthy one is confirmed every 2 s, and retried
 /// after 5 s at most.

@@ -9,12 +9,10 @@ use bytes::Bytes;
 use causeway_certs::material::Material;
 use causeway_proto::federation::v1::{Gateway, GatewayRecord, GossipFrame};
 use causeway_proto::frame;
-use causeway_proto::frame::{Decoder, Item};
 use causeway_proto::meta::ResponseMeta;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use prost::Message;
 use quinn::crypto::rustls::QuicClientConfig;
-use quinn::{RecvStream, SendStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -28,7 +26,6 @@ type Heard = Arc<Mutex<Vec<Vec<u8>>>>;
 type Answer = Box<dyn FnMut(u64) -> Vec<u8> + Send>;
 /// Prepared answers by the text in the head of a call, with the number of such calls.
 type Answers = Arc<Mutex<Vec<(&'static str, u64, Answer)>>>;
-
 
 pub struct Peer {
     pub datacenter: String,

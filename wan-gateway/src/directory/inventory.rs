@@ -23,9 +23,7 @@ impl Directory {
 
     /// A hash for each record that is gossiped.
     pub fn inventory(&self) -> BTreeSet<u64> {
-        let others = self
-            .signed_entries()
-            .map(|entry| item(&entry.record, true));
+        let others = self.signed_entries().map(|entry| item(&entry.record, true));
         others.chain([self.own_item()]).collect()
     }
 

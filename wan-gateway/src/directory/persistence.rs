@@ -102,7 +102,10 @@ fn read(mut input: impl BufRead, saved: &mut SavedRecords) -> io::Result<()> {
             }
             2 => {
                 let length = varint(&mut input)?;
-                let known = matches!(key >> 3, RECORDS_FIELD | SIGNED_FIELD | CHAINS_FIELD | LINKED_FIELD);
+                let known = matches!(
+                    key >> 3,
+                    RECORDS_FIELD | SIGNED_FIELD | CHAINS_FIELD | LINKED_FIELD
+                );
                 if !known || length > MAX_SAVED_RECORD_BYTES || all + length > MAX_FILE_BYTES {
                     saved.skipped += usize::from(key >> 3 == RECORDS_FIELD);
                     if io::copy(&mut input.by_ref().take(length), &mut io::sink())? < length {

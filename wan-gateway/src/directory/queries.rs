@@ -18,8 +18,7 @@ impl Directory {
     pub fn dialable(&self) -> impl Iterator<Item = Dialable<'_>> {
         let all: Vec<&Entry> = self.others_records().collect();
         let mut found = Vec::new();
-        for records in all.chunk_by(|one, next| one.record.datacenter == next.record.datacenter)
-        {
+        for records in all.chunk_by(|one, next| one.record.datacenter == next.record.datacenter) {
             // Most datacenters of a large federation only dial out.
             let mut listed = records.iter().flat_map(|entry| &entry.record.gateways);
             if listed.all(|gateway| gateway.addresses.is_empty()) {
@@ -173,7 +172,9 @@ impl Directory {
     }
 
     pub(super) fn signed_entries(&self) -> impl Iterator<Item = &Entry> {
-        self.records.values().filter(|entry| entry.proof().is_some())
+        self.records
+            .values()
+            .filter(|entry| entry.proof().is_some())
     }
 
     /// The signatures of other gateways' records.

@@ -55,10 +55,7 @@ fn a_catalog_is_an_update_that_keeps_the_digest() {
         b.learn(now, vec![a.own().clone(), before.clone()]),
         MergeResult::default()
     );
-    assert_eq!(
-        a.learn(now, vec![before.clone()]),
-        MergeResult::default()
-    );
+    assert_eq!(a.learn(now, vec![before.clone()]), MergeResult::default());
 
     // A new version includes the current catalog.
     a.update(Vec::new(), BTreeSet::from(["b".to_owned()]));
@@ -72,7 +69,8 @@ fn a_catalog_is_an_update_that_keeps_the_digest() {
         number: 1,
         ..CatalogSummary::default()
     });
-    b.learn(now,
+    b.learn(
+        now,
         vec![GatewayRecord {
             catalog,
             ..gateway_record("a", "h", 1, 1)
@@ -217,7 +215,8 @@ fn an_update_is_reported_once() {
 fn nobody_speaks_for_us() {
     let now = Instant::now_for_tests();
     let mut d = Directory::new("own", "g", 5, vec!["1.2.3.4:1".into()]);
-    let merged = d.learn(now,
+    let merged = d.learn(
+        now,
         vec![GatewayRecord {
             left: true,
             ..gateway_record("own", "g", 9, 4)
@@ -225,10 +224,7 @@ fn nobody_speaks_for_us() {
     );
     assert!(merged.own && merged.updates.is_empty());
     assert!(!d.own().left && (d.own().incarnation, d.own().version) == (15, 1));
-    assert!(
-        !d.learn(now, vec![gateway_record("own", "g", 9, 5)])
-            .own
-    );
+    assert!(!d.learn(now, vec![gateway_record("own", "g", 9, 5)]).own);
 }
 
 #[test]
@@ -236,10 +232,7 @@ fn two_lives_with_clocks_gone_back_raise_themselves_to_different_numbers() {
     let now = Instant::now_for_tests();
     let raised = |birth| {
         let mut d = Directory::new("own", "g", birth, vec![]);
-        assert!(
-            d.learn(now, vec![gateway_record("own", "g", 9000, 4)])
-                .own
-        );
+        assert!(d.learn(now, vec![gateway_record("own", "g", 9000, 4)]).own);
         d.own().incarnation
     };
     assert_ne!(raised(50), raised(51));
@@ -255,7 +248,8 @@ fn two_gateways_of_a_datacenter_do_not_overwrite_each_other() {
             addresses: vec![format!("{n}:1")],
         }]
     };
-    d.learn(now,
+    d.learn(
+        now,
         vec![
             GatewayRecord {
                 gateways: gateway("g1"),
@@ -286,15 +280,9 @@ fn what_a_datacenter_says_when_it_leaves_is_taken_up() {
         &BTreeMap::from([("b".to_owned(), Duration::from_millis(20))]),
     );
     let mut other = Directory::new("b", "g", 1, vec![]);
-    assert_eq!(
-        other.learn(now, vec![own.own().clone()]).updates.len(),
-        1
-    );
+    assert_eq!(other.learn(now, vec![own.own().clone()]).updates.len(), 1);
     own.leave();
-    assert_eq!(
-        other.learn(now, vec![own.own().clone()]).updates.len(),
-        1
-    );
+    assert_eq!(other.learn(now, vec![own.own().clone()]).updates.len(), 1);
 }
 
 #[test]
@@ -327,7 +315,8 @@ fn a_gateway_is_learned_of_from_another_of_its_datacenter() {
 
     // Its own address comes first. The one seen by its colleague counts too, as it may have moved
     // since it last announced itself.
-    other.learn(now,
+    other.learn(
+        now,
         vec![
             Directory::new("a", "g2", 1, vec!["h3:1".into()])
                 .own()
@@ -359,9 +348,7 @@ fn a_gateway_that_moved_is_dialled_where_it_is() {
     let mut other = Directory::new("b", "g", 1, vec![]);
     other.learn(now, vec![own.own().clone()]);
     assert!(own.set_addresses(vec!["h2:1".into()]) && !own.set_addresses(vec!["h2:1".into()]));
-    other.learn(now,
-        vec![own.own().clone()],
-    );
+    other.learn(now, vec![own.own().clone()]);
     assert_eq!(
         other
             .dialable()
@@ -382,7 +369,8 @@ fn a_gateway_that_restarts_with_its_clock_ahead_is_heard() {
             .map(|found| found.addresses)
             .collect::<Vec<_>>()
     };
-    other.learn(now,
+    other.learn(
+        now,
         vec![
             Directory::new("a", "g", before, vec!["h1:1".into()])
                 .own()
@@ -390,12 +378,7 @@ fn a_gateway_that_restarts_with_its_clock_ahead_is_heard() {
         ],
     );
     let mut own = Directory::new("a", "g", before + 48 * hour, vec!["h2:1".into()]);
-    assert!(
-        other
-            .learn(now, vec![own.own().clone()])
-            .updates
-            .is_empty()
-    );
+    assert!(other.learn(now, vec![own.own().clone()]).updates.is_empty());
     assert!(own.renumber(NOW_MS) && !own.renumber(NOW_MS));
     other.learn(now, vec![own.own().clone()]);
     assert_eq!(at(&other), [["h2:1".to_owned()]]);
@@ -420,7 +403,8 @@ fn retired_gateways_and_two_clusters_of_one_name_are_noticed() {
         ..gateway_record("b", name, 1, 1)
     };
     let mut d = Directory::new("own", "g", 5, vec![]);
-    d.learn(now,
+    d.learn(
+        now,
         vec![
             record("g1", &["g2"], "s1"),
             record("g2", &["g1"], "s1"),
@@ -439,7 +423,8 @@ fn retired_gateways_and_two_clusters_of_one_name_are_noticed() {
         Anomalies::default(),
         "nobody can tell"
     );
-    d.learn(now,
+    d.learn(
+        now,
         vec![GatewayRecord {
             version: 2,
             ..record("g2", &[], "s9")
@@ -473,9 +458,7 @@ fn a_gateway_that_never_knew_its_identity_is_not_listed_with_those_that_do() {
     };
     d.learn(now, vec![record("double", 9, "", 7)]);
     assert_eq!(listed(&d), ["double"], "nobody else says who b is");
-    d.learn(now,
-        vec![record("g1", 1, "one", 7)],
-    );
+    d.learn(now, vec![record("g1", 1, "one", 7)]);
     assert_eq!(listed(&d), ["g1"]);
     assert_eq!(d.merged("b").unwrap().incarnation, 1);
 }
@@ -485,20 +468,23 @@ fn a_datacenter_left_when_all_its_gateways_did() {
     let now = Instant::now_for_tests();
     let mut d = Directory::new("own", "g", 5, vec![]);
     assert_eq!(d.known("b"), NameStatus::No);
-    d.learn(now,
+    d.learn(
+        now,
         vec![
             gateway_record("b", "g1", 1, 1),
             gateway_record("b", "g2", 1, 1),
         ],
     );
-    d.learn(now,
+    d.learn(
+        now,
         vec![GatewayRecord {
             left: true,
             ..gateway_record("b", "g1", 1, 2)
         }],
     );
     assert_eq!(d.known("b"), NameStatus::Yes);
-    d.learn(now,
+    d.learn(
+        now,
         vec![GatewayRecord {
             left: true,
             ..gateway_record("b", "g2", 1, 2)
@@ -513,7 +499,8 @@ fn a_datacenter_left_when_all_its_gateways_did() {
 fn records_expire() {
     let now = Instant::now_for_tests();
     let mut d = Directory::new("own", "g", 5, vec![]);
-    d.learn(now,
+    d.learn(
+        now,
         vec![
             gateway_record("b", "g", 1, 1),
             GatewayRecord {
@@ -522,7 +509,10 @@ fn records_expire() {
             },
         ],
     );
-    assert!(!d.expire(now + 2 * UNSIGNED_RECORD_TTL, |_| false), "signed");
+    assert!(
+        !d.expire(now + 2 * UNSIGNED_RECORD_TTL, |_| false),
+        "signed"
+    );
     d.distrust(&BTreeSet::from([Vec::new()]));
     assert!(!d.expire(now + TOMBSTONE_TTL / 2, |_| false));
     d.linked(now + TOMBSTONE_TTL, "b", "g");
@@ -541,10 +531,8 @@ fn a_made_up_number_neither_silences_a_gateway_nor_raises_it() {
     let now = Instant::now_for_tests();
     let mut d = Directory::new("own", "g", NOW_MS, vec![]);
     assert!(
-        !d.learn(now,
-            vec![gateway_record("own", "g", u64::MAX, u64::MAX)]
-        )
-        .own
+        !d.learn(now, vec![gateway_record("own", "g", u64::MAX, u64::MAX)])
+            .own
     );
     let left = GatewayRecord {
         left: true,
@@ -552,9 +540,7 @@ fn a_made_up_number_neither_silences_a_gateway_nor_raises_it() {
     };
     d.learn(now, vec![left.clone()]);
     assert_eq!(d.known("b"), NameStatus::Left);
-    d.learn(now,
-        vec![gateway_record("b", "g", NOW_MS, 1), left],
-    );
+    d.learn(now, vec![gateway_record("b", "g", NOW_MS, 1), left]);
     assert_eq!(d.known("b"), NameStatus::Yes);
 }
 

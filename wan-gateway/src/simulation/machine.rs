@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
-use causeway_proto::federation::v1::{GatewayStatus};
+use causeway_proto::federation::v1::GatewayStatus;
 use causeway_proto::member::Members;
 use parking_lot::Mutex;
 use rand::SeedableRng;

@@ -51,7 +51,9 @@ fn a_restarted_hub_still_tells_of_a_datacenter_that_is_down() {
     let late = world.add(late, Disk::default());
     expect(&mut world, "the news", CONVERGENCE_TIMEOUT, |w| {
         let directory = w.gateways[late].directory();
-        directory.proof("dc01", &w.gateways[1].plan.gateway).is_some()
+        directory
+            .proof("dc01", &w.gateways[1].plan.gateway)
+            .is_some()
     });
     assert_eq!(status(&world, late, 1).state(), GatewayState::Unreachable);
 }

@@ -233,22 +233,30 @@ fn line(one: &Measurement, style: Style, tags: &[String]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
 
     use causeway_agent::metrics::Metrics;
     use causeway_agent::metrics::names::MetricNames;
+    use causeway_util::series::{Sample, Summary, Value};
 
     use super::*;
 
     fn measured() -> Vec<Measurement> {
-        let text = "# TYPE consul_raft_apply counter\nconsul_raft_apply 3\n# TYPE consul_raft_last_index gauge\nconsul_raft_last_index 7\n\
-            # TYPE causeway_x_seconds summary\ncauseway_x_seconds_sum{a=\"b c\"} 0.5\ncauseway_x_seconds_count{a=\"b c\"} 5\n";
-        let text = Arc::new(Mutex::new(text.to_owned()));
+        let durations = Value::Summary(Box::new(Summary {
+            count: 5,
+            sum: 0.5,
+            quantiles: Vec::new(),
+        }));
+        let samples = vec![
+            Sample::new("consul_raft_apply", &[], Value::Counter(3)),
+            Sample::new("consul_raft_last_index", &[], Value::Gauge(7.0)),
+            Sample::new("causeway_x_seconds", &[("a", "b c")], durations),
+        ];
         let naming = MetricNames {
             host: "h".into(),
             ..MetricNames::default()
         };
-        Metrics::new(Arc::new(move || text.lock().unwrap().clone()), naming, 0)
+        Metrics::new(Arc::new(move || samples.clone()), naming, 0)
             .last_interval()
             .0
     }
@@ -276,15 +284,13 @@ mod tests {
     #[test]
     fn gauges_below_zero_are_values_and_no_changes() {
         let skew = |style| {
-            let text = "# TYPE causeway_skew gauge\ncauseway_skew -1.5\n";
+            let read = || vec![Sample::new("causeway_skew", &[], Value::Gauge(-1.5))];
             let naming = MetricNames {
                 host: String::new(),
                 ..MetricNames::default()
             };
             lines(
-                &Metrics::new(Arc::new(|| text.to_owned()), naming, 0)
-                    .last_interval()
-                    .0,
+                &Metrics::new(Arc::new(read), naming, 0).last_interval().0,
                 style,
                 &[],
             )

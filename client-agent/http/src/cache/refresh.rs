@@ -101,7 +101,7 @@ pub(crate) struct Refreshed<T> {
 impl<T> Default for Refreshed<T> {
     fn default() -> Self {
         Self {
-            entries: Arc::new(Entries(Mutex::default())),
+            entries: Arc::new(Entries(Mutex::new(LruCache::unbounded()))),
             tasks: Mutex::default(),
         }
     }
@@ -304,7 +304,7 @@ mod tests {
         }
         assert_eq!(cache.entries.lock().len(), MAX_RESPONSES);
         assert!(
-            !cache.entries.lock().contains_key("000"),
+            !cache.entries.lock().contains("000"),
             "the one asked for longest ago went"
         );
         until("their tasks went", || async {
@@ -317,9 +317,9 @@ mod tests {
 
     #[tokio::test]
     async fn nobody_asks_any_more() {
-        let entries = Entries(Mutex::default());
+        let entries = Entries(Mutex::new(LruCache::unbounded()));
         let last_requested = Instant::now();
-        entries.lock().insert(
+        entries.lock().put(
             "k".into(),
             CachedResponse {
                 value: Arc::new(answer(7)),

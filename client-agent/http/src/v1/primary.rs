@@ -3,16 +3,14 @@
 
 use causeway_api::documents::acl::{LostWrite, PrimaryMove, PrimaryStatus, PrimaryView};
 use causeway_proto::acl::acl_client::AclClient;
-use causeway_proto::previous_release;
 use causeway_proto::acl::{DescribeRequest, Difference, MoveRequest, SharedItem, Standing};
+use causeway_proto::previous_release;
 use http::{Method, StatusCode};
 use tonic::metadata::MetadataValue;
 
 use crate::call::{Call, call_once};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
-
-
 
 fn lost_write(item: SharedItem) -> LostWrite {
     let change = match item.difference() {
@@ -68,9 +66,10 @@ pub(super) async fn promote(call: &Call<'_>) -> Result<Reply, Failure> {
         handed_on: false,
     };
     let mut request = meta.request(request);
-    request
-        .metadata_mut()
-        .insert(previous_release::READS_REFUSALS, MetadataValue::from_static("true"));
+    request.metadata_mut().insert(
+        previous_release::READS_REFUSALS,
+        MetadataValue::from_static("true"),
+    );
     let mut client =
         AclClient::new(call.channel()).max_decoding_message_size(crate::call::MAX_RESPONSE_BYTES);
     let (reply, _) = crate::call::once(&meta, client.move_primary(request)).await?;

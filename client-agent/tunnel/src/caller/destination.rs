@@ -30,7 +30,6 @@ impl Inner {
         if !self.uses.is_fallback(host) || host.row().is_some_and(|row| row.is_exact) {
             return None;
         }
-        let exports = self.exports_of(&host.datacenter)?;
         let role = self.state.lock().hosts.get(host)?.roles.get(&port).cloned();
         let planned = self.selected(host)?.planned(&self.parts.resolver);
         let (views, role) = (&self.parts.views, role.unwrap_or_default());

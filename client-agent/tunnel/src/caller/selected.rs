@@ -20,7 +20,6 @@ use parking_lot::Mutex;
 use rand::RngExt;
 
 use super::holders::Drawable;
-use crate::exports::Exports;
 use crate::host::{Host, Row};
 use crate::instances::{self, Place};
 

@@ -288,7 +288,12 @@ mod tests {
                 "compiled again"
             );
         }
-        let kept: usize = picker.cached.lock().iter().map(|(_, one)| one.patterns).sum();
+        let kept: usize = picker
+            .cached
+            .lock()
+            .iter()
+            .map(|(_, one)| one.patterns)
+            .sum();
         assert!(kept <= MAX_CACHED_PATTERNS, "{kept}");
     }
 }

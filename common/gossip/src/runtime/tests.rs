@@ -3,9 +3,7 @@
 use causeway_proto::access::Secret;
 use causeway_proto::channel::Channel;
 use causeway_proto::keyring::keyrings_server::Keyrings;
-use causeway_proto::keyring::{
-    AuthorityChange, OperateRequest, ReplaceRequest, Replacement, RotateRequest, Verb,
-};
+use causeway_proto::keyring::{AuthorityChange, OperateRequest, RotateRequest, Verb};
 use causeway_proto::meta::{IdempotencyKey, Meta};
 use tonic::Request;
 

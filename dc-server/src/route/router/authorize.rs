@@ -3,10 +3,8 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use causeway_proto::access::{self, Access, Authorizer, DENIED};
 use causeway_proto::catalog::{RegisterRequest, ServiceHealth};
-use causeway_proto::health::ServiceHealthRequest;
 use causeway_proto::kv;
 use causeway_proto::meta::{Meta, direct_caller};
 use causeway_proto::method::{Kind, Method};
@@ -21,10 +19,7 @@ use crate::access::acl::authorize::{AccessDecision, Need, ReplyFilter};
 use crate::access::acl::{self, Acls, Credential, Identity, confinement};
 use crate::access::exports::authorize;
 use crate::access::exports::enforcer::{filtered, follow};
-use crate::access::exports::policy::{Family, Op, Rights};
-use crate::access::frame::message;
 use crate::route::decide::{Proof, is_long};
-use crate::store::State;
 
 impl Router {
     /// Whether a caller in this process may read the key. Also `false` if this server does not know

@@ -531,12 +531,8 @@ impl ControlLoop {
                 self.connections
                     .links
                     .handle(now, Event::Probed { conn: id });
-                self.records.compare_digest(
-                    now,
-                    id,
-                    digest,
-                    &mut self.connections,
-                );
+                self.records
+                    .compare_digest(now, id, digest, &mut self.connections);
             }
             LinkEvent::Renew(id) => self.connections.renew_on_request(now, id),
             LinkEvent::Examine(id, question) => {

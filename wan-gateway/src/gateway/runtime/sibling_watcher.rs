@@ -21,8 +21,8 @@ use http_body_util::{BodyExt, Limited};
 use prost::Message;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::DropGuard;
-use tonic::body::Body;
 use tonic::Status;
+use tonic::body::Body;
 
 use crate::calls::siblings::Sibling;
 use crate::config::Config;

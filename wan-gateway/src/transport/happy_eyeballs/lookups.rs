@@ -124,7 +124,9 @@ impl Lookups {
             let oldest = oldest.ok_or_else(busy)?.0.clone();
             names.pop(&oldest);
         }
-        Ok(names.get_or_insert_ref(name, watch::Sender::default).clone())
+        Ok(names
+            .get_or_insert_ref(name, watch::Sender::default)
+            .clone())
     }
 
     /// Makes this address of a name the first to be dialled.

@@ -12,7 +12,6 @@ use causeway_proto::keyring::{
 use causeway_util::base64;
 use http::StatusCode;
 use prost::Message;
-use tonic::{Code, Response, Status};
 
 use crate::call::{Call, MAX_RESPONSE_BYTES, once};
 use crate::message::failure::Failure;

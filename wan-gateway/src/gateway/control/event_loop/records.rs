@@ -307,9 +307,7 @@ impl Records {
         }
         peer.sent_certificates.clear();
         let chunks = gossip::chunks(records).into_iter();
-        chunks
-            .map(|chunk| self.frame_for(peer, &chunk))
-            .collect()
+        chunks.map(|chunk| self.frame_for(peer, &chunk)).collect()
     }
 
     /// Puts the signed form of records into a frame for a peer. A record without one is left out.
