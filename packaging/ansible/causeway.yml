@@ -302,7 +302,7 @@
           failed_when: joined.rc != 0 and 'a live node' not in joined.stdout + joined.stderr
           until: joined is succeeded
 
-        # The name of a running agent is taken if its machine has lost its key, or runs release 0.6.0.
+        # The name of a running agent is taken if its machine has lost its key.
         - name: Join while the agent is stopped
           when: joined.rc != 0
           ansible.builtin.script: { cmd: agent.sh join-while-stopped, executable: /bin/bash }
