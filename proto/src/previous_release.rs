@@ -1,4 +1,4 @@
-//! What nodes of release 0.7.0 need from this release during a rolling upgrade.
+//! The values that nodes of release 0.7.0 need during a rolling upgrade.
 //!
 //! The next release can delete this module, and each use of it.
 

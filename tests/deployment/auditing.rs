@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Read};
 use std::net::TcpStream;
 
 use causeway_testkit::deployment::{Deployment, Machine, Options, printed, succeeded};
-use causeway_testkit::harness::{TEST_TIMEOUT, causeway, earlier_release, wait, wait_for_log};
+use causeway_testkit::harness::{TEST_TIMEOUT, wait, wait_for_log};
 use causeway_testkit::manual::code_block;
 use serde_json::{Value, json};
 

@@ -8,7 +8,7 @@ use std::net::TcpStream;
 
 use causeway_testkit::company::{Company, READS_CATALOG, Size};
 use causeway_testkit::deployment::{Daemon, Machine, installed_in};
-use causeway_testkit::harness::{TEST_TIMEOUT, earlier_release, http, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, http, wait};
 use serde_json::json;
 
 use crate::manual::virtual_address;

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
@@ -20,9 +20,7 @@ use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
 use causeway_rpc::dial::Dialer;
 use causeway_testkit::deployment::{Deployment, Machine, Options, printed, succeeded};
-use causeway_testkit::harness::{
-    Federation, Node, TEST_TIMEOUT, causeway, http, wait, wait_for_log,
-};
+use causeway_testkit::harness::{Federation, Node, TEST_TIMEOUT, causeway, wait, wait_for_log};
 use serde_json::{Value, json};
 
 const IDENTITY: &str = "causeway/federation/identity";

@@ -2,7 +2,6 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::path::PathBuf;
 
 use causeway_testkit::deployment::{
     Deployment, Machine, Options, PUBLIC, Uplink, printed, succeeded,

@@ -13,7 +13,7 @@ use causeway_proto::kv::{ApplyRequest, GetRequest, ListRequest, Verb};
 use causeway_proto::machines::{token_hash, token_id};
 use causeway_proto::meta::Meta;
 use causeway_testkit::deployment::{Deployment, Machine, Options, printed};
-use causeway_testkit::harness::{TEST_TIMEOUT, causeway, earlier_release, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::manual::code_block;
 use serde_json::{Value, json};
 

@@ -8,7 +8,6 @@ mod world;
 use std::fs;
 
 use causeway_testkit::deployment::{Deployment, Machine, Options, printed};
-use causeway_testkit::harness::earlier_release;
 use causeway_testkit::manual::code_block;
 use serde_json::json;
 

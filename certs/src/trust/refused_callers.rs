@@ -1,7 +1,6 @@
 //! Remembers datacenters whose gateways were refused for their certificates. For datacenters that
 //! only dial out, this is the only sign of the problem. Pure.
 
-use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use lru::LruCache;
@@ -15,7 +14,7 @@ use crate::verify::InvalidTime;
 /// Retention; refused gateways dial again sooner.
 const REFUSAL_RETENTION: Duration = Duration::from_secs(3600);
 /// Maximum number of datacenters.
-const MAX_DATACENTERS: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
+const MAX_DATACENTERS: usize = 1024;
 
 /// Last refusal by datacenter, with its time since 1970.
 #[derive(Debug)]
@@ -23,7 +22,7 @@ pub(crate) struct RefusedCallers(Mutex<LruCache<String, (Duration, Error)>>);
 
 impl Default for RefusedCallers {
     fn default() -> Self {
-        Self(Mutex::new(LruCache::sparse(MAX_DATACENTERS)))
+        Self(Mutex::new(LruCache::unbounded()))
     }
 }
 
@@ -47,7 +46,11 @@ impl RefusedCallers {
     }
 
     pub(crate) fn refused(&self, datacenter: String, now: Duration, reason: &Error) {
-        self.0.lock().put(datacenter, (now, reason.clone()));
+        let mut all = self.0.lock();
+        all.put(datacenter, (now, reason.clone()));
+        if all.len() > MAX_DATACENTERS {
+            all.pop_lru();
+        }
     }
 
     pub(crate) fn accepted(&self, datacenter: &str) {
@@ -80,10 +83,10 @@ mod tests {
         assert_eq!(all.reason("dc3", at(10) + REFUSAL_RETENTION), None);
         all.accepted("dc3");
         assert!(all.is_empty());
-        for n in 0..=MAX_DATACENTERS.get() as u64 {
+        for n in 0..=MAX_DATACENTERS as u64 {
             all.refused(format!("dc{n}"), at(n), &revoked);
         }
         assert_eq!(all.reason("dc0", at(1)), None, "the oldest made room");
-        assert_eq!(all.0.lock().len(), MAX_DATACENTERS.get());
+        assert_eq!(all.0.lock().len(), MAX_DATACENTERS);
     }
 }

@@ -713,7 +713,7 @@ async fn what_the_agent_says_of_itself() {
     let metrics = agent
         .request("GET", "/v1/agent/metrics?format=prometheus", "")
         .await;
-    assert_eq!(metrics.text(), "# HELP a a\n# TYPE a gauge\na 1\n");
+    assert_eq!(metrics.text(), "# HELP a a\n# TYPE a gauge\na 1\n\n");
     for path in ["/v1/agent/reload", "/v1/agent/leave"] {
         assert_eq!(agent.request("PUT", path, "").await.code, StatusCode::OK);
     }

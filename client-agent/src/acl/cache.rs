@@ -3,7 +3,6 @@
 
 mod watch;
 
-use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -21,7 +20,7 @@ use tonic::Status;
 use super::{AclError, DownPolicy, Permissions, Settings, TokenIdentity, recovery};
 
 /// Maximum number of cached tokens.
-const MAX_TOKENS: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+const MAX_TOKENS: usize = 4096;
 /// How long an unknown token is cached.
 const UNKNOWN_TTL: Duration = Duration::from_millis(250);
 /// Minimum interval between checks of a token that a blocking query uses.
@@ -77,7 +76,7 @@ impl Acls {
             channel,
             settings,
             recovery,
-            cache: Mutex::new(LruCache::sparse(MAX_TOKENS)),
+            cache: Mutex::new(LruCache::unbounded()),
         }))
     }
 
@@ -294,13 +293,17 @@ impl Acls {
 
     fn remember(&self, key: [u8; 32], new: CacheEntry) {
         let mut cache = self.cache();
-        if cache.len() >= MAX_TOKENS.get() {
+        if cache.len() >= MAX_TOKENS {
             cache.retain(|_, entry| entry.identity.is_ok());
         }
-        // Unknown tokens do not evict valid ones.
-        if new.identity.is_ok() || cache.len() < MAX_TOKENS.get() || cache.contains(&key) {
-            cache.put(key, new);
+        if cache.len() >= MAX_TOKENS && !cache.contains(&key) {
+            // Unknown tokens do not evict valid ones.
+            if new.identity.is_err() {
+                return;
+            }
+            cache.pop_lru();
         }
+        cache.put(key, new);
     }
 }
 
@@ -517,7 +520,7 @@ mod tests {
         let (acls, servers) = agent(DownPolicy::Extend, Duration::from_secs(30));
         let identity = acls.lookup(Some("good"), Duration::ZERO).await.unwrap();
         acls.cache().clear();
-        for n in 0..=MAX_TOKENS.get() {
+        for n in 0..=MAX_TOKENS {
             let mut key = [0; 32];
             key[..8].copy_from_slice(&n.to_be_bytes());
             acls.remember(
@@ -534,7 +537,7 @@ mod tests {
             acls.resolve(Some("good")).await.unwrap();
         }
         assert_eq!(servers.requests.load(Ordering::SeqCst), before + 1);
-        assert!(acls.cache().len() <= MAX_TOKENS.get());
+        assert!(acls.cache().len() <= MAX_TOKENS);
     }
 
     #[tokio::test]

@@ -29,6 +29,7 @@ mod faults;
 mod history;
 mod lan;
 mod membership;
+mod one_by_one;
 pub(super) mod runtime;
 mod sick_servers;
 mod steps;

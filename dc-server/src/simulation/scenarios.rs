@@ -132,10 +132,10 @@ async fn promotion_would_lose(world: &World, at: Dc, to: Dc) -> bool {
         ..MoveRequest::default()
     });
     let mut client = AclClient::new(world.server(at).channel());
-    let result = client.move_primary(request).await;
-    result
-        .inspect_err(|status| assert!(status.message().contains("would undo"), "{status}"))
-        .is_err()
+    let reply = client.move_primary(request).await.unwrap().into_inner();
+    let is_refused = reply.primary_record.is_none();
+    assert!(!is_refused || !reply.differences.is_empty(), "{reply:?}");
+    is_refused
 }
 
 /// Hands the role to the standby, revokes a token there, and rebuilds it from a snapshot that is older

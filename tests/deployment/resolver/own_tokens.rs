@@ -1,14 +1,12 @@
 //! Every token gets cached and last known answers, and none sees more through the agent's views than
 //! the servers would show it.
 
-use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::Path;
 
 use causeway_testkit::company::READS_CATALOG;
 use causeway_testkit::deployment::{Deployment, Options, Token};
 use causeway_testkit::harness::http::Answer;
-use causeway_testkit::harness::{TEST_TIMEOUT, causeway, earlier_release, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
 
 use super::callers::{rows, until};

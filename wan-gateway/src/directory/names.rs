@@ -148,9 +148,8 @@ impl Directory {
         let is_signer = |r: &&Entry| r.proof().is_some_and(|p| p.certificate == certificate);
         let record = &self.first_hand(datacenter).find(is_signer)?.record;
         let mut linked = self.linked_elsewhere(datacenter);
-        // Release 0.2.0, which never shares links, serves calls before it checks the caller's name.
-        (record.shares_links && linked.all(|(other, _)| other == record.identity))
-            .then_some(&record.identity)
+        let is_undisputed = linked.all(|(other, _)| other == record.identity);
+        is_undisputed.then_some(&record.identity)
     }
 
     /// Identities of this name that signed a record and are linked to another datacenter, which
@@ -282,16 +281,14 @@ mod tests {
 
     #[test]
     #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
-    fn early_calls_need_a_recent_gateway_that_signed_an_undisputed_identity() {
+    fn early_calls_need_a_gateway_that_signed_an_undisputed_identity() {
         let mut directory = Directory::new("dc4", "g", 1, vec![]);
         let records = [
             gateway_record("dc1", "x", &[("dc2", "one")]),
             gateway_record("dc2", "one", &[("dc1", "x")]),
             gateway_record("dc2", "two", &[]),
-            gateway_record("dc3", "old", &[]),
         ];
-        let signed = records.map(|mut record| {
-            record.shares_links = record.identity != "old";
+        let signed = records.map(|record| {
             let proof = SignedRecord {
                 certificate: record.gateway.clone().into_bytes(),
                 ..SignedRecord::default()
@@ -303,7 +300,6 @@ mod tests {
         let identities = ["dc2-one", "dc2-two", "dc2-unknown", "dc1-x"]
             .map(|certificate| directory.early_callee("dc2", certificate.as_bytes()));
         assert_eq!(identities, [Some("one"), None, None, None]);
-        assert_eq!(directory.early_callee("dc3", b"dc3-old"), None);
     }
 
     #[test]

@@ -168,10 +168,7 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(1);
         for (bytes, expected) in [
             (hello("hub.test", &[&named]), tls(Some(id), false)),
-            (
-                hello("s2.gateway.dc1.consul", &[b"other"]),
-                tls(Some(id), false),
-            ),
+            (hello("hub.test", &[b"other"]), tls(None, false)),
             (hello("hub.test", &[FLOWS_ALPN]), tls(None, true)),
             (
                 hello("hub.test", &[FLOWS_ALPN, &named]),

@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 
 /// The first and the last one are the minimum and the maximum of Consul's JSON.
 const QUANTILES: [f64; 7] = [0.0, 0.5, 0.9, 0.95, 0.99, 0.999, 1.0];
-/// Quantiles cover this many periods, of which the oldest is dropped as a whole.
-const PERIODS: NonZeroU32 = NonZeroU32::new(3).unwrap();
+/// Quantiles cover three periods, of which the oldest is dropped as a whole.
+const PERIODS: NonZeroU32 = NonZeroU32::MIN.saturating_add(2);
 const PERIOD: Duration = Duration::from_secs(20);
 
 pub(crate) struct Recorder {

@@ -2,7 +2,6 @@
 //! results.
 #![allow(clippy::disallowed_methods, reason = "reads the clock")]
 
-use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -24,7 +23,7 @@ pub(super) const CACHE_TTL: Duration = Duration::from_secs(2);
 /// The timeout of a lookup, which may take three requests.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of cached results.
-const MAX_CACHED_RESULTS: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+const MAX_CACHED_RESULTS: usize = 4096;
 
 /// The identity of a token; `None`: ACLs are disabled.
 pub(super) type Caller = Option<Arc<Identity>>;
@@ -44,7 +43,7 @@ impl Tokens {
     pub(super) fn new(settings: Settings) -> Self {
         Self {
             settings,
-            cache: Mutex::new(LruCache::sparse(MAX_CACHED_RESULTS)),
+            cache: Mutex::new(LruCache::unbounded()),
         }
     }
 
@@ -96,7 +95,11 @@ impl Tokens {
         let found = tokio::time::timeout(LOOKUP_TIMEOUT, self.look_up(&key.0, key.1)).await;
         match found.unwrap_or_else(|_| Err(Reason::Deadline.status("the lookup timed out"))) {
             Ok(caller) => {
-                self.cache().put(key, (Instant::now(), caller.clone()));
+                let mut cache = self.cache();
+                cache.put(key, (Instant::now(), caller.clone()));
+                if cache.len() > MAX_CACHED_RESULTS {
+                    cache.pop_lru();
+                }
                 Ok(caller)
             }
             Err(status) if Reason::from_status(&status) == Reason::Denied => {

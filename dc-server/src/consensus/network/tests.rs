@@ -1,5 +1,4 @@
-//! Tests the stream of entries with a follower that delays its responses, and with one that does
-//! not support streams.
+//! Tests the stream of entries with a follower that delays its responses.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -13,7 +12,7 @@ use tonic::{Request, Response, Streaming};
 use super::*;
 use crate::consensus::types::{Entry, LeaderId, LogId};
 
-/// Messages that it awaits before it answers the first; 0: it does not support streams.
+/// Messages that it awaits before it answers the first.
 struct Follower {
     together: usize,
     calls: Arc<AtomicUsize>,
@@ -42,9 +41,6 @@ impl Raft for Follower {
         &self,
         request: Request<Streaming<wire::AppendRequest>>,
     ) -> Result<Response<Self::AppendsStream>, Status> {
-        if self.together == 0 {
-            return Err(Status::unimplemented("an older version"));
-        }
         let answers = request
             .into_inner()
             .chunks(self.together)
@@ -148,20 +144,6 @@ async fn a_message_does_not_wait_for_the_answer_to_the_one_before() {
         0,
         "none was a call of its own"
     );
-}
-
-#[tokio::test]
-async fn a_follower_of_an_older_version_is_called() {
-    let (mut link, calls) = link(0).await;
-    assert!(
-        two(&mut link, crate::TEST_TIMEOUT).await.is_err(),
-        "nobody knew"
-    );
-    assert_eq!(
-        two(&mut link, crate::TEST_TIMEOUT).await.unwrap(),
-        [Ok(Some(id(4))), Ok(Some(id(5)))]
-    );
-    assert_eq!(calls.load(Ordering::SeqCst), 2);
 }
 
 #[tokio::test]

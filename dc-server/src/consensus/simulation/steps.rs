@@ -2,7 +2,7 @@
 //! [model](causeway_testkit::raft_model).
 //!
 //! A step has a server's state before and after one request, so each server gets one request at a
-//! time, and none on a stream. openraft orders leaders by term and then by ID, and may have several
+//! time, also those of a stream. openraft orders leaders by term and then by ID, and may have several
 //! in a term: each is a term of the model. Its first index is 0, the model's 1.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,10 +15,10 @@ use causeway_proto::raft::append_reply::Outcome;
 use http_body_util::{BodyExt as _, Full};
 use openraft::EntryPayload;
 use parking_lot::{Mutex, MutexGuard};
-use tonic::Status;
 use tonic::body::Body;
 
 use super::disk::Log;
+use super::one_by_one;
 use crate::access::frame::message;
 use crate::consensus::node::Consensus;
 use crate::consensus::types::{LogId, log_id_out, vote_out};
@@ -168,12 +168,9 @@ impl Recorder {
             log.clone(),
             channel,
         )));
-        Channel::from_fn(move |request: Request| {
+        let recorded = Channel::from_fn(move |request: Request| {
             let server = Arc::clone(&server);
             async move {
-                if request.uri().path().ends_with("/Appends") {
-                    return Ok(Status::unimplemented("one request at a time").into_http());
-                }
                 let (head, body) = request.into_parts();
                 let (append_or_vote, _) = collect_body(body).await?;
                 let (recorder, log, channel) = &*server.lock().await;
@@ -199,7 +196,8 @@ impl Recorder {
                 let body = Full::new(answer).with_trailers(std::future::ready(trailers.map(Ok)));
                 Ok(Response::from_parts(head, Body::new(body)))
             }
-        })
+        });
+        one_by_one::without_streams(recorded)
     }
 }
 

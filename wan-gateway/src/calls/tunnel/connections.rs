@@ -4,6 +4,8 @@
     reason = "dials, serves streams under deadlines, and owns their tasks"
 )]
 
+mod liveness;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -29,6 +31,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 
+use self::liveness::{LIVENESS_INTERVAL, SILENCE_TIMEOUT, Silence, is_dead};
 use super::avoided::{Avoided, PathId};
 use super::pass;
 use crate::calls::relay::streams::PRIORITY;
@@ -44,7 +47,6 @@ use crate::transport::connection::{RecvHalf, SendHalf, Transport};
 use crate::transport::dialler::Dialler;
 use crate::transport::fault::DialError;
 use crate::transport::happy_eyeballs::race::DialTarget;
-use crate::transport::quic::endpoint::KEEP_ALIVE_INTERVAL;
 use crate::transport::quic::socket::io::Socket;
 use crate::transport::quic::socket::{are_far, is_bulk};
 use crate::transport::traffic::{Traffic, Urgency};
@@ -81,13 +83,6 @@ const WIDE_WINDOW_BYTES: u32 = 64 << 20;
 /// Connections of one datacenter with large windows, over UDP and over TCP each. Further ones keep
 /// the initial window.
 const MAX_WIDE_CONNECTIONS: usize = 4;
-/// Interval at which connections are checked, and time without a sign of life after which one
-/// is closed; its flows continue over another. Where only UDP is lost, [`is_dead`] tells sooner.
-const LIVENESS_INTERVAL: Duration = Duration::from_millis(250);
-const SILENCE_TIMEOUT: Duration = Duration::from_millis(2500);
-/// A link over TCP works if it received something at this check or the last. Its state proves less:
-/// in a blackout it stays up longer than one over UDP.
-const MAX_WORKING_TCP_SILENCE: Duration = Duration::from_millis(375);
 /// Interval at which certificates are checked for expiry.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Time for which flows use links after no connection could be established.
@@ -1164,48 +1159,9 @@ fn no_path(datacenter: &str, reason: String) -> Status {
     Reason::Unreachable.status(format!("no path to {datacenter}: {reason}"))
 }
 
-/// Measures for how long a counter has not grown.
-struct Silence {
-    progress: u64,
-    last_progress: Instant,
-}
-
-impl Silence {
-    fn new(now: Instant) -> Self {
-        Self {
-            progress: 0,
-            last_progress: now,
-        }
-    }
-
-    fn measure(&mut self, now: Instant, progress: u64) -> Duration {
-        if progress > std::mem::replace(&mut self.progress, progress) {
-            self.last_progress = now;
-        }
-        now.duration_since(self.last_progress)
-    }
-}
-
 /// Completes after [`PARTIAL_FRAME_TIMEOUT`].
 fn hold() -> Sleep {
     sleep(PARTIAL_FRAME_TIMEOUT)
-}
-
-/// Whether a QUIC connection is dead that was silent for this time. If UDP is lost, a missing
-/// answer to a keepalive is enough. `only_tcp`: the silence of the links over TCP, if no others are
-/// up.
-///
-/// quinn postpones its keepalive whenever that of the peer arrives, so an idle connection may have
-/// nothing to be acknowledged. A peer that sends keepalives but does not hear us closes it itself.
-fn is_dead(
-    silence: Duration,
-    without_ping: Duration,
-    rtt: Duration,
-    only_tcp: Option<Duration>,
-) -> bool {
-    let is_udp_lost = only_tcp.is_some_and(|silence| silence < MAX_WORKING_TCP_SILENCE);
-    silence.min(without_ping) > SILENCE_TIMEOUT
-        || silence > KEEP_ALIVE_INTERVAL + rtt * 3 && is_udp_lost
 }
 
 /// Delay after a refused stream: with more connections, a datacenter is refused no more streams in

@@ -7,6 +7,7 @@ use http_body_util::{BodyExt, StreamBody};
 use super::*;
 use crate::calls::testing::{link, pipe, table};
 use crate::transport::connection::Tcp;
+use crate::transport::quic::endpoint::KEEP_ALIVE_INTERVAL;
 
 /// Adds a connection for flows, and returns its other end.
 async fn add(peer: &mut Peer, kind: TransportKind) -> Tcp {
