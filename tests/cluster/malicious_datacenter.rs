@@ -293,7 +293,7 @@ async fn another_datacenter_is_sent_no_secret_whatever_is_used() {
         .call("dc1", "/causeway.acl.v1.Acl/List", &by, &copies(false))
         .await;
     assert!(
-        holds(&refused, b"sends%20dc2%20no%20secrets%20of%20tokens"),
+        holds(&refused, b"sends%20no%20secrets%20of%20tokens%20to%20dc2"),
         "{}",
         String::from_utf8_lossy(&refused)
     );

@@ -28,20 +28,20 @@ const DIAL_SPREAD: Duration = Duration::from_secs(2);
 const RECORD_LIFETIME_SECONDS: u64 = 3600;
 
 #[derive(Clone, Copy, Message)]
-struct Probe {
+pub(crate) struct Probe {
     #[prost(bool, tag = "1")]
-    reply: bool,
+    pub(crate) reply: bool,
     #[prost(fixed64, tag = "2")]
-    digest: u64,
+    pub(crate) digest: u64,
     #[prost(uint64, tag = "3")]
-    unix_ms: u64,
+    pub(crate) unix_ms: u64,
     #[prost(uint32, tag = "4")]
-    revision: u32,
+    pub(crate) revision: u32,
     #[prost(uint64, tag = "5")]
-    echo_ms: u64,
+    pub(crate) echo_ms: u64,
 }
 
-fn unix_ms() -> u64 {
+pub(crate) fn unix_ms() -> u64 {
     u64::try_from(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap()
 }
 

@@ -13,6 +13,7 @@ use prost::Message;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinHandle;
 
+use crate::crowd::{Probe, unix_ms};
 use crate::support::{Federation, TestDatacenter};
 
 /// First bytes of unidirectional streams.
@@ -55,6 +56,19 @@ impl Rogue {
     /// Record of this gateway, without an address to dial.
     pub fn record(&self) -> GatewayRecord {
         record(&self.datacenter, &self.gateway, 1)
+    }
+
+    /// Answers a probe as a gateway does whose clock is ahead by so much. The datagram may be lost.
+    pub fn show_clock(&self, ahead: Duration) {
+        let now_ms = unix_ms();
+        let answer = Probe {
+            reply: true,
+            unix_ms: now_ms + u64::try_from(ahead.as_millis()).unwrap(),
+            echo_ms: now_ms,
+            ..Probe::default()
+        };
+        let datagram = answer.encode_to_vec().into();
+        self.conn().send_datagram(datagram).unwrap();
     }
 
     /// Gossip frames that it received.

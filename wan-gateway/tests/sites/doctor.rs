@@ -12,8 +12,6 @@ use causeway_gateway_testkit::rogue::{Rogue, both_transports};
 use causeway_gateway_testkit::support::*;
 use causeway_gateway_testkit::wan::Wan;
 use causeway_proto::verdict::Severity;
-use causeway_util::clock::unix_ms;
-use prost::Message;
 use quinn::crypto::rustls::QuicServerConfig;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -454,15 +452,8 @@ async fn a_wrong_clock_is_named() {
     let federation = Federation::new(&["a", "b"]);
     let a = federation.datacenter("a").start().await;
     let b = Rogue::link(&federation, "b", &a).await;
-    let probe = Probe {
-        reply: false,
-        digest: 0,
-        unix_ms: unix_ms(SystemTime::now()) + 20 * 60_000,
-    };
     until("the difference of the clocks", || {
-        b.conn()
-            .send_datagram(probe.encode_to_vec().into())
-            .unwrap();
+        b.show_clock(Duration::from_secs(20 * 60));
         let datacenters = a.gateway().statuses();
         let datacenters = datacenters.borrow();
         datacenters.iter().any(|datacenter| {
@@ -480,15 +471,4 @@ async fn a_wrong_clock_is_named() {
         found.iter().any(|text| text.contains("ahead of ours")),
         "{found:#?}"
     );
-}
-
-/// Probe as links send it.
-#[derive(Clone, Copy, PartialEq, Message)]
-struct Probe {
-    #[prost(bool, tag = "1")]
-    reply: bool,
-    #[prost(fixed64, tag = "2")]
-    digest: u64,
-    #[prost(uint64, tag = "3")]
-    unix_ms: u64,
 }

@@ -498,13 +498,6 @@ async fn disputes_that_change_all_the_time_are_told_of_once() {
     assert!(claimed.len() <= 5, "{claimed:?}");
 }
 
-/// Probe as gateways send it.
-#[derive(Clone, PartialEq, Message)]
-struct Probe {
-    #[prost(uint64, tag = "3")]
-    unix_ms: u64,
-}
-
 /// The only neighbour of dc1 has another clock, so dc1 assumes that other datacenters share that
 /// clock. A record from a later start then counts as newer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -514,13 +507,8 @@ async fn a_gateway_whose_clock_is_behind_prefers_the_newer_record() {
     let one = federation.datacenter("dc1").start().await;
     let three = Rogue::link(&federation, "dc3", &one).await;
     let time = unix_time() + 3 * HOUR;
-    let probe = Probe {
-        unix_ms: time * 1000,
-    }
-    .encode_to_vec();
     eventually("dc1 knows the other clock", || {
-        // A datagram may be lost.
-        three.conn().send_datagram(probe.clone().into()).unwrap();
+        three.show_clock(Duration::from_secs(3 * HOUR));
         status(&one, "dc3").clock_skew_ms > 7_200_000
     })
     .await;

@@ -309,11 +309,15 @@ async fn forwarded_connections_for_flows_leave_room_for_links() {
         member("g2", second.local_addr().unwrap(), shared),
     ]));
 
+    // A caller names a gateway by the first four bytes of its name's digest.
+    let digest = ring::digest::digest(&ring::digest::SHA256, b"g2");
+    let id = u32::from_be_bytes(*digest.as_ref().first_chunk().unwrap());
+    let for_g2 = format!("causeway-gateway={id:08x}");
     // Returns both ends of a connection, if the first gateway forwards it.
     let forwarded = async |protocol: &str| {
         let mut config = causeway_certs::tls_config::https_client_unverified().unwrap();
-        Arc::make_mut(&mut config).alpn_protocols = vec![protocol.into()];
-        let name = "g2.gateway.a.consul".try_into().unwrap();
+        Arc::make_mut(&mut config).alpn_protocols = vec![protocol.into(), for_g2.clone().into()];
+        let name = "hub.test".try_into().unwrap();
         let mut client = rustls::ClientConnection::new(config, name).unwrap();
         let mut hello = Vec::new();
         client.write_tls(&mut hello).unwrap();
