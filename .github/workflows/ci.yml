@@ -14,7 +14,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container:
-      image: rust:1-bookworm
+      image: rust:1.100-bookworm
       # The tests create network namespaces.
       options: --privileged
     env:
@@ -24,12 +24,8 @@ jobs:
       GIT_CONFIG_PARAMETERS: "'safe.directory=*'"
     steps:
       - uses: actions/checkout@v4
+      - uses: actions/setup-node@v6
+        with:
+          node-version-file: client-agent/ui/package.json
+      - uses: actions/setup-python@v6
       - run: .ci/run
-
-  minimum-rust:
-    runs-on: ubuntu-latest
-    timeout-minutes: 30
-    container: rust:1-bookworm
-    steps:
-      - uses: actions/checkout@v4
-      - run: .ci/nightly minimum_rust

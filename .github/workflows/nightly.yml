@@ -22,7 +22,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 300
     container:
-      image: rust:1-bookworm
+      image: rust:1.100-bookworm
       # The tests create network namespaces.
       options: --privileged
     env:
@@ -34,6 +34,10 @@ jobs:
         with:
           # The earlier releases are built from the history.
           fetch-depth: 0
+      - uses: actions/setup-node@v6
+        with:
+          node-version-file: client-agent/ui/package.json
+      - uses: actions/setup-python@v6
       - if: matrix.part == 'clients' || matrix.part == 'kubernetes' || matrix.part == 'automation'
         uses: mamba-org/setup-micromamba@v2
         with:

@@ -12,7 +12,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 120
     container:
-      image: rust:1-bookworm
+      image: rust:1.100-bookworm
       # The archives are tried in network namespaces.
       options: --privileged
     env:

@@ -46,8 +46,12 @@ macro_rules! signature_methods {
 }
 pub(crate) use signature_methods;
 
-/// The cryptography provider.
-pub(crate) fn provider() -> Arc<CryptoProvider> {
+/// The cryptography of every TLS connection.
+#[expect(
+    deprecated,
+    reason = "ring lacks post-quantum key exchange; Cargo.toml says why it is still the choice"
+)]
+pub fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: LazyLock<Arc<CryptoProvider>> =
         LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
     PROVIDER.clone()

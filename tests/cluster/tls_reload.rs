@@ -68,7 +68,7 @@ impl<'a> TlsClient<'a> {
     }
 
     fn connect(&self, port: u16) -> Result<TlsConnection, String> {
-        let mut provider = rustls::crypto::ring::default_provider();
+        let mut provider = Arc::unwrap_or_clone(causeway_certs::verify::provider());
         if let Some(suite) = self.suite {
             provider.cipher_suites.retain(|s| s.suite() == suite);
         }

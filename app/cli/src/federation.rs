@@ -210,9 +210,8 @@ fn wants_json(input: &Input) -> bool {
     input.value("format") == Some("json") || input.bool("json")
 }
 
-fn print_json(value: &Value) -> Outcome {
+fn print_json(value: &Value) {
     print_out(&format!("{value:#}\n"));
-    Ok(ExitCode::SUCCESS)
 }
 
 fn token(input: &Input) -> Outcome {
@@ -301,7 +300,8 @@ fn token(input: &Input) -> Outcome {
         }
 
         if wants_json(input) {
-            return print_json(&made);
+            print_json(&made);
+            return Ok(ExitCode::SUCCESS);
         }
         print_out(&format!("{}\n", document::<JoinToken>(&made)?.token));
         // The empty `dc=` overrides the query of `-datacenter`.
@@ -361,7 +361,8 @@ fn list(input: &Input) -> Outcome {
     client::run(input, "Error listing the datacenters", |api| {
         let response = api.get(DATACENTERS_PATH)?;
         if wants_json(input) {
-            return print_json(&response);
+            print_json(&response);
+            return Ok(ExitCode::SUCCESS);
         }
 
         let datacenters: Vec<DatacenterStatus> = document(&response)?;
@@ -405,11 +406,12 @@ fn status(input: &Input) -> Outcome {
     client::run(input, "Error asking for the datacenters", |api| {
         let response = api.get("/v1/internal/federation")?;
         if wants_json(input) {
-            return print_json(if input.bool("detailed") {
+            print_json(if input.bool("detailed") {
                 &response
             } else {
                 &response["Sites"]
             });
+            return Ok(ExitCode::SUCCESS);
         }
 
         let federation: FederationStatus = document(&response)?;
@@ -500,7 +502,8 @@ fn explain(input: &Input) -> Outcome {
             ));
         };
         if wants_json(input) {
-            return print_json(&response[position]);
+            print_json(&response[position]);
+            return Ok(ExitCode::SUCCESS);
         }
 
         let status = &datacenters[position];
@@ -783,7 +786,7 @@ fn doctor(input: &Input) -> Outcome {
 fn report(input: &Input, found: &Value) -> Outcome {
     let all: Vec<DoctorRow> = document(found)?;
     if wants_json(input) {
-        print_json(found)?;
+        print_json(found);
     } else {
         print_out(&checkup(&all));
     }

@@ -150,7 +150,7 @@ pub(super) async fn start(shared: &Shared, parts: Parts) -> Result<Api, StartErr
         acls: agent.acls.clone(),
         tokens: Some(shared.acl.backend(&agent.views, &agent.sync)),
         // In-process calls bypass the rate limits of the channel.
-        memory: Some(parts.servers).filter(|_| !shared.limits.counts_calls()),
+        memory: (!shared.limits.counts_calls()).then_some(parts.servers),
         registry: Arc::new(adapters::RegistryAdapter {
             registry: agent.registry.clone(),
             sync: agent.sync.clone(),

@@ -249,6 +249,10 @@ impl Keeper {
         self.fault(reasons, advice)
     }
 
+    #[expect(
+        clippy::result_large_err,
+        reason = "it runs rarely, and waits for the network"
+    )]
     async fn catch_up(&self) -> Result<(), Finding> {
         let plan = self.plan();
         let held = self.key.as_deref().ok_or_else(|| {

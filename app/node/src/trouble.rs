@@ -155,7 +155,7 @@ pub(super) fn start(shared: &Arc<Shared>, agent: Arc<Agent>, notice: Notice, gos
         let (mut outlook, mut moved) = (Outlook::default(), telemetry::moved_names());
         let mut definitions = Vec::new();
         let mut reported: Option<(Outcome, String)> = None;
-        for review in 0_usize.. {
+        for review in 0..usize::MAX {
             tokio::time::sleep(REVIEW_INTERVAL).await;
             let expires = !is_asked && notice.load().is_some();
             let is_full = is_nearly_full(data_dir.clone()).await;

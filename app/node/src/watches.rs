@@ -28,15 +28,11 @@ pub fn start(plan: &Plan, api: Api) -> Watches {
                 .get("x-consul-index")
                 .and_then(|v| v.to_str().ok()?.parse().ok())
                 .unwrap_or(0);
-            let body = body
-                .collect()
-                .await
-                .map_err(|e| QueryError::Request(e.into()))?
-                .to_bytes();
+            let Ok(body) = body.collect().await;
             Ok(Answer {
                 status: head.status.as_u16(),
                 index,
-                body,
+                body: body.to_bytes(),
             })
         })
     });

@@ -59,8 +59,8 @@ fn talk(mut stream: TcpStream) {
                 let mut numbers = vec![0; 64 << 10];
                 for block in 0.. {
                     let first = block * numbers.len() as u64 / 8;
-                    for (number, bytes) in (first..).zip(numbers.chunks_exact_mut(8)) {
-                        bytes.copy_from_slice(&number.to_le_bytes());
+                    for (number, bytes) in (first..).zip(numbers.as_chunks_mut().0) {
+                        *bytes = number.to_le_bytes();
                     }
                     if stream.write_all(&numbers).is_err() {
                         return;
@@ -135,7 +135,7 @@ pub(super) fn many_at_once(at: SocketAddr) -> (usize, f64) {
         for _ in 0..CONCURRENCY {
             scope.spawn(|| {
                 while left
-                    .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1))
+                    .try_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1))
                     .is_ok()
                 {
                     round_trip(&mut connect(at)).unwrap();

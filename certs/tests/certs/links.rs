@@ -633,12 +633,11 @@ fn https_verifies_the_host_and_takes_tls_12() {
     roots
         .add(rustls_pki_types::pem::PemObject::from_pem_slice(&pem).unwrap())
         .unwrap();
-    let old =
-        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_protocol_versions(&[&rustls::version::TLS12])
-            .unwrap()
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+    let old = ClientConfig::builder_with_provider(causeway_certs::verify::provider())
+        .with_protocol_versions(&[&rustls::version::TLS12])
+        .unwrap()
+        .with_root_certificates(roots)
+        .with_no_client_auth();
     let old = Arc::new(old);
     shake(&old, &listener, "localhost").unwrap();
     shake(
@@ -753,13 +752,12 @@ fn an_expired_peer_is_refused() {
     let pem = |path: &Option<std::path::PathBuf>| std::fs::read(path.as_ref().unwrap()).unwrap();
     let chain = vec![rustls_pki_types::pem::PemObject::from_pem_slice(&pem(&old.cert)).unwrap()];
     let key = rustls_pki_types::pem::PemObject::from_pem_slice(&pem(&old.key)).unwrap();
-    let mut config =
-        ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .unwrap()
-            .with_no_client_auth()
-            .with_single_cert(chain, key)
-            .unwrap();
+    let mut config = ServerConfig::builder_with_provider(causeway_certs::verify::provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .unwrap()
+        .with_no_client_auth()
+        .with_single_cert(chain, key)
+        .unwrap();
     config.alpn_protocols = vec![tls_config::WAN_ALPN.to_vec()];
     let text = shake(
         &tls_config::wan_client(&one, Some("dc2")),
@@ -792,14 +790,13 @@ fn an_expired_caller_is_told_apart_and_remembered() {
         let chain =
             vec![rustls_pki_types::pem::PemObject::from_pem_slice(&pem(&old.cert)).unwrap()];
         let key = rustls_pki_types::pem::PemObject::from_pem_slice(&pem(&old.key)).unwrap();
-        let mut config =
-            ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-                .with_protocol_versions(&[&rustls::version::TLS13])
-                .unwrap()
-                .dangerous()
-                .with_custom_certificate_verifier(Arc::new(tls_config::verifier::NoVerification))
-                .with_client_auth_cert(chain, key)
-                .unwrap();
+        let mut config = ClientConfig::builder_with_provider(causeway_certs::verify::provider())
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .unwrap()
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(tls_config::verifier::NoVerification))
+            .with_client_auth_cert(chain, key)
+            .unwrap();
         config.alpn_protocols = vec![tls_config::WAN_ALPN.to_vec()];
         let text = shake(
             &Arc::new(config),

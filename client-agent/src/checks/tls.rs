@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use causeway_certs::tls_config::verifier::{HostVerifier, NoVerification};
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{self, ClientConfig};
@@ -34,7 +33,7 @@ impl Tls {
         own: Option<(&[u8], &[u8])>,
         name: String,
     ) -> Result<Self, rustls::Error> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = causeway_certs::verify::provider();
         let verifier = Arc::new(HostVerifier::trusting(
             authorities.iter().map(Vec::as_slice),
         ));

@@ -36,7 +36,9 @@ pub fn decode(text: impl AsRef<[u8]>) -> Result<Vec<u8>, Base64Error> {
     };
     ENGINE.decode(data).map_err(|error| {
         let at = match error {
-            DecodeError::InvalidByte(at, _) | DecodeError::InvalidLastSymbol(at, _) => at,
+            DecodeError::InvalidByte(at, _) | DecodeError::InvalidLastSymbol { offset: at, .. } => {
+                at
+            }
             DecodeError::InvalidLength(_) | DecodeError::InvalidPadding => data.len(),
         };
         let offset = text

@@ -72,7 +72,7 @@ impl Series {
     fn update(&self, next: impl Fn(f64) -> f64) {
         if let Some(shared) = &self.shared {
             let next = |bits| Some(next(f64::from_bits(bits)).to_bits());
-            let _ = shared.value.fetch_update(Relaxed, Relaxed, next);
+            let _ = shared.value.try_update(Relaxed, Relaxed, next);
         }
     }
 }

@@ -74,7 +74,9 @@ fn acceptor(is_grpc: bool) -> TlsAcceptor {
     static OWN: LazyLock<Authority> =
         LazyLock::new(|| Authority::create(1, &[], SystemTime::now()).unwrap());
     let key = PrivateKeyDer::from_pem_slice(OWN.key_pem().as_bytes()).unwrap();
-    let mut config = ServerConfig::builder()
+    let mut config = ServerConfig::builder_with_provider(causeway_certs::verify::provider())
+        .with_safe_default_protocol_versions()
+        .unwrap()
         .with_no_client_auth()
         .with_single_cert(vec![OWN.der().to_vec().into()], key)
         .unwrap();

@@ -55,13 +55,11 @@ fn with_certificate(host: &Machine, days: i64, work: impl FnOnce()) {
     (params.not_before, params.not_after) = (day(days - 90), day(days));
     let key = rcgen::KeyPair::generate().unwrap();
     let chain = vec![params.self_signed(&key).unwrap().der().clone()];
-    let config = rustls::ServerConfig::builder_with_provider(
-        rustls::crypto::ring::default_provider().into(),
-    )
-    .with_safe_default_protocol_versions()
-    .unwrap()
-    .with_no_client_auth()
-    .with_single_cert(chain, PrivateKeyDer::Pkcs8(key.serialize_der().into()));
+    let config = rustls::ServerConfig::builder_with_provider(causeway_certs::verify::provider())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_single_cert(chain, PrivateKeyDer::Pkcs8(key.serialize_der().into()));
     let config = Arc::new(config.unwrap());
 
     let listener = host.within(|| TcpListener::bind("10.1.0.1:9443")).unwrap();

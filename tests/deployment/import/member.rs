@@ -49,7 +49,9 @@ fn answers_without_certificate(deployment: &Deployment, machine: &Machine) -> bo
     roots
         .add(CertificateDer::from_pem_file(ca).unwrap())
         .unwrap();
-    let mut config = ClientConfig::builder()
+    let mut config = ClientConfig::builder_with_provider(causeway_certs::verify::provider())
+        .with_safe_default_protocol_versions()
+        .unwrap()
         .with_root_certificates(roots)
         .with_no_client_auth();
     config.alpn_protocols = vec![b"h2".to_vec()];

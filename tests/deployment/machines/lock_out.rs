@@ -52,7 +52,9 @@ fn accepts(gateway: &Machine, server: &Machine, pem: &[u8]) -> bool {
     let authority = CertificateDer::from_pem_file(server.config_dir.join("consul-agent-ca.pem"));
     roots.add(authority.unwrap()).unwrap();
     let certificate = CertificateDer::from_pem_slice(pem).unwrap();
-    let mut config = ClientConfig::builder()
+    let mut config = ClientConfig::builder_with_provider(causeway_certs::verify::provider())
+        .with_safe_default_protocol_versions()
+        .unwrap()
         .with_root_certificates(roots)
         .with_client_auth_cert(
             vec![certificate],

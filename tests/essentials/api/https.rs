@@ -35,7 +35,9 @@ impl Client {
         roots.add_parsable_certificates(certificates("CONSUL_CACERT"));
         let key = PrivateKeyDer::from_pem_file(&variables["CONSUL_CLIENT_KEY"]).unwrap();
         let chain = certificates("CONSUL_CLIENT_CERT").collect();
-        let mut config = ClientConfig::builder()
+        let mut config = ClientConfig::builder_with_provider(causeway_certs::verify::provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
             .with_root_certificates(roots)
             .with_client_auth_cert(chain, key)
             .unwrap();

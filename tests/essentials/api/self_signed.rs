@@ -34,7 +34,9 @@ impl Provider {
         let chain = vec![CertificateDer::from_pem_slice(CERTIFICATE.as_bytes()).unwrap()];
         let key = PrivateKeyDer::from_pem_slice(KEY.as_bytes()).unwrap();
         let config = Arc::new(
-            ServerConfig::builder()
+            ServerConfig::builder_with_provider(causeway_certs::verify::provider())
+                .with_safe_default_protocol_versions()
+                .unwrap()
                 .with_no_client_auth()
                 .with_single_cert(chain, key)
                 .unwrap(),

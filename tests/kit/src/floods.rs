@@ -244,7 +244,7 @@ pub fn idle_connections(target: &Target, count: usize) -> Vec<TcpStream> {
 
 /// A TLS ClientHello.
 pub fn client_hello() -> Vec<u8> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = causeway_certs::verify::provider();
     let config = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

@@ -357,7 +357,7 @@ async fn an_expired_certificate_is_named_at_both_ends() {
     let over = issued(&federation, HOUR * 48);
     let chain = vec![CertificateDer::from_pem_slice(over.cert_pem.as_bytes()).unwrap()];
     let key = PrivateKeyDer::from_pem_slice(over.key_pem.as_bytes()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = causeway_certs::verify::provider();
     let versions = rustls::ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13]);
     let mut tls = versions

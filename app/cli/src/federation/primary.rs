@@ -216,7 +216,7 @@ fn show(input: &Input) -> Outcome {
             .all(|view| view.problem.is_empty());
         let code = ExitCode::from(if is_well { 0 } else { 2 });
         if wants_json(input) {
-            print_json(&response)?;
+            print_json(&response);
             return Ok(code);
         }
         print_out(&views(&status.datacenters));

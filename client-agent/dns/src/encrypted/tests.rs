@@ -125,7 +125,7 @@ fn stage(change: impl FnOnce(&mut Config)) -> Stage {
 }
 
 fn client(roots: &RootCertStore, protocol: &[u8]) -> ClientConfig {
-    let provider = Arc::new(tokio_rustls::rustls::crypto::ring::default_provider());
+    let provider = causeway_certs::verify::provider();
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap();

@@ -329,6 +329,10 @@ fn cached_node(
 }
 
 /// Waits for the target of a name and for its view. The error is the reply.
+#[expect(
+    clippy::result_large_err,
+    reason = "the error is the reply, which the caller returns as it is"
+)]
 async fn live_target(
     setup: &Setup,
     (views, resolver): (&Views, Option<&Resolver>),

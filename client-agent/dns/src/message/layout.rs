@@ -148,9 +148,7 @@ pub fn truncate(answer: &mut Vec<u8>, max_bytes: usize) -> Option<bool> {
     answer.drain(end..opt.start);
     if let Some(header) = answer.get_mut(..HEADER_BYTES) {
         header[2] |= if missing { 0x02 } else { 0 };
-        for (field, count) in header[6..].chunks_exact_mut(2).zip(retained) {
-            field.copy_from_slice(&count.to_be_bytes());
-        }
+        header[6..].copy_from_slice(retained.map(u16::to_be_bytes).as_flattened());
     }
     Some(missing)
 }

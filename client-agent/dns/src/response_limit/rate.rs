@@ -73,7 +73,7 @@ fn spend(slot: &AtomicU64, now: u64, step: u64) -> bool {
     let next =
         |until: u64| Some(until.max(now).saturating_add(step)).filter(|next| *next <= burst_end);
     // No other memory depends on it.
-    slot.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next)
+    slot.try_update(Ordering::Relaxed, Ordering::Relaxed, next)
         .is_ok()
 }
 

@@ -197,7 +197,7 @@ async fn https_server() -> (SocketAddr, String) {
 
 /// As [`https_server`], with a certificate that is not checked before it is sent.
 async fn https_server_with(cert: CertificateDer<'static>, key: &PrivateKeyDer<'_>) -> SocketAddr {
-    let provider = Arc::new(ring::default_provider());
+    let provider = causeway_certs::verify::provider();
     let shown =
         rustls::sign::CertifiedKey::new(vec![cert], ring::sign::any_supported_type(key).unwrap());
     let config = rustls::ServerConfig::builder_with_provider(provider)

@@ -19,7 +19,7 @@ pub(crate) struct Budget {
 }
 
 fn try_subtract(left: &AtomicU64, bytes: u64) -> bool {
-    left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+    left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
         left.checked_sub(bytes)
     })
     .is_ok()

@@ -178,6 +178,10 @@ impl FlowAgents {
 
     /// Lets the agent of a node fetch a stream. Returns the stream if there is no agent, or if it
     /// does not fetch it in time. `deadline` shortens that time.
+    #[expect(
+        clippy::result_large_err,
+        reason = "the error gives the stream back, and a box would cost an allocation"
+    )]
     pub(crate) async fn pass_on(
         &self,
         to: Recipient<'_>,

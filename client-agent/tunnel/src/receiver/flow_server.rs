@@ -367,6 +367,10 @@ impl FlowServer {
 
     /// Connects to an instance, and runs the flow. `instead_of`: the node that the caller has to avoid
     /// if these attempts fail. With a `deadline`, the stream is returned if no instance accepts by then.
+    #[expect(
+        clippy::result_large_err,
+        reason = "the error gives the stream back, and a box would cost an allocation"
+    )]
     async fn start_flow(
         &self,
         from: String,

@@ -29,7 +29,6 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
-use tokio_rustls::rustls::crypto::ring;
 use tower::BoxError;
 
 use super::claims::Claims;
@@ -469,7 +468,7 @@ async fn tls_config(authorities: &str) -> Result<Arc<ClientConfig>, HttpError> {
         return Ok(https_client(&system.map_err(HttpError::transport)?, None));
     }
     let verifier = Arc::new(HostVerifier::trusting([authorities.as_bytes()]));
-    let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let config = ClientConfig::builder_with_provider(causeway_certs::verify::provider())
         .with_safe_default_protocol_versions()
         .map_err(HttpError::transport)?;
     Ok(Arc::new(

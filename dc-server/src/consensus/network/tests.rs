@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use causeway_proto::raft::raft_server::{Raft, RaftServer};
 use futures::StreamExt as _;
 
+use openraft::EntryPayload;
 use openraft::vote::RaftLeaderId as _;
-use openraft::{EntryPayload, RaftNetworkFactory as _};
 use tonic::{Request, Response, Streaming};
 
 use super::*;

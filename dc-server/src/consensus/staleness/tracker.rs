@@ -68,7 +68,7 @@ impl LeaderContact {
         let later = |at| (at == NEVER || at < call.came).then_some(call.came);
         let _ = self
             .last_call
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, later);
         self.term.fetch_max(call.leader.0, Ordering::Relaxed);
         {
             let mut backed = self.last_backed.lock();

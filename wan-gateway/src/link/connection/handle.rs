@@ -153,7 +153,7 @@ impl Link {
     pub(crate) fn reserve_early(&self, bytes: usize) -> bool {
         let rest = |left: usize| left.checked_sub(bytes);
         self.early_bytes
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, rest)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, rest)
             .is_ok()
     }
 
@@ -223,7 +223,7 @@ impl Link {
         }
         let _ = self
             .credit
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |c| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |c| {
                 (c < MAX_HEDGE_CREDIT).then_some(c + 1)
             });
     }
@@ -232,7 +232,7 @@ impl Link {
     pub(crate) fn take_hedge(&self) -> bool {
         let taken = |credit: u64| credit.checked_sub(HEDGE_COST);
         self.credit
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, taken)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, taken)
             .is_ok()
     }
 

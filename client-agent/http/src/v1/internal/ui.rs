@@ -150,7 +150,7 @@ struct Time(u64);
 impl Time {
     /// `None`: 0, which is an unknown time.
     fn of(ms: u64) -> Option<Self> {
-        Some(Self(ms)).filter(|_| ms > 0)
+        (ms > 0).then_some(Self(ms))
     }
 }
 

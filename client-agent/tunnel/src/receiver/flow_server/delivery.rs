@@ -54,6 +54,10 @@ impl FlowServer {
     }
 
     /// Tries this node's own ways. It returns the stream only if it has a deputy.
+    #[expect(
+        clippy::result_large_err,
+        reason = "the error gives the stream back, and a box would cost an allocation"
+    )]
     async fn attempt(
         &self,
         from: &str,
