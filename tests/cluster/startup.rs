@@ -590,7 +590,7 @@ services { name = "db" port = 0x1538 connect { native = false } weights { passin
     );
     file(
         "http.json",
-        r#"{"http_config":{"use_cache":false,"response_headers":{"X-Own":"yes"}},"disable_update_check":true}"#
+        r#"{"http_config":{"use_cache":false,"response_headers":{"X-Own":"yes","X-Site":"Zürich"}},"disable_update_check":true}"#
             .to_owned(),
     );
     file("empty.hcl", "# nothing\n".to_owned());

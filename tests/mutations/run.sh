@@ -43,9 +43,8 @@ tree=$(
 ) && git -C "$work" read-tree --reset -u "$tree" || exit 1
 # Reuse the dependencies that were built for other tests.
 if [[ ! -d $CARGO_TARGET_DIR ]]; then
-  mkdir -p "$CARGO_TARGET_DIR/debug" && cp -al "$own/debug/deps" "$CARGO_TARGET_DIR/debug/"
-  # These files are rewritten in place, so links would change the other build too.
-  cp -a "$own"/debug/{build,.fingerprint} "$CARGO_TARGET_DIR/debug/"
+  # Cargo rewrites some of these files in place, so hard links would change the other build too.
+  mkdir -p "$CARGO_TARGET_DIR/debug" && cp -a --reflink=auto "$own/debug/build" "$CARGO_TARGET_DIR/debug/"
 fi
 cd "$work" || exit 1
 

@@ -358,7 +358,7 @@ impl Api {
     /// A request without a body, with another token.
     pub fn request_as(&self, token: &str, method: &str, path: &str) -> Result<Answer, ApiError> {
         let mut request = self.build(method, path, Bytes::new())?;
-        let token = http::HeaderValue::try_from(token).map_err(|_| {
+        let token = http::HeaderValue::from_bytes(token.as_bytes()).map_err(|_| {
             ApiError::Settings("a token has characters that cannot be sent".to_owned())
         })?;
         request.headers_mut().insert("x-consul-token", token);
@@ -400,7 +400,7 @@ impl Api {
             .uri(&uri)
             .header(http::header::HOST, self.host());
         if let Some(token) = &self.token {
-            request = request.header("X-Consul-Token", token);
+            request = request.header("X-Consul-Token", token.as_bytes());
         }
         if let Some(auth) = &self.auth {
             request = request.header(http::header::AUTHORIZATION, auth);

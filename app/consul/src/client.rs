@@ -164,7 +164,8 @@ impl Consul {
         connector: Connector,
     ) -> Result<Self, AddressError> {
         let secret = |token: &str| {
-            let mut value = HeaderValue::try_from(token).map_err(|_| AddressError::Token)?;
+            let mut value =
+                HeaderValue::from_bytes(token.as_bytes()).map_err(|_| AddressError::Token)?;
             value.set_sensitive(true);
             Ok(value)
         };

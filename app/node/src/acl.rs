@@ -254,7 +254,7 @@ impl Acl {
             let secret = which(&tokens);
             if !request.headers().contains_key(TOKEN)
                 && let Some(mut value) =
-                    secret.and_then(|secret| http::HeaderValue::from_str(&secret).ok())
+                    secret.and_then(|secret| http::HeaderValue::from_bytes(secret.as_bytes()).ok())
             {
                 value.set_sensitive(true);
                 request.headers_mut().insert(TOKEN, value);

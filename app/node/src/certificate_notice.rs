@@ -80,7 +80,8 @@ impl CertificateNotice {
 
         // Node names have no characters that are invalid in headers.
         let node = &self.shared.plan.node_name;
-        let line = text.and_then(|text| HeaderValue::try_from(format!("{node}: {text}")).ok());
+        let line = text
+            .and_then(|text| HeaderValue::from_bytes(format!("{node}: {text}").as_bytes()).ok());
         let has_line = line.is_some();
         if self.line.swap(line.map(Arc::new)).is_none() && has_line {
             self.began.notify_one();

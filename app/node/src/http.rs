@@ -103,7 +103,8 @@ pub(super) fn response_headers(
                 ::http::HeaderName::try_from(name.as_str()).map_err(|e| bad(e.to_string()))?;
             out.push((
                 header,
-                ::http::HeaderValue::try_from(value).map_err(|e| bad(e.to_string()))?,
+                ::http::HeaderValue::from_bytes(value.as_bytes())
+                    .map_err(|e| bad(e.to_string()))?,
             ));
         }
     }

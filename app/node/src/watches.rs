@@ -17,7 +17,7 @@ pub fn start(plan: &Plan, api: Api) -> Watches {
         Box::pin(async move {
             let mut request = Request::get(path);
             if let Some(token) = token.get() {
-                request = request.header("X-Consul-Token", token);
+                request = request.header("X-Consul-Token", token.as_bytes());
             }
             let request = request
                 .body(())

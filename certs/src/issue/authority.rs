@@ -48,7 +48,7 @@ impl Authority {
     /// Creates an authority with a new key, valid for `days` from `now` (1 to [`MAX_DAYS`]).
     /// `permitted`: the DNS domains it may issue for; empty: any.
     pub fn create(days: u32, permitted: &[String], now: SystemTime) -> Result<Self, IssueError> {
-        let key = KeyPair::generate()?;
+        let key = super::generate_key()?;
 
         // During a rotation the old and the new authority need different names, so that chains are
         // built correctly.

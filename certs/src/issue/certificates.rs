@@ -120,7 +120,7 @@ impl Authority {
         days: u32,
         now: SystemTime,
     ) -> Result<Issued, IssueError> {
-        let key = KeyPair::generate()?;
+        let key = super::generate_key()?;
         Ok(Issued {
             cert_pem: self.certify(&key, subject, authority::days(days)?, now)?,
             key_pem: key.serialize_pem(),

@@ -38,7 +38,7 @@ impl KeyRequest {
     /// Creates a request for a new key, or for an existing one to repeat a request.
     pub fn new(key_pem: Option<&str>) -> Result<Self, IssueError> {
         let key = match key_pem {
-            None => KeyPair::generate()?,
+            None => super::generate_key()?,
             Some(pem) => KeyPair::from_pem(pem)?,
         };
         let mut params = CertificateParams::default();

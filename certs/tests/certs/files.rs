@@ -376,6 +376,16 @@ fn a_constrained_authority_keeps_to_its_domain() {
 }
 
 #[test]
+fn new_keys_are_on_the_curve_p256() {
+    let authority = authority();
+    let issued = authority.issue(&subject(Kind::Server, "dc1"), 1, SystemTime::now());
+    for pem in [authority.key_pem(), &issued.unwrap().key_pem] {
+        let key = rcgen::KeyPair::from_pem(pem).unwrap();
+        assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+    }
+}
+
+#[test]
 fn an_authority_made_by_consul_issues_for_us() {
     let dir = temp_dir();
     let options = CertOptions {

@@ -171,7 +171,7 @@ fn request(
         }
         headers.remove(&name);
         for value in values {
-            let value = HeaderValue::try_from(value.as_str());
+            let value = HeaderValue::from_bytes(value.as_bytes());
             headers.append(
                 &name,
                 value.map_err(|_| HttpError::HeaderValue(name.to_string()))?,

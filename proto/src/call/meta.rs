@@ -230,7 +230,7 @@ impl Meta {
     /// Writes the headers, replacing existing ones.
     pub fn write(&self, headers: &mut HeaderMap) {
         let mut put = |name: HeaderName, value: Option<String>| {
-            match value.and_then(|v| HeaderValue::try_from(v).ok()) {
+            match value.and_then(|v| HeaderValue::from_bytes(v.as_bytes()).ok()) {
                 Some(mut v) => {
                     v.set_sensitive(name == TOKEN);
                     headers.insert(name, v);

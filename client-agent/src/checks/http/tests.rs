@@ -111,6 +111,7 @@ async fn method_headers_and_body_are_sent() {
         method: "POST".into(),
         header: BTreeMap::from([
             ("X-A".into(), vec!["1".into(), "2".into()]),
+            ("X-Site".into(), vec!["büro".into()]),
             ("Host".into(), vec!["other".into()]),
         ]),
         body: "ping".into(),
@@ -120,6 +121,7 @@ async fn method_headers_and_body_are_sent() {
     for part in [
         "post /p?q=1 http/1.1",
         "x-a: 1\r\nx-a: 2",
+        "x-site: büro",
         "host: other",
         "content-length: 4",
         "authorization: basic",

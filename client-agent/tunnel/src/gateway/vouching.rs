@@ -31,7 +31,10 @@ pub fn naming_caller(gateway: Channel, node: &str, tokens: Tokens) -> Channel {
         if let Some(name) = &name {
             request.headers_mut().insert(CALLER, name.clone());
         }
-        if let Some(Ok(mut token)) = tokens.agent().map(|token| HeaderValue::from_str(&token)) {
+        if let Some(Ok(mut token)) = tokens
+            .agent()
+            .map(|token| HeaderValue::from_bytes(token.as_bytes()))
+        {
             token.set_sensitive(true);
             request.headers_mut().insert(CALLER_TOKEN, token);
         }

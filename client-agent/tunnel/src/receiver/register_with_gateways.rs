@@ -104,9 +104,10 @@ impl FlowServer {
     /// Returns the stream of tickets, if the gateway accepts this node.
     async fn register(&self, channel: &Channel) -> Option<Body> {
         let mut request = post(tunnel::ATTACH, Body::empty());
-        request
-            .headers_mut()
-            .insert(tunnel::NODE, http::HeaderValue::try_from(&self.node).ok()?);
+        request.headers_mut().insert(
+            tunnel::NODE,
+            http::HeaderValue::from_bytes(self.node.as_bytes()).ok()?,
+        );
         if self.is_gateway.load(Ordering::Relaxed) {
             let offer = http::HeaderValue::from_static("1");
             request.headers_mut().insert(DEPUTY, offer);

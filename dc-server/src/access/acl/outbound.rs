@@ -59,7 +59,7 @@ impl Acls {
                         .datacenter
                         .is_some_and(|to| acls.is_primary(&to))
                     && let Some(secret) = acls.settings().tokens.get(TokenKind::Replication)
-                    && let Ok(mut value) = HeaderValue::from_str(&secret)
+                    && let Ok(mut value) = HeaderValue::from_bytes(secret.as_bytes())
                 {
                     value.set_sensitive(true);
                     request.headers_mut().insert(TOKEN, value);

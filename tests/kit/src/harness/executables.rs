@@ -12,9 +12,9 @@ pub fn causeway() -> &'static str {
     static PATH: LazyLock<String> = LazyLock::new(|| {
         let named = env::var("CAUSEWAY_BIN").or_else(|_| env::var("CARGO_BIN_EXE_causeway"));
         named.unwrap_or_else(|_| {
-            // The test itself is in `deps`, one directory below.
+            // The test itself is in `build/PACKAGE/HASH/out`, below the profile's directory.
             let test = env::current_exe().unwrap();
-            let directory = test.ancestors().nth(2).unwrap();
+            let directory = test.ancestors().nth(5).unwrap();
             if let Some(cargo) = env::var_os("CARGO") {
                 build(&cargo, directory);
             }
