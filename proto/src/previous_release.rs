@@ -40,7 +40,8 @@ pub const TAKES_DERIVED: bool = true;
 pub const GETS_SECRETS: HeaderName = HeaderName::from_static("causeway-gets-secrets");
 
 /// Whether a notice may have been signed by 0.7.0, which signs the whole notice only if that has a
-/// time. Such notices are also stored, so they need a new signature before this function can go.
-pub fn is_signed_only_in_part(notice: &Notice) -> bool {
-    notice.bound_signature.is_empty() && notice.issued_after == 0 && notice.issued_after_before == 0
+/// time. When it signs one of ours anew, it leaves our outdated second signature in place. Such
+/// notices are also stored, so they need a new signature before this function can go.
+pub fn may_be_signed_in_part(notice: &Notice) -> bool {
+    notice.issued_after == 0 && notice.issued_after_before == 0
 }

@@ -359,7 +359,7 @@ fn is_signed(notice: &Notice, verify: impl Fn(&str, &[u8], &Signature) -> bool) 
     if !verify(PURPOSE, &body(notice), &signature(&notice.signature)) {
         return false;
     }
-    if previous_release::is_signed_only_in_part(notice) {
+    if previous_release::may_be_signed_in_part(notice) {
         return true;
     }
     let whole = signature(&notice.bound_signature);
@@ -505,6 +505,7 @@ mod tests {
     #[test]
     fn every_notice_is_signed_whole_and_those_of_the_previous_release_still_count() {
         let authority = Authority::create(30, &[], SystemTime::now()).unwrap();
+        let replaced = Authority::create(30, &[], SystemTime::now()).unwrap();
         for issued_after in [0, 100] {
             let readmission = Notice {
                 datacenter: "b".to_owned(),
@@ -516,15 +517,20 @@ mod tests {
             assert!(!signed.bound_signature.is_empty() && is_signed_by(&authority, &signed));
 
             let with_another_time = Notice {
-                issued_after: 100 - issued_after,
+                issued_after: 50,
                 ..signed.clone()
             };
             assert!(!is_signed_by(&authority, &with_another_time));
-            let in_part = Notice {
-                bound_signature: Vec::new(),
-                ..signed
-            };
-            assert_eq!(is_signed_by(&authority, &in_part), issued_after == 0);
+
+            // Release 0.7.0 makes no second signature, and keeps that of a replaced authority.
+            let outdated = sign(&replaced, signed.clone()).unwrap().bound_signature;
+            for bound_signature in [Vec::new(), outdated] {
+                let in_part = Notice {
+                    bound_signature,
+                    ..signed.clone()
+                };
+                assert_eq!(is_signed_by(&authority, &in_part), issued_after == 0);
+            }
         }
     }
 
