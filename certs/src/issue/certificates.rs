@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use causeway_util::clock::since_epoch;
 use rcgen::{
     CertificateParams, CustomExtension, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
-    KeyPair, KeyUsagePurpose, SanType,
+    KeyUsagePurpose, SanType,
 };
 use rustls_pki_types::{CertificateDer, UnixTime};
 

@@ -62,11 +62,6 @@ pub(super) fn run(input: &Input) -> Outcome {
                 &format!("/v1/snapshot/dry-run?force={is_forced}"),
                 bytes,
             )?;
-            if answer.code == 404 {
-                return fail(
-                    "This agent does not support -dry-run, and nothing was changed. Upgrade it",
-                );
-            }
             let effect: RestoreSummary = answer.document()?;
             print_out(&match summary(&effect) {
                 changes if changes.is_empty() => {

@@ -48,9 +48,7 @@ async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
     let request = ListRequest {
         prefix: call.rest.clone(),
     };
-    let (mut reply, answer) = read!(call, &mut options, KvClient<_>, list, request)?;
-    // Servers of earlier releases list the federation's state, too.
-    reply.entries.retain(|entry| !is_reserved_key(&entry.key));
+    let (reply, answer) = read!(call, &mut options, KvClient<_>, list, request)?;
     if reply.entries.is_empty() {
         return Ok(absent(&answer));
     }
@@ -114,8 +112,7 @@ async fn keys(call: &Call<'_>) -> Result<Reply, Failure> {
         prefix: call.rest.clone(),
         separator: call.params.get("separator").to_owned(),
     };
-    let (mut reply, answer) = read!(call, &mut options, KvClient<_>, keys, request)?;
-    reply.keys.retain(|key| !is_reserved_key(key));
+    let (reply, answer) = read!(call, &mut options, KvClient<_>, keys, request)?;
     // As in Consul, an empty store gives an empty list, and an unknown prefix 404.
     if reply.keys.is_empty() && !call.rest.is_empty() {
         return Ok(absent(&answer));

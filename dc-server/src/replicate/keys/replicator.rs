@@ -14,7 +14,6 @@ use causeway_proto::jobs::Job;
 use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::kv::{Entry, ListRequest};
 use causeway_proto::meta::{Meta, ResponseMeta};
-use causeway_proto::name::is_reserved_key;
 use causeway_proto::rejection::Reason;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_proto::status::{Replication, ReplicationReply, ReplicationRequest};
@@ -310,9 +309,7 @@ impl Replicator {
             )
             .await?;
         let at = ResponseMeta::from_response(&answer).index;
-        let mut source: Vec<Entry> = answer.into_inner().entries;
-        // Servers of earlier releases list the federation's state, too.
-        source.retain(|entry| !is_reserved_key(&entry.key));
+        let source: Vec<Entry> = answer.into_inner().entries;
 
         let received_at = Instant::now();
         let local = follower.store().state().kv_list(&prefix.target).0;
