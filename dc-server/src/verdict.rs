@@ -267,10 +267,19 @@ impl Inspector {
                         report.checks.extend(part.checks);
                         report.has_leader |= part.has_leader;
                     }
+                    // It may not know the question, and has a finding for its release.
+                    Err(_) if members::old_release_of(&members, &name).is_some() => {}
                     Err(status) => report
                         .findings
                         .push(unhealthy_server(&name).because(status.message())),
                 }
+            }
+            if !report.has_leader
+                && let Some(leader) = self.leader_name()
+                && let Some(finding) = members::old_leader(&members, &leader, &parts.datacenter)
+            {
+                report.has_leader = true;
+                report.findings.push(finding);
             }
             if !report.has_leader {
                 let own = &parts.datacenter;
@@ -297,6 +306,13 @@ impl Inspector {
             }
             Ok(report)
         })
+    }
+
+    /// The name of the leader from which this server has heard lately.
+    fn leader_name(&self) -> Option<String> {
+        let leader = self.consensus.live_leader()?;
+        let membership = self.consensus.membership();
+        Some(membership.get_node(&leader)?.node.clone())
     }
 
     /// This server's part of the report.

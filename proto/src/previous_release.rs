@@ -6,10 +6,11 @@ use http::HeaderName;
 
 use crate::federation::{GossipFrame, Notice};
 
-/// The release of the gateway that sent a greeting. Release 0.7.0 names none.
+/// The release of the gateway that sent a greeting. Release 0.7.0 names none, and neither do
+/// earlier ones.
 pub fn of_greeting(greeting: &GossipFrame) -> &str {
     if greeting.release.is_empty() {
-        return "0.7.0";
+        return "0.7.0 or earlier";
     }
     &greeting.release
 }

@@ -676,6 +676,18 @@ async fn refusals() {
 }
 
 #[tokio::test]
+async fn servers_that_do_not_know_the_verdict_are_reported_as_too_old() {
+    let agent = Agent::new();
+    let answer = agent.request("GET", "/v1/health/verdict?dc=dc2", "").await;
+    let verdict = &answer.json()[0];
+    assert_eq!(verdict["State"], "hidden", "{verdict}");
+    assert_eq!(
+        verdict["Findings"][0]["Summary"],
+        "dc2 runs a release before 0.7.0"
+    );
+}
+
+#[tokio::test]
 async fn what_the_agent_says_of_itself() {
     let agent = Agent::new();
     let this = agent.request("GET", "/v1/agent/self", "").await.json();

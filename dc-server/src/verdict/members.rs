@@ -96,11 +96,27 @@ pub(super) fn dead_gateways(members: &[Member]) -> impl Iterator<Item = Finding>
     })
 }
 
-/// One finding for all live members that run a release before 0.7.0.
+/// The release of a member, if it is before 0.7.0.
+pub(super) fn old_release_of<'a>(members: &'a [Member], name: &str) -> Option<&'a str> {
+    let member = members.iter().find(|member| member.name == name)?;
+    member.unsupported_release()
+}
+
+/// The finding on a leader that gave no report because of its release. Without it, the datacenter
+/// would seem to have no leader.
+pub(super) fn old_leader(members: &[Member], leader: &str, own: &str) -> Option<Finding> {
+    let release = old_release_of(members, leader)?;
+    let summary = format!("{own} cannot be checked, because its leader runs release {release}");
+    let finding = Finding::new(Kind::Release, Severity::Unknown, own, summary);
+    Some(finding.costs("Its failures go unnoticed", "Upgrade the leader"))
+}
+
+/// One finding for all members that run a release before 0.7.0. A failed server counts too, because
+/// its release may be the reason why it does not start.
 pub(super) fn old_releases(members: &[Member], datacenter: &str) -> Option<Finding> {
     let old: Vec<(&str, &str)> = members
         .iter()
-        .filter(|member| member.is_alive())
+        .filter(|it| it.is_alive() || (it.is_server() && it.status == MemberStatus::Failed))
         .filter_map(|member| Some((member.name.as_str(), member.unsupported_release()?)))
         .collect();
     let impact = "That release does not work together with this one";
@@ -174,6 +190,32 @@ mod tests {
             tags: [(tag::BUILD.to_owned(), format!("1.8.7:causeway-{release}"))].into(),
             status,
         }
+    }
+
+    #[test]
+    fn an_old_leader_is_not_taken_for_none() {
+        let members = [
+            member("s1", "0.7.0", MemberStatus::Alive),
+            member("s2", "0.1.0", MemberStatus::Alive),
+        ];
+        assert_eq!(old_leader(&members, "s1", "dc1"), None);
+        let finding = old_leader(&members, "s2", "dc1").unwrap();
+        assert_eq!(finding.severity(), Severity::Unknown);
+        assert_eq!(
+            finding.summary,
+            "dc1 cannot be checked, because its leader runs release 0.1.0"
+        );
+    }
+
+    #[test]
+    fn a_failed_member_before_0_7_0_is_named_only_if_it_is_a_server() {
+        let mut members = [member("s3", "0.1.0", MemberStatus::Failed)];
+        assert_eq!(old_releases(&members, "dc1"), None);
+        members[0]
+            .tags
+            .insert(tag::ROLE.to_owned(), "consul".to_owned());
+        let finding = old_releases(&members, "dc1").unwrap();
+        assert_eq!(finding.summary, "s3 runs release 0.1.0");
     }
 
     #[test]

@@ -144,18 +144,12 @@ async fn ask_servers(call: &Call<'_>, name: &str, request: ReportRequest) -> Ans
                 is_denied: false,
             });
         }
+        Err(status) if status.code() == Code::Unimplemented => return Ok(too_old(name)),
         Err(status) => status,
     };
 
     let failure = Failure::from_status(&status, false);
     let limit = match Reason::from_status(&status) {
-        _ if status.code() == Code::Unimplemented => {
-            let summary = format!("{name} runs a release before 0.7.0");
-            Finding::new(Kind::Release, Severity::Unknown, name, summary).costs(
-                "That release does not work together with this one",
-                "Upgrade it to 0.7.0 first",
-            )
-        }
         // Only the gateway of a Consul datacenter refuses the method.
         Reason::Refused => Finding::new(
             Kind::Release,
@@ -187,6 +181,24 @@ async fn ask_servers(call: &Call<'_>, name: &str, request: ReportRequest) -> Ans
         reply: report,
         is_denied,
     })
+}
+
+/// The report on a datacenter whose servers do not know the question.
+fn too_old(name: &str) -> Report {
+    let summary = format!("{name} runs a release before 0.7.0");
+    let finding = Finding::new(Kind::Release, Severity::Unknown, name, summary).costs(
+        "That release does not work together with this one",
+        "Upgrade it to 0.7.0 first",
+    );
+    Report {
+        reply: ReportReply {
+            findings: vec![finding],
+            // Its state is not known, which is no evidence of an outage.
+            has_leader: true,
+            ..ReportReply::default()
+        },
+        is_denied: false,
+    }
 }
 
 /// Checks the DNS token of a client agent, which the servers do not know.

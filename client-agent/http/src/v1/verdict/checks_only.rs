@@ -1,5 +1,5 @@
-//! Reads the health checks of a datacenter that gives no report: one that runs Consul or an earlier
-//! release, or that refuses the report to this caller.
+//! Reads the health checks of a datacenter that gives no report: one that runs Consul, or that
+//! refuses the report to this caller.
 
 use causeway_proto::catalog::ListServicesRequest;
 use causeway_proto::catalog::catalog_client::CatalogClient;
