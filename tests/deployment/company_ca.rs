@@ -5,12 +5,14 @@ use causeway_testkit::deployment::Machine;
 use causeway_testkit::deployment::{Deployment, Options};
 
 /// The subjects are those of Active Directory, the keys are PKCS #1, and the files hold the root, too.
+/// Python refuses a CA that states no key usage.
 const PKI: &str = r#"
-openssl req -x509 -newkey rsa:2048 -nodes -keyout root.key -out root.pem -subj /DC=com/DC=example/CN=Root -days 3000
+usage=keyUsage=critical,keyCertSign,cRLSign
+openssl req -x509 -newkey rsa:2048 -nodes -keyout root.key -out root.pem -subj /DC=com/DC=example/CN=Root -days 3000 -addext $usage
 intermediate() {
   name=$1 bits=$2; shift 2
   openssl genrsa -traditional -out $name.key $bits
-  openssl req -x509 -key $name.key -out $name.crt -subj /DC=com/DC=example/CN=$name -CA root.pem -CAkey root.key -days 2000 "$@"
+  openssl req -x509 -key $name.key -out $name.crt -subj /DC=com/DC=example/CN=$name -CA root.pem -CAkey root.key -days 2000 -addext $usage "$@"
   cat root.pem $name.crt >$name.pem
 }
 intermediate first 2048
