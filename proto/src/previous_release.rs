@@ -36,6 +36,11 @@ pub const PROBE_REVISION: u32 = 1;
 /// datacenter is too old, and may send it the secrets of tokens.
 pub const TAKES_DERIVED: bool = true;
 
+/// The file in a gateway's data directory in which 0.7.0 lists the datacenters of 0.1.0. If it is
+/// missing after a rollback, 0.7.0 takes every saved datacenter for one, and sends it the secrets of
+/// tokens. An empty file lists none.
+pub const RELEASES_FILE: &str = "federation/releases";
+
 /// A server of 0.7.0 sends the secrets of tokens in answer to a call with this header. It trusts
 /// the gateways of its datacenter to remove the header from the calls of others.
 pub const GETS_SECRETS: HeaderName = HeaderName::from_static("causeway-gets-secrets");

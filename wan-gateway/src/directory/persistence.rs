@@ -10,6 +10,7 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use causeway_proto::federation::v1::{CertificateChain, GatewayRecord, SignedRecord};
+use causeway_proto::previous_release;
 use causeway_util::files;
 use prost::Message;
 
@@ -166,6 +167,11 @@ fn varint(input: &mut impl Read) -> io::Result<u64> {
 
 /// Saves the records atomically. Blocks.
 pub(crate) fn save(dir: &Path, saved: SavedRecords) -> std::io::Result<()> {
+    let releases = dir.join(previous_release::RELEASES_FILE);
+    if !releases.try_exists()? {
+        files::replace(&releases, b"", files::PRIVATE)?;
+    }
+
     let content = File {
         sites: saved.records,
         signed: saved.signed,
@@ -205,6 +211,18 @@ mod tests {
             records,
             ..SavedRecords::default()
         }
+    }
+
+    #[test]
+    fn after_a_rollback_no_saved_datacenter_counts_as_old() {
+        let dir = tempfile::tempdir().unwrap();
+        let releases = dir.path().join("federation/releases");
+        save(dir.path(), only(Vec::new())).unwrap();
+        assert_eq!(std::fs::read(&releases).unwrap(), b"");
+
+        std::fs::write(&releases, b"as 0.7.0 left it").unwrap();
+        save(dir.path(), only(Vec::new())).unwrap();
+        assert_eq!(std::fs::read(&releases).unwrap(), b"as 0.7.0 left it");
     }
 
     #[test]
