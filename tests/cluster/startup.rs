@@ -634,6 +634,7 @@ services { name = "db" port = 0x1538 connect { native = false } weights { passin
             (web.header("x-cache"), web.header("x-own")),
             (None, Some("yes"))
         );
+        assert_eq!(web.header("x-site"), Some("Zürich"));
         wait("the check in the catalog", TEST_TIMEOUT, || {
             let web = get("/v1/health/service/web").json()?;
             let mut checks = web[0]["Checks"].as_array().into_iter().flatten();

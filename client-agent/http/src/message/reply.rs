@@ -288,3 +288,14 @@ impl From<Failure> for Reply {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_header_keeps_text_that_is_not_ascii() {
+        let reply = Reply::empty().header(header::WARNING, "büro has left");
+        assert_eq!(reply.headers[header::WARNING], "büro has left".as_bytes());
+    }
+}
