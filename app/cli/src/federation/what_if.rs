@@ -12,8 +12,9 @@ use std::process::ExitCode;
 use causeway_api::documents::acl::PrimaryStatus;
 use causeway_api::documents::federation::DoctorRow;
 use causeway_api::documents::verdict::Finding;
+use causeway_proto::previous_release::too_old;
 
-use self::forecast::Forecast;
+use self::forecast::{Federation, Forecast, Trials};
 use self::rehearsal::Results;
 use self::state::{Gaps, collect, members};
 use crate::args::printable::cell;
@@ -29,20 +30,22 @@ const DOUBTS: &str = "Obstacles that may be intended, or have no instance behind
 
 pub static WHAT_IF: Command = Command {
     name: "federation what-if",
-    operands: "DATACENTER",
+    operands: "[DATACENTER]",
     rest: Rest::Flags,
     about: "List what the loss or a drain of a datacenter would break, without changing anything",
     more: "It needs operator:read, and sees the services and nodes that the token may read. Exit \
-           code 2 if a name would have no\nanswer, if a failover would not work, if datacenters \
-           would lose their path or a quorum its majority, or if one of them is\nsilent or partly \
-           hidden. With -connect, names without an answer, paths and quorums do not count.",
+           code 2 if a name would have no\nanswer, if a failover or the promotion of the standby \
+           would not work, if datacenters would lose their path or a quorum its\nmajority, or if \
+           one of them is silent or partly hidden.\nWith -connect, only the failovers of the \
+           agent's own datacenter count, and without DATACENTER it tries all of them. Exit\ncode 2 \
+           if one would not work, or if there is no connection to try.",
     flags: &[
         flag("all", "", "Print a long report in full on a terminal too."),
         flag(
             "connect",
             "",
             "Open and close one connection from the agent's machine for each service that would \
-             move, 20 a second at most. Exit code 2 if one fails.",
+             move, 20 a second at most.",
         ),
     ],
     http: true,
@@ -50,7 +53,7 @@ pub static WHAT_IF: Command = Command {
 };
 
 pub(super) fn of_drain(api: &Api, drained: &str) -> Result<Forecast, ApiError> {
-    let (federation, gaps) = collect(api, &members(api)?, drained)?;
+    let (federation, gaps) = collect(api, &members(api)?, Some(drained))?;
     if let Some(error) = gaps.unknown.get(drained).or(gaps.unchecked.get(drained)) {
         eprintln!(
             "Warning: more services may stay in {drained}: {}",
@@ -64,11 +67,16 @@ pub(super) fn advised(finding: &Finding) -> String {
     format!("{}. {}", finding.text(), finding.advice)
 }
 
+fn is_primary(api: &Api, datacenter: &str) -> Result<bool, ApiError> {
+    let status: PrimaryStatus = api.read("/v1/federation/primary")?;
+    Ok(status
+        .datacenters
+        .iter()
+        .any(|view| view.primary == datacenter))
+}
+
 /// The duties that only this datacenter has.
-fn roles(api: &Api, lost: &str) -> Vec<String> {
-    let primary = api.read::<PrimaryStatus>("/v1/federation/primary");
-    let is_primary =
-        primary.map(|status| status.datacenters.iter().any(|view| view.primary == lost));
+fn roles(api: &Api, lost: &str, is_primary: Result<bool, ApiError>) -> Vec<String> {
     let findings = api.read::<Vec<DoctorRow>>("/v1/federation/doctor/");
     let is_holder =
         |finding: &DoctorRow| finding.check == "single-ca-key" && finding.subject == lost;
@@ -134,10 +142,16 @@ fn lines(reasons: &BTreeMap<String, String>) -> Vec<String> {
 fn describe(
     api: &Api,
     lost: &str,
-    forecast: Forecast,
+    federation: &Federation,
     gaps: &Gaps,
     is_whole: bool,
 ) -> (String, bool) {
+    let forecast = federation.without(lost);
+    let is_primary = is_primary(api, lost);
+    let mut promotions = Vec::new();
+    if !matches!(is_primary, Ok(false)) {
+        promotions.extend(federation.standby_faults.iter().map(advised));
+    }
     let unknown = lines(&gaps.unknown);
     let broken = Vec::from_iter(forecast.broken.values().map(|it| advised(it)));
     let unmoved = [forecast.unmoved, lines(&forecast.held)].concat();
@@ -150,7 +164,7 @@ fn describe(
         ("Quorums that would have no majority", &forecast.quorums),
     ];
     let others = [
-        ("Roles that would be lost", &roles(api, lost)),
+        ("Roles that would be lost", &roles(api, lost, is_primary)),
         ("Services that a drain would not move", &unmoved),
         (DOUBTS, &Vec::from_iter(forecast.doubts)),
         ("Load that would move", &forecast.moved),
@@ -163,103 +177,180 @@ fn describe(
             &lines(&gaps.unchecked),
         ),
     ];
-    let is_safe = losses.iter().all(|(_, lines)| lines.is_empty());
-    let verdict = match is_safe {
-        true => "would keep all their names and paths",
-        false => "might lose names or paths",
+    let keeps_names = losses.iter().all(|(_, lines)| lines.is_empty());
+    let verdict = if !keeps_names {
+        "might lose names or paths"
+    } else if !promotions.is_empty() {
+        "would keep all their names and paths, but its standby could not fully replace it"
+    } else {
+        "would keep all their names and paths"
     };
-    let text = report(&[&losses[..], &others].concat(), is_whole);
+    let promotion = [("Obstacles to the promotion of a standby", &promotions)];
+    let text = report(&[&losses[..], &promotion, &others].concat(), is_whole);
     (
         format!("{text}Without {lost}, the other datacenters {verdict}.\n"),
-        is_safe,
+        keeps_names && promotions.is_empty(),
     )
 }
 
-/// Returns the text of a rehearsal by the callers in `own`, and whether all is well.
-fn describe_rehearsal(
-    (lost, own): (&str, &str),
-    forecast: &Forecast,
-    results: &Results,
-    gaps: &Gaps,
-    is_whole: bool,
-) -> (String, bool) {
-    let unknown = lines(&gaps.unknown);
-    let broken = Vec::from_iter(forecast.broken.values().map(|it| advised(it)));
-    let faults = [
-        (UNKNOWN, &unknown),
-        ("Connections that failed", &results.failed),
-        (BROKEN, &broken),
-        (
-            "Services whose other targets have no healthy instance, or are drained",
-            &forecast.without_standby,
-        ),
-    ];
-    let others = [
-        ("Connections that prove less", &results.doubtful),
-        (DOUBTS, &Vec::from_iter(forecast.doubts.iter().cloned())),
-        (
-            "Moves that only the callers' own datacenter can try",
-            &forecast.untried,
-        ),
-    ];
+/// A rehearsal that has ended.
+struct Rehearsed<'a> {
+    /// The datacenter whose loss was rehearsed; `None`: each one that serves the callers.
+    lost: Option<&'a str>,
+    /// The datacenter of the callers.
+    own: &'a str,
+    trials: Trials,
+    results: Results,
+    /// See [`Forecast::untried`].
+    untried: Vec<String>,
+}
 
-    // Monitoring systems show only the first line.
-    let tried = forecast.trials.len();
-    let reasons = [
-        unknown.first().cloned(),
-        Some(results.failed.len())
-            .filter(|it| *it > 0)
-            .map(|failed| format!("{failed} of {tried} connections failed")),
-        forecast.broken.values().next().map(|it| it.summary.clone()),
-        forecast
-            .without_standby
-            .first()
-            .map(|name| format!("{name} has no healthy standby")),
-        (tried == 0 && !forecast.untried.is_empty())
-            .then(|| format!("no lookup of {own} would move, so run it in {lost}")),
-    ];
-    let reason = reasons.into_iter().flatten().next();
-    let summary = match &reason {
-        Some(reason) => format!("failed in {own}: {}", cell(reason)),
-        None => format!("passed in {own}: 0 of {tried} connections failed"),
+impl Rehearsed<'_> {
+    /// The first reason why it has failed. `unknown`: the needed datacenters that are not known.
+    fn failure(&self, unknown: &[String]) -> Option<String> {
+        let Self {
+            own,
+            trials,
+            results,
+            ..
+        } = self;
+        let count = trials.targets.len();
+        if let Some(line) = unknown.first() {
+            return Some(line.clone());
+        }
+        if !results.failed.is_empty() {
+            return Some(format!(
+                "{} of {count} connections failed",
+                results.failed.len()
+            ));
+        }
+        if let Some(finding) = trials.broken.values().next() {
+            return Some(finding.summary.clone());
+        }
+        if let Some(name) = trials.without_standby.first() {
+            return Some(format!("{name} has no healthy standby"));
+        }
+        if count > results.untried {
+            return None;
+        }
+        let cause = if count > 0 {
+            "no target has a port".to_owned()
+        } else if self.lost.is_some() {
+            format!(
+                "no lookup of {own} would move. Leave out the datacenter to try all failovers of {own}"
+            )
+        } else {
+            format!("no failover rule leads the lookups of {own} to a healthy instance elsewhere")
+        };
+        Some(format!("no connection was tried, because {cause}"))
+    }
+
+    /// Returns its text, and whether it has passed.
+    fn describe(&self, gaps: &Gaps, is_whole: bool) -> (String, bool) {
+        let Self {
+            own,
+            trials,
+            results,
+            ..
+        } = self;
+        let mut needed = gaps.unknown.clone();
+        let others = needed.extract_if(.., |name, _| !trials.needed.contains(name));
+        let unneeded = lines(&others.collect());
+        let unknown = lines(&needed);
+        let sections = [
+            (UNKNOWN, &unknown),
+            ("Connections that failed", &results.failed),
+            (
+                BROKEN,
+                &Vec::from_iter(trials.broken.values().map(|it| advised(it))),
+            ),
+            (
+                "Services whose other targets have no healthy instance, are drained, or would be cut off",
+                &Vec::from_iter(trials.without_standby.iter().cloned()),
+            ),
+            ("Connections that prove less", &results.doubtful),
+            (DOUBTS, &Vec::from_iter(trials.doubts.iter().cloned())),
+            (
+                "Rules whose name has no known instance",
+                &trials.unused_rules,
+            ),
+            (
+                "Moves that only the callers' own datacenter can try",
+                &self.untried,
+            ),
+            (
+                "Not known in full, and not needed for these failovers",
+                &unneeded,
+            ),
+        ];
+
+        // Monitoring systems show only the first line.
+        let subject = match self.lost {
+            Some(lost) => format!("the loss of {lost}"),
+            None => "all failovers".to_owned(),
+        };
+        let failure = self.failure(&unknown);
+        let summary = match &failure {
+            Some(reason) => format!("failed in {own}: {}", cell(reason)),
+            None => format!(
+                "passed in {own}: 0 of {} connections failed",
+                trials.targets.len()
+            ),
+        };
+        let details = report(&sections, is_whole);
+        let text = format!("The rehearsal of {subject} has {summary}.\n\n{details}");
+        (format!("{}\n", text.trim_end()), failure.is_none())
+    }
+}
+
+fn rehearse<'a>(
+    api: &Api,
+    federation: &'a Federation,
+    lost: Option<&'a str>,
+) -> Result<Rehearsed<'a>, String> {
+    let trials = federation.trials(lost);
+    let Some(results) = rehearsal::run(api, &trials.targets) else {
+        return Err(format!("Cannot rehearse: {}", too_old("this agent")));
     };
-    let details = report(&[&faults[..], &others].concat(), is_whole);
-    let text = format!("The rehearsal of the loss of {lost} has {summary}.\n\n{details}");
-    (format!("{}\n", text.trim_end()), reason.is_none())
+    Ok(Rehearsed {
+        lost,
+        own: &federation.own,
+        trials,
+        results,
+        untried: lost.map_or_else(Vec::new, |lost| federation.without(lost).untried),
+    })
 }
 
 fn run(input: &Input) -> Outcome {
-    let [lost] = input.operands.as_slice() else {
-        return fail("Name one datacenter");
+    let lost = match input.operands.as_slice() {
+        [lost] => Some(lost.to_lowercase()),
+        [] if input.bool("connect") => None,
+        _ => return fail("Name one datacenter, or rehearse all failovers with -connect"),
     };
     if input.value("datacenter").is_some() {
         return fail("-datacenter has no meaning here: the command asks every datacenter");
     }
-    let lost = lost.to_lowercase();
     client::run(input, "Error reading the federation", |api| {
         let datacenters = members(api)?;
-        if datacenters.iter().all(|one| one.datacenter != lost) {
+        if let Some(lost) = &lost
+            && datacenters.iter().all(|one| one.datacenter != *lost)
+        {
             return fail(&format!(
                 "There is no datacenter {lost:?}; `causeway federation list` shows them"
             ));
         }
 
-        let (federation, gaps) = collect(api, &datacenters, &lost)?;
-        let forecast = federation.without(&lost);
+        let (federation, gaps) = collect(api, &datacenters, lost.as_deref())?;
         // A program gets everything.
         let is_whole = input.bool("all") || !is_terminal();
-        let (text, is_safe) = match input.bool("connect") {
-            true => {
-                let results = rehearsal::run(api, &forecast.trials).ok_or("This agent cannot rehearse, because it runs a release before 0.7.0. Upgrade it to 0.7.0 first")?;
-                describe_rehearsal(
-                    (&lost, &federation.own),
-                    &forecast,
-                    &results,
-                    &gaps,
-                    is_whole,
-                )
+        let (text, is_safe) = match lost.as_deref() {
+            Some(lost) if !input.bool("connect") => {
+                describe(api, lost, &federation, &gaps, is_whole)
             }
-            false => describe(api, &lost, forecast, &gaps, is_whole),
+            lost => match rehearse(api, &federation, lost) {
+                Ok(rehearsed) => rehearsed.describe(&gaps, is_whole),
+                Err(error) => return fail(&error),
+            },
         };
         print_out(&text);
         Ok(ExitCode::from(if is_safe { 0 } else { 2 }))

@@ -63,4 +63,7 @@ pub struct Rehearsal {
     pub doubt: String,
     /// The reason why it has failed, or empty.
     pub error: String,
+    /// Whether there was nothing to connect to.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub untried: bool,
 }

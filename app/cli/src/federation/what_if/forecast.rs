@@ -43,6 +43,8 @@ pub(super) struct Federation {
     pub(super) obstacles: BTreeMap<String, BTreeMap<Place, Arc<Finding>>>,
     /// The faults of a datacenter that concern only some callers or instances.
     pub(super) reports: BTreeMap<String, Vec<Finding>>,
+    /// The findings on what a promotion of a standby would leave broken.
+    pub(super) standby_faults: Vec<Finding>,
     /// The services of which only one instance is meant to be healthy.
     pub(super) roles: BTreeSet<String>,
     /// The datacenters of each cluster, by the service under which its members reach each other.
@@ -60,7 +62,7 @@ pub(crate) struct Forecast {
     pub(super) unmoved: Vec<String>,
     /// Services that would stay although they have a healthy target elsewhere, with the reasons.
     pub(crate) held: BTreeMap<String, String>,
-    /// Services that would stay although their rule evidently counts on another target.
+    /// Services that no other target would take over, although their rule evidently counts on one.
     pub(super) without_standby: Vec<String>,
     /// The faults that would keep lookups from going elsewhere, by their text.
     pub(crate) broken: BTreeMap<String, Arc<Finding>>,
@@ -72,7 +74,9 @@ pub(crate) struct Forecast {
     pub(super) trials: BTreeSet<TargetId>,
     /// The moves that only other datacenters can try.
     pub(super) untried: Vec<String>,
-    /// Those of them that would leave the datacenter's list of services when their instances stop.
+    /// The datacenters on whose state these trials and their lack depend.
+    pub(super) needed: BTreeSet<String>,
+    /// Those of the moved services that would leave the datacenter's list of services when their instances stop.
     pub(crate) unlisted: Vec<String>,
     /// Datacenters that would lose their path.
     pub(super) separated: Vec<String>,
@@ -91,10 +95,34 @@ struct Answer {
     can_fail_over: bool,
     /// Whether the name has a failover rule of its own, or instances in a further target.
     expects_standby: bool,
+    /// All targets that the rule lists; empty: it takes the nearest datacenter, whichever that is.
+    listed: Vec<TargetId>,
+    /// The targets that have instances, of which none is healthy.
+    down: Vec<TargetId>,
+}
+
+/// What a rehearsal tries, and what stands in the way of the agent's own datacenter.
+#[derive(Debug, Default)]
+pub(super) struct Trials {
+    pub(super) targets: BTreeSet<TargetId>,
+    /// See [`Forecast::without_standby`].
+    pub(super) without_standby: BTreeSet<String>,
+    /// See [`Forecast::broken`].
+    pub(super) broken: BTreeMap<String, Arc<Finding>>,
+    /// See [`Forecast::doubts`].
+    pub(super) doubts: BTreeSet<String>,
+    /// The datacenters that must be known in full. The outage of any other one changes nothing.
+    pub(super) needed: BTreeSet<String>,
+    /// The names that have a rule of their own, but no instance anywhere.
+    pub(super) unused_rules: Vec<String>,
 }
 
 fn place(id: &TargetId) -> Place {
     (id.datacenter.to_string(), id.service.to_string())
+}
+
+fn datacenters(targets: &[TargetId]) -> impl Iterator<Item = String> {
+    targets.iter().map(|id| id.datacenter.to_string())
 }
 
 fn joined<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
@@ -252,7 +280,18 @@ impl Federation {
                 equals.insert(one.target.id.clone(), count());
             }
         }
+        let (mut listed, mut down) = (Vec::new(), Vec::new());
+        for one in &found.considered {
+            if plan.can_fail_over() && !plan.is_by_distance() {
+                listed.push(one.target.id.clone());
+            }
+            if one.is_down {
+                down.push(one.target.id.clone());
+            }
+        }
         Some(Answer {
+            listed,
+            down,
             serving,
             equals,
             stays_local: plan.can_fail_over() && plan.stays_local(&view(&plan.first)),
@@ -325,8 +364,77 @@ impl Federation {
         found
     }
 
+    /// All names that a program could look up.
+    fn names(&self) -> BTreeSet<String> {
+        let mut names: BTreeSet<String> = self.views.keys().map(|(_, name)| name.clone()).collect();
+        names.extend(self.entries.iter().map(|entry| entry.name.to_lowercase()));
+        names.retain(|name| name != "*" && name != SERVERS_SERVICE);
+        names
+    }
+
+    /// Whether a caller's rule counts on a target outside the lost datacenter, which has instances.
+    fn has_reserve(&self, answer: &Answer, lost: &str) -> bool {
+        let mut targets = answer.listed.iter().chain(&answer.down);
+        targets.any(|id| *id.datacenter != *lost && self.views.contains_key(&place(id)))
+    }
+
+    /// Plans a rehearsal of the loss of one datacenter or, with `None`, of each one that serves the
+    /// agent's own.
+    pub(super) fn trials(&self, lost: Option<&str>) -> Trials {
+        let mut trials = Trials::default();
+        let mut losses = BTreeSet::from([lost.unwrap_or(&self.own).to_owned()]);
+        let agent = self.agent(&self.own, None, false);
+        for name in self.names() {
+            let Some(usual) = self.ask(&agent, &name, Some(&self.own)) else {
+                continue;
+            };
+            if !usual.can_fail_over {
+                continue;
+            }
+            let is_registered = |id: &TargetId| self.views.contains_key(&place(id));
+            let is_unused = usual.serving.is_empty()
+                && usual.down.is_empty()
+                && !usual.listed.iter().any(is_registered);
+            if is_unused && agent.0.names().any(|it| it == name) {
+                trials.unused_rules.push(name);
+            }
+            if lost.is_some() {
+                continue;
+            }
+            // Callers that have no instance of their own depend on a failover all the time.
+            for id in usual.serving.into_keys() {
+                losses.insert(id.datacenter.to_string());
+                if *id.datacenter != *self.own {
+                    trials.targets.insert(id);
+                }
+            }
+        }
+
+        for lost in &losses {
+            let forecast = self.for_callers(lost, |caller| caller == self.own);
+            trials.targets.extend(forecast.trials);
+            trials.without_standby.extend(forecast.without_standby);
+            trials.broken.extend(forecast.broken);
+            trials.doubts.extend(forecast.doubts);
+            trials.needed.extend(forecast.needed);
+        }
+        trials
+            .doubts
+            .retain(|text| !trials.broken.contains_key(text));
+        trials.needed.extend(losses);
+        trials.needed.insert(self.own.clone());
+        let tried = trials.targets.iter().map(|id| id.datacenter.to_string());
+        trials.needed.extend(tried);
+        trials
+    }
+
     /// The consequences of losing a datacenter.
     pub(super) fn without(&self, lost: &str) -> Forecast {
+        self.for_callers(lost, |_| true)
+    }
+
+    /// The same for the lookups of some datacenters.
+    fn for_callers(&self, lost: &str, is_caller: impl Fn(&str) -> bool) -> Forecast {
         let mut forecast = Forecast::default();
         let groups = self.groups(Some(lost));
         if let Some(before) = self.groups(None).iter().find(|group| group.contains(lost)) {
@@ -354,13 +462,11 @@ impl Federation {
         let broken = self.without_majority(&groups);
         forecast.quorums = broken.values().cloned().collect();
 
-        let mut names: BTreeSet<String> = self.views.keys().map(|(_, name)| name.clone()).collect();
-        names.extend(self.entries.iter().map(|entry| entry.name.to_lowercase()));
-        names.retain(|name| name != "*" && name != SERVERS_SERVICE);
         // The programs of the lost datacenter matter only for a drain.
         let agents: Vec<_> = self
             .links
             .keys()
+            .filter(|own| is_caller(own))
             .map(|own| {
                 let group = groups.iter().find(|group| group.contains(own.as_str()));
                 (
@@ -375,7 +481,7 @@ impl Federation {
         let mut movers = BTreeSet::new();
         let blocked = self.obstacles.values().flat_map(BTreeMap::keys);
         let blocked = BTreeSet::from_iter(blocked.map(|(datacenter, _)| datacenter));
-        for name in names {
+        for name in self.names() {
             let mut unanswered = Vec::new();
             let (mut takers, mut gone) = (BTreeMap::new(), BTreeMap::new());
             let mut moves = BTreeMap::<_, Vec<TargetId>>::new();
@@ -388,6 +494,7 @@ impl Federation {
                 let needs_standby = *caller == lost && !self.roles.contains(&name);
                 // A rehearsal must not pass because the outage that it is about has begun.
                 if usual.serving.is_empty() {
+                    forecast.needed.extend(datacenters(&usual.listed));
                     if is_at_home && needs_standby && usual.expects_standby {
                         forecast.without_standby.push(name.clone());
                     }
@@ -409,6 +516,7 @@ impl Federation {
                     .is_none_or(|it| !it.stays_local && it.serving.keys().any(is_there));
                 // A hidden or misspelt target has no instances that could have been chosen.
                 if stays && !usual.serving.is_empty() {
+                    forecast.needed.extend(datacenters(&usual.listed));
                     for finding in self.named_obstacles(caller, &name, &blocked) {
                         match finding.severity.as_str() {
                             "warning" | "failure" => obstacles.push(finding),
@@ -429,6 +537,15 @@ impl Federation {
                     .extend(faults.map(|it| (it.text(), Arc::clone(it))));
                 let Some(then) = then else {
                     unanswered.push(*caller);
+                    let is_served_there = !usual.serving.is_empty();
+                    // A role has one healthy instance by design, and a blocked target has a finding.
+                    if is_served_there
+                        && !self.roles.contains(&name)
+                        && obstacles.is_empty()
+                        && self.has_reserve(&usual, lost)
+                    {
+                        forecast.without_standby.push(name.clone());
+                    }
                     continue;
                 };
                 let hold = match then.stays_local {
@@ -598,6 +715,75 @@ mod tests {
             assert_eq!(found.trials.len(), trials);
             assert_eq!(found.without_standby.len(), without_standby);
         }
+    }
+
+    /// dc3 is a branch. `api` fails over from the hub dc1 to its standby dc2, which dc3 also reaches.
+    fn branch(instances: &[(&str, &str)]) -> Federation {
+        let mut federation = federation(instances);
+        federation.own = "dc3".into();
+        federation
+            .links
+            .insert("dc2".into(), vec!["dc1".into(), "dc3".into()]);
+        federation
+            .links
+            .insert("dc3".into(), vec!["dc1".into(), "dc2".into()]);
+        federation.links.insert("dc4".into(), vec!["dc1".into()]);
+        let rule = json!({"Kind": "service-resolver", "Name": "api", "Failover": {"*": {"Datacenters": ["dc1", "dc2"]}}});
+        federation.entries = vec![config_entry(&rule).unwrap()];
+        federation
+    }
+
+    fn targets(trials: &Trials) -> Vec<String> {
+        Vec::from_iter(trials.targets.iter().map(TargetId::to_string))
+    }
+
+    #[test]
+    fn a_branch_rehearses_the_targets_that_it_uses_and_their_successors() {
+        let mut federation = branch(&[("dc1", "api"), ("dc2", "api"), ("dc4", "api")]);
+        // The trouble of another branch is not that of this one.
+        let finding = Finding {
+            subject: "dc2".into(),
+            severity: "warning".into(),
+            services: vec!["api".into()],
+            ..Finding::default()
+        };
+        federation.add_finding("dc4", finding);
+
+        let all = federation.trials(None);
+        assert_eq!(targets(&all), ["api.service.dc1", "api.service.dc2"]);
+        assert_eq!(Vec::from_iter(&all.needed), ["dc1", "dc2", "dc3"]);
+        assert!(all.broken.is_empty() && all.without_standby.is_empty());
+        assert_eq!(
+            targets(&federation.trials(Some("dc1"))),
+            ["api.service.dc2"]
+        );
+        assert_eq!(targets(&federation.trials(Some("dc3"))), [""; 0]);
+    }
+
+    #[test]
+    fn a_branch_learns_of_a_standby_that_is_down_unknown_or_behind_the_hub() {
+        let mut down = branch(&[("dc1", "api")]);
+        let critical = ServiceTally {
+            critical: 1,
+            ..ServiceTally::default()
+        };
+        down.add(("dc2".into(), "api".into()), &critical);
+        assert_eq!(Vec::from_iter(down.trials(None).without_standby), ["api"]);
+
+        let mut relayed = branch(&[("dc1", "api"), ("dc2", "api")]);
+        relayed.links.insert("dc2".into(), vec!["dc1".into()]);
+        relayed.links.insert("dc3".into(), vec!["dc1".into()]);
+        assert_eq!(
+            Vec::from_iter(relayed.trials(None).without_standby),
+            ["api"]
+        );
+
+        let unknown = branch(&[("dc1", "api")]).trials(None);
+        assert!(unknown.without_standby.is_empty() && unknown.needed.contains("dc2"));
+        assert_eq!(
+            branch(&[("dc1", "apii")]).trials(None).unused_rules,
+            ["api"]
+        );
     }
 
     #[test]

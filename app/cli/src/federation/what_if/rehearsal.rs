@@ -23,6 +23,8 @@ pub(super) struct Results {
     pub(super) failed: Vec<String>,
     /// Those that prove less than they should.
     pub(super) doubtful: Vec<String>,
+    /// The number of those that had nothing to connect to.
+    pub(super) untried: usize,
 }
 
 async fn connect(api: &Api, id: &TargetId) -> Result<Rehearsal, ApiError> {
@@ -55,8 +57,9 @@ pub(super) fn run(api: &Api, targets: &BTreeSet<TargetId>) -> Option<Results> {
                 Ok(Rehearsal { error, .. }) if !error.is_empty() => {
                     all.failed.push(format!("{id}: {error}"))
                 }
-                Ok(Rehearsal { doubt, .. }) if !doubt.is_empty() => {
-                    all.doubtful.push(format!("{id}: {doubt}"))
+                Ok(Rehearsal { doubt, untried, .. }) if !doubt.is_empty() => {
+                    all.doubtful.push(format!("{id}: {doubt}"));
+                    all.untried += usize::from(untried);
                 }
                 Ok(_) => {}
                 Err(ApiError::Refused { code: 404, .. }) => return None,

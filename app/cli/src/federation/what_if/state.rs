@@ -73,6 +73,8 @@ pub(super) struct Gaps {
 fn add_findings(federation: &mut Federation, verdict: Verdict) -> Option<String> {
     let is = |finding: &Finding, kind: Kind| finding.name == kind.name();
     let is_hidden = verdict.findings.iter().any(|it| is(it, Kind::Hidden));
+    let standbys = verdict.findings.iter().filter(|it| is(it, Kind::Standby));
+    federation.standby_faults.extend(standbys.cloned());
     let roles = verdict.findings.iter().filter(|it| is(it, Kind::Role));
     federation
         .roles
@@ -99,11 +101,11 @@ fn add_findings(federation: &mut Federation, verdict: Verdict) -> Option<String>
     }
 }
 
-/// Reads everything that a forecast of this loss needs.
+/// Reads everything that a forecast of this loss needs. `None`: a rehearsal of all failovers.
 pub(super) fn collect(
     api: &Api,
     datacenters: &[DatacenterStatus],
-    lost: &str,
+    lost: Option<&str>,
 ) -> Result<(Federation, Gaps), ApiError> {
     let mut gaps = Gaps::default();
     let entries: Vec<Value> = api.read("/v1/config/service-resolver?stale")?;
@@ -116,7 +118,7 @@ pub(super) fn collect(
     let drains: Vec<operator::Drain> = api.read("/v1/operator/drain?stale")?;
     let drains = drains
         .into_iter()
-        .filter(|drain| drain.datacenter != lost)
+        .filter(|drain| Some(drain.datacenter.as_str()) != lost)
         .map(|drain| Drain {
             datacenter: drain.datacenter,
             service: drain.service,
@@ -158,7 +160,7 @@ pub(super) fn collect(
         if !is_reached(at) {
             gaps.unknown
                 .insert(at.datacenter.clone(), "it is unreachable".to_owned());
-            if at.datacenter != lost {
+            if Some(at.datacenter.as_str()) != lost {
                 continue;
             }
         }

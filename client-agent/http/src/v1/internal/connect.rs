@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use causeway_api::documents::resolve::Rehearsal;
 use causeway_proto::access::Access;
+use causeway_tunnel::Doubt;
 use http::StatusCode;
 
 use super::resolve::require_read;
@@ -64,6 +65,7 @@ pub(crate) async fn rehearse(call: &Call<'_>) -> Result<Reply, Failure> {
     };
     call.json(&Rehearsal {
         doubt: outcome.iter().flatten().map(ToString::to_string).collect(),
+        untried: outcome == Ok(Some(Doubt::NoPort)),
         error: outcome.err().unwrap_or_default(),
     })
 }
