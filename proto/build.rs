@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 
 /// Messages that are also documents of the HTTP API, so that a new field appears there too.
-const DOCUMENTS: [&str; 11] = [
+const DOCUMENTS: [&str; 12] = [
     "acl.v1.Link",
     "acl.v1.NodeIdentity",
     "acl.v1.ServiceIdentity",
@@ -19,6 +19,7 @@ const DOCUMENTS: [&str; 11] = [
     "federation.v1.Gateway",
     "federation.v1.LinkTraffic",
     "journal.v1.Author",
+    "status.v1.PendingChange",
 ];
 const DOCUMENT: &str = r#"#[derive(serde::Serialize, serde::Deserialize)] #[serde(rename_all = "PascalCase", default)]"#;
 /// Their fields that need attributes of serde.

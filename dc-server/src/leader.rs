@@ -3,6 +3,7 @@
 //!
 //! [`reconcile`], [`peers`] and [`expiry`] decide; [`leadership`] performs.
 
+pub mod agreement;
 pub mod autopilot;
 pub(crate) mod coordinates;
 pub mod duties;

@@ -232,6 +232,7 @@ impl Primary {
             copies_queries: self.parts.copies_queries,
             has_acls: self.parts.acls.is_some(),
             error: String::new(),
+            is_refused: false,
             problem: self
                 .continuity
                 .problem()

@@ -66,7 +66,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use crate::access::acl::Acls;
-use crate::access::exports::Policy;
+use crate::access::exports::Sharing;
 use crate::access::exports::enforcer::Exports;
 use crate::access::machines::SecretsSource;
 use crate::moving::Mover;
@@ -272,7 +272,7 @@ impl<L: Log> Handlers<L> {
             config_write: tokio::sync::Mutex::default(),
             resolver_changes: parking_lot::Mutex::default(),
             copies: ReplicatedPrefixes::new(Vec::new()),
-            exports: Exports::new(Policy::default()),
+            exports: Exports::new(Sharing::default()),
             stop,
         }
     }

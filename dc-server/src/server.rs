@@ -26,7 +26,7 @@ use causeway_proto::status::{RaftConfigurationRequest, StatsReply};
 use causeway_proto::verdict::verdicts_server::VerdictsServer;
 use futures::Stream;
 use futures::future::BoxFuture;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -44,6 +44,7 @@ use crate::consensus::types::{Peer, raft_id};
 use crate::consensus::{Consensus, Fault, Leadership, OpenError, Settings};
 use crate::continuity::Environment;
 use crate::gateways::Gateways;
+use crate::leader::agreement::Agreement;
 use crate::leader::autopilot::monitor::Pilot;
 use crate::leader::coordinates::PendingCoordinates;
 use crate::leader::{Duties, Leader, Timers};
@@ -94,7 +95,7 @@ pub struct Server {
     draining: watch::Sender<bool>,
     router: Arc<Router>,
     inspector: Arc<Inspector>,
-    exports: Exports,
+    agreement: Arc<Agreement>,
     copies: ReplicatedPrefixes,
     /// Datacenter, domain and validity of the certificates that it issues to agents.
     signs: Option<(String, String, Duration)>,
@@ -215,8 +216,15 @@ impl Server {
         let mover = Arc::new(Mover::new(config.consul, members.clone()));
         handlers.mover = mover.clone();
 
-        let exports = Exports::new(config.exports);
-        exports.set_imports(config.imports);
+        let exports = Exports::of_server(config.sharing, store.clone());
+        let agreement = Arc::new(Agreement {
+            consensus: consensus.clone(),
+            store: store.clone(),
+            members: members.clone(),
+            datacenter: config.datacenter.clone(),
+            exports: exports.clone(),
+            wake_leader: Notify::new(),
+        });
         let copies = ReplicatedPrefixes::new(config.replicate);
         handlers.copies = copies.clone();
         handlers.exports = exports.clone();
@@ -233,7 +241,7 @@ impl Server {
             pilot.clone(),
             primary.clone(),
             copies.clone(),
-            exports.clone(),
+            agreement.clone(),
         ));
         let services = rpc::services(handlers.clone())
             .with(raft)
@@ -252,7 +260,7 @@ impl Server {
                 consensus.clone(),
                 store.clone(),
                 config.datacenter.clone(),
-                exports.clone(),
+                agreement.clone(),
                 copies.clone(),
                 startup.clone(),
                 past.clone(),
@@ -309,6 +317,7 @@ impl Server {
             session_ttl_only: config.write_limits.session_ttl_only,
             reconnect_timeout: config.reconnect_timeout,
             pilot,
+            agreement: agreement.clone(),
             autopilot: config.autopilot,
             coordinates,
             coordinate_period: config.coordinate_period,
@@ -333,7 +342,7 @@ impl Server {
             inspector,
             in_process,
             draining,
-            exports,
+            agreement,
             copies,
             signs,
             agent_secrets,
@@ -378,9 +387,9 @@ impl Server {
         self.inspector.clone()
     }
 
-    /// The export policy, which can be changed.
-    pub fn exports(&self) -> Exports {
-        self.exports.clone()
+    /// The servers' agreement on the exports and imports, to which a reload gives new files.
+    pub fn agreement(&self) -> Arc<Agreement> {
+        self.agreement.clone()
     }
 
     /// The replicated prefixes, which can be changed.

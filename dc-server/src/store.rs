@@ -48,6 +48,7 @@ pub(crate) use catalog::SERF_CHECK;
 use causeway_proto::command::{self, Outcome, Stamp};
 use causeway_proto::kv::Verb;
 pub(crate) use config::same as same_config;
+pub(crate) use federation::SHARING_KEY;
 pub use health::CheckStatus;
 pub use kv::MAX_KEY_BYTES;
 pub(crate) use moving::is_own_key;

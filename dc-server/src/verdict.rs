@@ -3,14 +3,15 @@
 //!
 //! Any server can report, so a datacenter without a leader still does. That server asks its
 //! gateways about the links, and every server about itself. The leader adds what concerns the whole
-//! datacenter. A report calls no other datacenter, except those that a role or a failover rule
-//! names, and those of which an agent has old views.
+//! datacenter. A report calls no other datacenter, except the standbys, those that a role or a
+//! failover rule names, and those of which an agent has old views.
 #![allow(
     clippy::disallowed_methods,
     reason = "reads the clock, and remembers in a file that DNS was published"
 )]
 
 mod dates;
+mod exports;
 mod hashes;
 mod links;
 mod lookups;
@@ -46,8 +47,8 @@ use self::dates::FirstSeen;
 use self::hashes::Comparison;
 use self::lookups::Lookups;
 use crate::access::acl::Credential;
-use crate::access::exports::enforcer::Exports;
 use crate::consensus::{Consensus, Leadership};
+use crate::leader::agreement::Agreement;
 use crate::leader::autopilot::monitor::Pilot;
 use crate::leader::peers::admission::{Obstacle, Outsider};
 use crate::primary::Primary;
@@ -130,7 +131,7 @@ pub struct Inspector {
     pilot: Arc<Pilot>,
     primary: Arc<Primary>,
     prefixes: ReplicatedPrefixes,
-    exports: Exports,
+    agreement: Arc<Agreement>,
     lookups: Lookups,
     comparison: Comparison,
     process: OnceLock<Process>,
@@ -147,7 +148,7 @@ impl Inspector {
         pilot: Arc<Pilot>,
         primary: Arc<Primary>,
         prefixes: ReplicatedPrefixes,
-        exports: Exports,
+        agreement: Arc<Agreement>,
     ) -> Self {
         Self {
             node: node.to_owned(),
@@ -155,7 +156,7 @@ impl Inspector {
             pilot,
             primary,
             prefixes,
-            exports,
+            agreement,
             lookups: Lookups::new(node, data_dir),
             comparison: Comparison::default(),
             process: OnceLock::new(),
@@ -240,17 +241,19 @@ impl Inspector {
                 )
             };
             let others = join_all(peers(&self.consensus).into_iter().map(ask));
-            let (mut report, others, (links, datacenters)) = tokio::join!(
+            let (mut report, others, (links, datacenters), pending) = tokio::join!(
                 Box::pin(self.part(request)),
                 others,
-                Box::pin(links::findings(&self.primary))
+                Box::pin(links::findings(&self.primary)),
+                Box::pin(self.agreement.pending())
             );
+            report.findings.extend(exports::differing_files(&pending));
             let members = parts.gateways.members.borrow().clone();
             let troubles = Box::pin(members::troubles(parts, &members, &datacenters, &links)).await;
             let lock_outs =
                 crate::access::machines::revocation::unfinished(&parts.store.state(), &members);
             report.findings.extend(lock_outs);
-            let exports = self.exports.watch().borrow().clone();
+            let exports = self.agreement.exports.in_force();
             let misspelt = readiness::unknown_importers(&exports, &parts.datacenter, &datacenters);
             report.findings.extend(misspelt);
             report.datacenters = datacenters;
@@ -317,19 +320,30 @@ impl Inspector {
 
     /// This server's part of the report.
     async fn part(&self, request: ReportRequest) -> ReportReply {
-        let (part, own) = tokio::join!(
+        let (part, own, refusals) = tokio::join!(
             Box::pin(self.leaders_part(request)),
-            Box::pin(self.own_findings())
+            Box::pin(self.own_findings()),
+            Box::pin(self.refusals_of_standbys())
         );
         let mut part = part.unwrap_or_default();
         part.time_ms = now_ms();
         part.findings.splice(0..0, own);
+        part.findings.extend(refusals);
         if !request.checks {
             part.checks.clear();
         }
         self.seen_in_part
             .date(&mut part.findings, Some(&self.seen_in_upkeep), now_ms());
         part
+    }
+
+    /// The exports that would keep this datacenter from following a promoted standby. Only the
+    /// leader replicates, and so knows the standbys of the primary.
+    async fn refusals_of_standbys(&self) -> Vec<Finding> {
+        if !matches!(self.consensus.leadership(), Leadership::Here(_)) {
+            return Vec::new();
+        }
+        exports::standbys(&self.primary, &self.agreement.exports.in_force()).await
     }
 
     /// The findings that every server computes for itself.
@@ -531,7 +545,7 @@ impl Verdicts for Inspector {
         let own_token = self
             .permissions(Credential::new(own.as_deref(), false))
             .await?;
-        let exports = self.exports.watch().borrow().clone();
+        let exports = self.agreement.exports.in_force();
         let question = readiness::Question {
             request: request.get_ref(),
             state: &parts.store.state(),

@@ -6,11 +6,18 @@ use crate::config::Imports;
 /// Whether a datacenter may answer for a service. `None`: no rules are configured, and all may.
 pub fn is_imported(imports: Option<&Imports>, datacenter: &str, service: &str) -> bool {
     let Some(imports) = imports else { return true };
-    let from = |from: &str| from == "*" || from.eq_ignore_ascii_case(datacenter);
-    imports
-        .rules
-        .iter()
-        .any(|rule| from(&rule.from) && matches_any(&rule.services, service))
+    imports.rules.iter().any(|rule| {
+        matches_datacenter(&rule.from, datacenter) && matches_any(&rule.services, service)
+    })
+}
+
+/// Whether a datacenter matches a name, or a prefix that ends in `*`. Case-insensitive.
+pub fn matches_datacenter(pattern: &str, datacenter: &str) -> bool {
+    let Some(prefix) = pattern.strip_suffix('*') else {
+        return pattern.eq_ignore_ascii_case(datacenter);
+    };
+    let beginning = datacenter.get(..prefix.len());
+    beginning.is_some_and(|beginning| beginning.eq_ignore_ascii_case(prefix))
 }
 
 /// Whether a service matches a name, or a prefix that ends in `*`. Case-insensitive.
@@ -32,6 +39,22 @@ pub fn matches_any(patterns: &[String], service: &str) -> bool {
 mod tests {
     use super::*;
     use crate::config::Import;
+
+    #[test]
+    fn a_trailing_star_matches_the_beginning_of_a_datacenter() {
+        for (pattern, datacenter, expected) in [
+            ("shop-*", "Shop-1", true),
+            ("shop-*", "shop-", true),
+            ("shop-*", "shop", false),
+            ("shop-*", "my-shop-1", false),
+            ("shop", "shop-1", false),
+            ("*", "", true),
+            ("a*", "é", false),
+        ] {
+            let found = matches_datacenter(pattern, datacenter);
+            assert_eq!(found, expected, "{pattern} {datacenter}");
+        }
+    }
 
     #[test]
     fn only_named_datacenters_answer_for_named_services() {

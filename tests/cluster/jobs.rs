@@ -45,6 +45,7 @@ fn jobs_are_listed() {
             "catalog-reconcile",
             "raft-membership",
             "key-replication",
+            "exports-agreement",
         ] {
             wait(
                 &format!("{name} of {} to be {state}", node.name),

@@ -12,6 +12,7 @@ mod company;
 mod company_ca;
 mod diagnosis;
 mod disasters;
+mod exports;
 mod external_services;
 mod fairness;
 mod federation_state;

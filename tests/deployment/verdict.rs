@@ -12,13 +12,14 @@ use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
 
 /// The findings whose faults take long to set up, and which other tests pass to [`await_finding`]:
-/// those of `membership`, `health`, `quorum`, `recovery`, `company`, `readiness` and `outcomes`, and the one with an earlier
+/// those of `membership`, `health`, `quorum`, `recovery`, `company`, `exports`, `readiness` and `outcomes`, and the one with an earlier
 /// release below. `rotations` checks `retired` and `rotation` with the command alone.
-const CAUSED_ELSEWHERE: [&str; 15] = [
+const CAUSED_ELSEWHERE: [&str; 16] = [
     "address",
     "agent",
     "clock",
     "disk",
+    "exports",
     "failover",
     "line",
     "standby",

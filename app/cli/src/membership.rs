@@ -51,7 +51,8 @@ pub static RELOAD: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Reload the configuration of the agent",
-    more: "",
+    more: "A change of exports or imports applies once all live voters have loaded it. A warning \
+           says which servers it waits for.",
     flags: &[],
     http: true,
     run: reload,

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use causeway_config::options::ConfigError;
 use causeway_config::plan::Plan;
+use causeway_config::plan::exports::replication_note;
 use causeway_config::plan::sources::Sources;
 
 use super::agent::{CONFIG_FORMAT, config_format};
@@ -30,10 +31,13 @@ fn run(input: &Input) -> Outcome {
     }
 
     match check(input) {
-        Ok((_, warnings)) => {
+        Ok((plan, warnings)) => {
             if !input.bool("quiet") {
                 for warning in warnings {
                     eprintln!("warning: {warning}");
+                }
+                if let Some(note) = replication_note(&plan.settings, &plan.sharing.exports) {
+                    eprintln!("note: {note}");
                 }
                 print_out("Configuration is valid!\n");
             }

@@ -28,14 +28,14 @@ use std::path::PathBuf;
 use causeway_certs::material::Files;
 use causeway_certs::tls_config::HttpsRules;
 use causeway_proto::catalog::Locality;
-use causeway_proto::config::{Entry, Imports};
+use causeway_proto::config::Entry;
 
 use self::address::Checker;
 pub use self::address::{expand, host_name};
 pub use self::agents::CertificateRequest;
 use self::definitions::Definitions;
 pub use self::dns::EncryptedDns;
-use self::exports::{Policy, ReplicatedPrefix};
+use self::exports::{ReplicatedPrefix, Sharing};
 pub use self::gateway::{GatewayPlan, GatewayProxy};
 use self::identity::Identity;
 pub use self::identity::own_directory;
@@ -163,10 +163,8 @@ pub struct Plan {
     pub agent_certificate_ttl: Option<std::time::Duration>,
     /// Settings of the gateway; `None`: this process is none.
     pub gateway: Option<GatewayPlan>,
-    /// Permissions of other datacenters.
-    pub exports: Policy,
-    /// Datacenters that may answer for names of this one; `None`: all.
-    pub imports: Option<Imports>,
+    /// The exports and imports.
+    pub sharing: Sharing,
     /// Services of other datacenters that this agent offers at ordinary addresses.
     pub listeners: Vec<listeners::Listener>,
     /// Key prefixes replicated from other datacenters.
@@ -251,8 +249,10 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
     Ok(Plan {
         primary_datacenter,
         config_entries,
-        exports,
-        imports: exports::imports(s, &datacenter)?,
+        sharing: Sharing {
+            exports,
+            imports: exports::imports(s, &datacenter)?,
+        },
         listeners: listeners::listeners(s, &datacenter)?,
         kv_replication: exports::kv_replication(s, &datacenter)?,
         initial_tokens: tokens::initial(s, &mut warned)?,

@@ -97,7 +97,7 @@ fn blocks(text: &str, syntax: Syntax) -> Result<String, ConfigError> {
                 Vec::from_iter(tokens.map(|it| &it.0)),
                 Vec::from_iter(headers)
             ),
-            (&plan.exports, &plan.imports, &plan.kv_replication),
+            (&plan.sharing, &plan.kv_replication),
             (
                 &plan.config_entries,
                 &plan.initial_tokens,

@@ -92,6 +92,7 @@ implement! {
         peers(status::PeersRequest) -> status::PeersReply = peers;
         raft_configuration(status::RaftConfigurationRequest) -> status::RaftConfigurationReply = raft;
         exports(status::ExportsRequest) -> status::ExportsReply = refuse;
+        files(status::FilesRequest) -> status::FilesReply = refuse;
         replication(status::ReplicationRequest) -> status::ReplicationReply = replication;
         stats(status::StatsRequest) -> status::StatsReply = stats;
     }

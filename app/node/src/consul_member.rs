@@ -47,7 +47,7 @@ impl ConsulMember {
         }
 
         let denies = plan.settings.string_or_default(&t::ACL_DOWN_POLICY) == "deny";
-        let exports = Exports::new(plan.exports.clone());
+        let exports = Exports::new(plan.sharing.clone());
         let gateway = DeferredChannel::default();
         let settings = Settings {
             datacenter: plan.datacenter.clone(),

@@ -20,6 +20,7 @@ use causeway_config::plan::{Plan, exports};
 use causeway_gateway::Gateway;
 use causeway_http::call::backend::Action;
 use causeway_server::access::exports::enforcer::Exports;
+use causeway_server::leader::agreement::Agreement;
 use causeway_server::replicate::keys::ReplicatedPrefixes;
 use rustls::pki_types::CertificateDer;
 
@@ -90,7 +91,10 @@ pub(super) struct Reloader {
     pub(super) shared: Arc<Shared>,
     pub(super) agent: Arc<Agent>,
     pub(super) level: crate::log::Level,
-    pub(super) exports: Option<Exports>,
+    /// The exports and imports of a server.
+    pub(super) agreement: Option<Arc<Agreement>>,
+    /// The exports of the gateway of a Consul datacenter, which follow its files alone.
+    pub(super) consul_exports: Option<Exports>,
     pub(super) copies: Option<ReplicatedPrefixes>,
     pub(super) gateway: Option<Arc<Gateway>>,
     pub(super) metrics: Option<Arc<Metrics>>,
@@ -117,7 +121,18 @@ impl Reloader {
     /// Reads the configuration and applies the reloadable settings. The error names the file or
     /// key. Returns a warning about the new settings.
     pub(super) async fn reload(&self) -> Result<Option<String>, ReloadError> {
-        self.apply(Purpose::Reload).await
+        let warning = self.apply(Purpose::Reload).await?;
+        let Some(agreement) = &self.agreement else {
+            return Ok(warning);
+        };
+        let Some(waiting) = agreement.await_files().await else {
+            return Ok(warning);
+        };
+        tracing::warn!(warning = %waiting, "check the configuration");
+        Ok(Some(match warning {
+            Some(warning) => format!("{warning}; {waiting}"),
+            None => waiting,
+        }))
     }
 
     /// As [`Reloader::reload`], after the agent's secrets have changed. It goes on despite
@@ -244,17 +259,11 @@ impl Reloader {
         agent
             .views
             .set_stale_limit(plan.settings.duration(&t::FEDERATION_STALE_IF_UNREACHABLE));
-        if let Some(exports) = &self.exports {
-            if plan.exports.rules.is_none() && exports.watch().borrow().rules.is_some() {
-                tracing::warn!(
-                    "other datacenters may now read and write all data that their tokens allow, \
-                     because no block of \"exports\" limits requests any more; blocks with only \
-                     \"connect\" do not. To close this datacenter again, add a file with exports \
-                     = []"
-                );
-            }
-            exports.set(plan.exports.clone());
-            exports.set_imports(plan.imports.clone());
+        if let Some(agreement) = &self.agreement {
+            agreement.reload(plan.sharing.clone());
+        }
+        if let Some(exports) = &self.consul_exports {
+            exports.reload(plan.sharing.clone());
         }
         if let Some(copies) = &self.copies {
             copies.set(plan.kv_replication.clone());
@@ -306,7 +315,7 @@ impl Reloader {
         let restart = self.note_waiting(waiting);
         // The response carries the notice, which this reload may have ended.
         self.update_notice().await;
-        let warning = exports::replication_warning(&plan.settings, &plan.exports);
+        let warning = exports::replication_warning(&plan.settings, &plan.sharing.exports);
         if let Some(warning) = &warning {
             tracing::warn!(%warning, "check the configuration");
         }

@@ -250,10 +250,8 @@ pub(super) async fn start(
         shared: shared.clone(),
         agent: agent.clone(),
         level,
-        exports: server
-            .as_ref()
-            .map(Server::exports)
-            .or(member.map(|member| member.exports)),
+        agreement: server.as_ref().map(Server::agreement),
+        consul_exports: member.map(|member| member.exports),
         copies: server.as_ref().map(Server::copies),
         gateway: gateway.clone(),
         metrics: metrics.clone(),

@@ -530,6 +530,12 @@ impl causeway_proto::status::status_server::Status for Servers {
             address: "127.0.0.1:18300".into(),
         }))
     }
+    async fn files(
+        &self,
+        _: Request<status::FilesRequest>,
+    ) -> Result<Response<status::FilesReply>, Status> {
+        Err(Status::unimplemented("only servers ask this"))
+    }
     async fn exports(
         &self,
         r: Request<status::ExportsRequest>,
@@ -552,12 +558,11 @@ impl causeway_proto::status::status_server::Status for Servers {
             .into_iter()
             .collect();
         Ok(self.answer(status::ExportsReply {
-            contested: Vec::new(),
             honours_selectors: true,
             datacenter: "dc1".into(),
-            open: false,
             rules: vec![rule],
             readers,
+            ..status::ExportsReply::default()
         }))
     }
     async fn replication(

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use causeway_proto::imports::matches_any;
+use causeway_proto::imports::{matches_any, matches_datacenter};
 use causeway_proto::status::{ExportRule, ExportsReply};
 use causeway_proto::tunnel::{CONNECT, CONNECT_FROM_NODES};
 use causeway_util::network;
@@ -63,8 +63,9 @@ impl Exports {
     /// The part for one datacenter of the exports to all.
     pub(crate) fn to_datacenter(&self, name: &str) -> Self {
         let mut exports = self.clone();
-        let is_for = |to: &str| to == "*" || to.eq_ignore_ascii_case(name);
-        exports.rules.retain(|rule| is_for(&rule.datacenter));
+        exports
+            .rules
+            .retain(|rule| matches_datacenter(&rule.datacenter, name));
         exports
     }
 

@@ -76,6 +76,11 @@ impl Bridge {
                 let Some(method) = method::find(request.uri().path()) else {
                     return Ok(Reason::Denied.status(DENIED).into_http());
                 };
+                // Consul does not serve this question, and has no part in promotions. A refusal by
+                // the exports would make it look like a datacenter that has to follow.
+                if method.path == method::ACL_REPLICATION {
+                    return consul.call(request).await;
+                }
                 let answer = Box::pin(bridge.answer(&consul, method, request, &meta, &from)).await;
                 Ok(answer.unwrap_or_else(|status| {
                     if Reason::from_status(&status) == Reason::Denied {

@@ -27,6 +27,8 @@ pub struct Duties {
     pub primary: Job,
     /// Mirrors the catalog during a move from Consul, and finishes the move.
     pub moving: Job,
+    /// Stores the exports and imports on which the servers agree.
+    pub exports: Job,
 }
 
 impl Default for Duties {
@@ -76,6 +78,11 @@ impl Default for Duties {
             moving: job(
                 "consul-move",
                 "mirrors the catalog during a move from Consul, and finishes the move (the leader)",
+                0,
+            ),
+            exports: job(
+                "exports-agreement",
+                "stores the exports and imports on which the servers agree (the leader)",
                 0,
             ),
             keys: job(

@@ -30,6 +30,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use self::missing::Missing;
+use super::agreement::Agreement;
 use super::autopilot::monitor::Pilot;
 use super::coordinates::PendingCoordinates;
 use super::duties::Duties;
@@ -139,6 +140,8 @@ pub struct Leader {
     pub reconnect_timeout: Duration,
     /// The servers' health.
     pub pilot: Arc<Pilot>,
+    /// The servers' agreement on the exports and imports.
+    pub agreement: Arc<Agreement>,
     /// Autopilot configuration to write if there is none yet.
     pub autopilot: Autopilot,
     /// Coordinates received from agents.
@@ -166,7 +169,7 @@ impl Leader {
         };
         tokio::select! {
             () = stop.cancelled() => {}
-            _ = futures::future::join3(self.upload.expire(), self.discard_unused_snapshot(), self.remember_servers()) => {}
+            _ = futures::future::join4(self.upload.expire(), self.discard_unused_snapshot(), self.remember_servers(), self.agreement.follow()) => {}
             _ = futures::future::join4(elections, self.follow_addresses(), self.begin(), self.lead_when_elected()) => {}
         }
         self.timers.lock().follow();
@@ -294,7 +297,13 @@ impl Leader {
             job: &d.moving,
             acls: self.primary.acls(),
         };
-        futures::future::join(Box::pin(all), d.moving.run(moving.run())).await;
+        let agreement = d.exports.run(self.agreement.keep_stored(&d.exports));
+        futures::future::join3(
+            Box::pin(all),
+            d.moving.run(moving.run()),
+            Box::pin(agreement),
+        )
+        .await;
     }
 
     async fn propose(&self, command: Command) {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use causeway_proto::acl::PrimaryRecord;
 use causeway_proto::jobs::Job;
-use causeway_proto::rejection::Reason;
+use causeway_proto::rejection::{Reason, is_not_exported};
 use futures::StreamExt as _;
 use tokio::time::Instant;
 use tonic::Status;
@@ -172,7 +172,13 @@ impl Primary {
 
     /// Announces the record to a datacenter, unless that has it or is not concerned.
     async fn tell(&self, datacenter: &str, record: &PrimaryRecord) -> Result<(), Status> {
-        let (standing, _) = self.ask(datacenter, false).await?;
+        let standing = match self.ask(datacenter, false).await {
+            Ok((standing, _)) => standing,
+            // A datacenter that has lost its data may not know the replication token, and can
+            // still verify the proof.
+            Err(status) if is_not_exported(&status) => return self.announce_own(datacenter).await,
+            Err(status) => return Err(status),
+        };
         let theirs = standing.primary_record.unwrap_or_default();
         if is_related(record, &theirs)
             && theirs.term >= record.term
@@ -187,6 +193,10 @@ impl Primary {
         self.followed
             .lock()
             .insert(datacenter.to_owned(), theirs.datacenter);
+        self.announce_own(datacenter).await
+    }
+
+    async fn announce_own(&self, datacenter: &str) -> Result<(), Status> {
         let record = self.standing(true).primary_record;
         self.announce(datacenter, record.unwrap_or_default()).await
     }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use causeway_proto::access::TokenKind;
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::{
     AnnounceRequest, DescribeReply, DescribeRequest, MoveReply, MoveRequest, PrimaryRecord,
@@ -9,7 +10,7 @@ use causeway_proto::acl::{
 };
 use causeway_proto::meta::Meta;
 use causeway_proto::previous_release;
-use causeway_proto::rejection::Reason;
+use causeway_proto::rejection::{Reason, is_not_exported};
 use futures::StreamExt as _;
 use tonic::Status;
 
@@ -59,9 +60,15 @@ impl Primary {
             standing: true,
             baseline,
         };
-        // After a promotion this question is repeated forever, and must not keep all links in use.
+        let token = self
+            .acls()
+            .and_then(|acls| acls.settings().tokens.get(TokenKind::Replication));
         let meta = Meta {
+            // After a promotion this question is repeated forever, and must not keep all links in use.
             is_background: true,
+            // Exports that limit requests let the question pass with this token. The other
+            // datacenter gets only a derived value, which is useless elsewhere.
+            token: token.map(|secret| String::from(&*secret)),
             ..to(datacenter)
         };
         let gateways = &self.parts.gateways;
@@ -79,6 +86,7 @@ impl Primary {
         let standing = Standing {
             datacenter: datacenter.to_owned(),
             error: String::new(),
+            is_refused: false,
             ..standing
         };
         Ok((standing, reply))
@@ -92,6 +100,7 @@ impl Primary {
                 Err(status) => Standing {
                     datacenter,
                     error: status.message().to_owned(),
+                    is_refused: is_not_exported(&status),
                     ..Standing::default()
                 },
             }

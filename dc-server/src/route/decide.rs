@@ -14,7 +14,8 @@
 //!    gateway. Our own gateways are refused the list, since they serve it themselves.
 //! 7. Local methods, streams and `stale` reads are answered here without a proof. The exception is
 //!    a consistent read of the Raft configuration. A `stale` drain is accepted here as well. A server
-//!    without data passes such reads to the leader, or sends their callers to another server.
+//!    without data passes such reads to the leader, or sends their callers to another server. It
+//!    does the same with the local methods that depend on the exports.
 //! 8. Everything else needs the leader. The call is answered here if this server leads, forwarded
 //!    if another one does, and held if no leader is known.
 //!
@@ -27,7 +28,7 @@
 use std::time::Duration;
 
 use causeway_proto::meta::{Consistency, MAX_HOPS, Meta};
-use causeway_proto::method::{EXAMINE, Kind, LIST_DATACENTERS, Method, RENEW, SET_DRAIN};
+use causeway_proto::method::{EXAMINE, EXPORTS, Kind, LIST_DATACENTERS, Method, RENEW, SET_DRAIN};
 use causeway_proto::peer::{Peer, Role};
 use causeway_proto::rejection::{NO_PATH, Reason};
 
@@ -162,6 +163,17 @@ pub fn decide(method: &Method, meta: &Meta, caller: Caller, here: &ServerState<'
         }
         RENEW | LIST_DATACENTERS => return Route::Gateway,
         _ => {}
+    }
+
+    // A server without data lacks the stored exports too, and its files may differ from them.
+    if !here.has_data && method.kind == Kind::Local {
+        let needs_exports = method.path == EXPORTS || meta.from.is_some();
+        match here.leadership {
+            Leadership::There(leader) if needs_exports => return Route::Leader(leader),
+            Leadership::Here(_) if method.path == EXPORTS => return Route::Hold,
+            _ if method.path == EXPORTS => return Route::Refuse(Reason::Draining, NO_DATA),
+            _ => {}
+        }
     }
 
     let proof = match (method.kind, meta.consistency) {

@@ -6,6 +6,7 @@
 //! * `admission` takes slots, and limits the bytes of requests and of unread responses.
 //! * `reserved` keeps agents and other datacenters away from the keys of the federation's state.
 //! * `authorize` applies `exports` and ACLs, proves leadership and calls the local services.
+//! * `replication` recognises the calls of replication and promotions, which need no method in `exports`.
 //! * `filter` leaves out the rows that the caller does not want.
 //! * `audit` names the author of a call, and records refusals.
 //! * `forward` sends a call to the leader or through a gateway.
@@ -28,6 +29,7 @@ mod call;
 mod filter;
 mod forward;
 mod replica;
+mod replication;
 mod reserved;
 
 use std::ops::Range;

@@ -584,6 +584,9 @@ impl<L: Log> Acl for Service<L> {
                 )
             })
             .await?;
+        if *copies {
+            reply.get_mut().standbys = acls.settings().standbys.clone();
+        }
         if reply.get_ref().same {
             return Ok(self
                 .answer(latest.into_inner())

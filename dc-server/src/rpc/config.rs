@@ -14,6 +14,7 @@ use causeway_proto::kinds;
 use causeway_proto::meta::{FROM, INDEX, Meta};
 use causeway_proto::rejection::Reason;
 use causeway_util::hcl;
+use futures::TryFutureExt as _;
 use tonic::{Request, Response, Status};
 use validate::{ConfigError, check, check_kind};
 
@@ -161,11 +162,11 @@ impl<L: Log> Config for Service<L> {
                 .status("only agents of this datacenter may watch its failover rules"));
         }
 
-        let mut imports = self.exports.imports();
+        let mut in_force = self.exports.watch();
         let mut held = self.drains.held_version();
         loop {
             let held_drains = *held.borrow_and_update();
-            let current = imports.borrow_and_update().clone();
+            let current = in_force.borrow_and_update().imports.clone();
             if request.get_ref().known.as_ref().is_some_and(|known| {
                 known.imports != current
                     || known.held_drains.is_some_and(|seen| seen != held_drains)
@@ -173,14 +174,14 @@ impl<L: Log> Config for Service<L> {
                 request.metadata_mut().remove(INDEX.as_str());
             }
             tokio::select! {
-                response = self.entries(&request, current) => {
+                response = self.entries(&request, current.clone()) => {
                     return Ok(response?.map(|reply| EntriesReply { held_drains, ..reply }));
                 }
                 Ok(()) = held.changed(), if request.get_ref().known.is_some() => {
                     request.metadata_mut().remove(INDEX.as_str());
                 }
                 // Answer the agents' blocking queries at once.
-                Ok(()) = imports.changed() => {
+                Ok(()) = in_force.wait_for(|now| now.imports != current).map_ok(drop) => {
                     request.metadata_mut().remove(INDEX.as_str());
                 }
             }

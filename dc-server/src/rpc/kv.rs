@@ -38,9 +38,10 @@ pub(super) fn check(limits: &Limits, key: &str, value: &[u8]) -> Result<(), Stat
     Ok(())
 }
 
-/// Whether a key of the federation is closed to gateways too, which could otherwise admit machines.
+/// Whether a key of the federation is closed to gateways too, which could otherwise admit machines
+/// or change the exports.
 fn is_of_servers(key: &str) -> bool {
-    key.starts_with(crate::access::machines::PREFIX)
+    key.starts_with(crate::access::machines::PREFIX) || key == crate::store::SHARING_KEY
 }
 
 /// Copies entries into a response, if they fit.

@@ -3,14 +3,14 @@
 
 use std::collections::BTreeSet;
 
-use causeway_proto::access::{Access, DENIED, TokenKind};
+use causeway_proto::access::{ANONYMOUS, Access, DENIED, TokenKind};
 use causeway_proto::acl::{
     AnnounceRequest, DescribeReply, DescribeRequest, Difference, MoveReply, MoveRequest,
     PrimaryRecord, SharedItem, Standing,
 };
 use causeway_proto::command::command::Command;
 use causeway_proto::meta::Meta;
-use causeway_proto::rejection::Reason;
+use causeway_proto::rejection::{Reason, is_not_exported};
 use tonic::{Request, Status};
 
 use super::{Log, Service, call_id};
@@ -230,27 +230,31 @@ impl<L: Log> Service<L> {
             )));
         }
         // A failure of the move itself would leave its outcome open, and that of a question does not.
-        primary.ask(current, false).await.map_err(|status| {
+        let explain = |status: Status| {
+            let advice = if is_not_exported(&status) {
+                format!("Run the command in {current}")
+            } else {
+                "If it is lost, add -force".to_owned()
+            };
             Reason::from_status(&status).status(format!(
-                "the primary datacenter {current} cannot be asked for a handover: {}. If it is \
-                 lost, add -force",
+                "the primary datacenter {current} cannot be asked for a handover: {}. {advice}",
                 status.message()
             ))
-        })?;
+        };
+        primary.ask(current, false).await.map_err(explain)?;
         let meta = Meta {
             datacenter: Some(current.to_owned()),
             hops: meta.hops + 1,
             ..meta.clone()
         };
-        primary
-            .forward_move(
-                &meta,
-                MoveRequest {
-                    handed_on: true,
-                    ..request
-                },
-            )
-            .await
+        let request = MoveRequest {
+            handed_on: true,
+            ..request
+        };
+        match primary.forward_move(&meta, request).await {
+            Err(status) if is_not_exported(&status) => Err(explain(status)),
+            result => result,
+        }
     }
 
     /// Moves the role without the current primary.
@@ -488,6 +492,8 @@ impl<L: Log> Service<L> {
             || state.acl_by_secret(&self.acls.as_ref()?.settings().initial_management.get()?.0);
         let token = state.acl_token(&next.accessor_id).or_else(first).cloned();
         token
+            // Everybody knows its secret.
+            .filter(|token| token.accessor_id != ANONYMOUS)
             .and_then(|token| record::proven_key(next, &token, &self.datacenter))
             .and_then(|key| self.acls.as_ref()?.local_identity(Credential::Derived(key)))
             .is_some_and(|identity| identity.authorizer.acl(Access::Write))

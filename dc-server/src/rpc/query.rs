@@ -140,8 +140,8 @@ impl<L: Log> Service<L> {
             .service
             .as_ref()
             .map_or("", |lookup| lookup.service.as_str());
-        let imports = self.exports.imports().borrow().clone();
-        order.retain(|dc| is_imported(imports.as_ref(), dc, service));
+        let in_force = self.exports.in_force();
+        order.retain(|dc| is_imported(in_force.imports.as_ref(), dc, service));
         // A drained datacenter is used only if no other has an instance, and this one goes first.
         order.sort_by_key(is_avoided);
         order.retain(|dc| here.instances.is_empty() || !is_avoided(dc));

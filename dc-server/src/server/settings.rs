@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use causeway_proto::channel::Channel;
-use causeway_proto::config::{Entry, Imports};
+use causeway_proto::config::Entry;
 use causeway_proto::consul::Connect;
 use causeway_proto::member::Members;
 use causeway_proto::operator::Autopilot;
@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::access::acl;
-use crate::access::exports::Policy;
+use crate::access::exports::Sharing;
 use crate::consensus::log::Options;
 use crate::replicate::keys::ReplicatedPrefix;
 use crate::route::Limits;
@@ -67,10 +67,8 @@ pub struct ServerConfig {
     pub config_entries: Vec<Entry>,
     /// Initial configuration of autopilot.
     pub autopilot: Autopilot,
-    /// What is exported to other datacenters; change it with [`super::Server::exports`].
-    pub exports: Policy,
-    /// What is accepted from other datacenters; `None`: everything.
-    pub imports: Option<Imports>,
+    /// The exports and imports in its files; reload them with [`super::Server::agreement`].
+    pub sharing: Sharing,
     /// Prefixes replicated from other datacenters; change them with [`super::Server::copies`].
     pub replicate: Vec<ReplicatedPrefix>,
     /// Interval at which the leader writes coordinates.
@@ -116,8 +114,7 @@ impl ServerConfig {
             replicate_prepared_queries: true,
             config_entries: Vec::new(),
             autopilot: autopilot::defaults(),
-            exports: Policy::default(),
-            imports: None,
+            sharing: Sharing::default(),
             replicate: Vec::new(),
             coordinate_period: Duration::from_secs(5),
             reconnect_timeout: Duration::from_secs(72 * 3600),

@@ -8,9 +8,9 @@ use causeway_proto::meta::Meta;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_proto::status::status_server::Status as Service;
 use causeway_proto::status::{
-    ExportsReply, ExportsRequest, LeaderReply, LeaderRequest, PeersReply, PeersRequest,
-    RaftConfigurationReply, RaftConfigurationRequest, RaftServer, Reader, ReplicationReply,
-    ReplicationRequest, StatsReply, StatsRequest,
+    ExportsReply, ExportsRequest, FilesReply, FilesRequest, LeaderReply, LeaderRequest, PeersReply,
+    PeersRequest, RaftConfigurationReply, RaftConfigurationRequest, RaftServer, Reader,
+    ReplicationReply, ReplicationRequest, StatsReply, StatsRequest,
 };
 use causeway_util::clock::{micros, millis};
 use openraft::ServerState;
@@ -18,10 +18,10 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use tonic::{Request, Response, Status};
 
 use super::contested::Contested;
-use crate::access::exports::enforcer::Exports;
 use crate::access::exports::readers::merged;
 use crate::consensus::past::Past;
 use crate::consensus::{Consensus, Leadership, Standing};
+use crate::leader::agreement::Agreement;
 use crate::replicate::keys::ReplicatedPrefixes;
 use crate::restore::startup::StartupSnapshot;
 use crate::store::Store;
@@ -34,7 +34,7 @@ pub struct StatusService {
     consensus: Arc<Consensus>,
     store: Arc<Store>,
     datacenter: String,
-    exports: Exports,
+    agreement: Arc<Agreement>,
     copies: ReplicatedPrefixes,
     startup: Arc<StartupSnapshot>,
     past: Arc<Past>,
@@ -47,7 +47,7 @@ impl StatusService {
         consensus: Arc<Consensus>,
         store: Arc<Store>,
         datacenter: String,
-        exports: Exports,
+        agreement: Arc<Agreement>,
         copies: ReplicatedPrefixes,
         startup: Arc<StartupSnapshot>,
         past: Arc<Past>,
@@ -56,7 +56,7 @@ impl StatusService {
             consensus,
             store,
             datacenter,
-            exports,
+            agreement,
             copies,
             startup,
             past,
@@ -77,6 +77,7 @@ impl StatusService {
                 let request = ExportsRequest {
                     readers_of: service.to_owned(),
                     alone: true,
+                    with_pending: false,
                 };
                 let reply = tokio::time::timeout(
                     READERS_TIMEOUT,
@@ -91,7 +92,8 @@ impl StatusService {
             });
         let theirs = futures::future::join_all(requests).await;
         merged(
-            self.exports
+            self.agreement
+                .exports
                 .readers(service)
                 .into_iter()
                 .chain(theirs.into_iter().flatten()),
@@ -218,15 +220,22 @@ impl Service for StatusService {
             token,
             ..Meta::default()
         };
-        let ExportsRequest { readers_of, alone } = request.into_inner();
-        let policy = self.exports.watch().borrow().clone();
-        let mut reply = policy.to_reply(&self.datacenter, from.as_deref());
+        let ExportsRequest {
+            readers_of,
+            alone,
+            with_pending,
+        } = request.into_inner();
+        let in_force = self.agreement.exports.in_force();
+        let mut reply = in_force.to_reply(&self.datacenter, from.as_deref());
+        if with_pending && from.is_none() {
+            reply.pending = self.agreement.pending().await;
+        }
         reply.contested =
             self.contested
                 .addresses(&self.store.state(), &self.datacenter, &reply.rules);
         if !readers_of.is_empty() {
             reply.readers = if alone {
-                self.exports.readers(&readers_of)
+                self.agreement.exports.readers(&readers_of)
             } else {
                 self.readers(&readers_of, &by).await
             };
@@ -240,6 +249,12 @@ impl Service for StatusService {
             }
         }
         Ok(Response::new(reply))
+    }
+
+    async fn files(&self, request: Request<FilesRequest>) -> Result<Response<FilesReply>, Status> {
+        Ok(Response::new(
+            self.agreement.own_files(request.into_inner()),
+        ))
     }
 
     async fn replication(

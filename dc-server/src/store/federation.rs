@@ -11,12 +11,38 @@ use std::sync::Arc;
 use causeway_proto::command::{Command, command};
 use causeway_proto::kv::{ApplyRequest, Entry, Verb};
 use causeway_proto::name::FEDERATION_PREFIX;
+use causeway_proto::status::SharingPolicy;
+use imbl::OrdMap;
 use prost::Message;
 
 use super::state::{Name, Refusal, State, Writer};
 use crate::feature;
 
+/// The name of the fact with the datacenter's exports and imports.
+pub(super) const SHARING: &str = "sharing";
+/// Its key, which not even a gateway may use.
+pub(crate) const SHARING_KEY: &str = "causeway/federation/sharing";
+
 impl State {
+    /// The entry with the exports and imports on which the servers have last agreed.
+    pub(crate) fn sharing_entry(&self) -> Option<&Entry> {
+        self.federation_entries().get(SHARING_KEY).map(Arc::as_ref)
+    }
+
+    /// The command that replaces it, unless it changes first.
+    pub(crate) fn write_sharing(&self, policy: &SharingPolicy) -> Command {
+        self.write_fact(SHARING, policy)
+    }
+
+    /// The table that has the federation's entries.
+    fn federation_entries(&self) -> &OrdMap<Name, Arc<Entry>> {
+        if self.has_federation_table() {
+            &self.federation
+        } else {
+            &self.kv
+        }
+    }
+
     /// Whether the federation's state has left the table of keys.
     pub fn has_federation_table(&self) -> bool {
         self.feature_level() >= feature::FEDERATION_TABLE
@@ -25,11 +51,7 @@ impl State {
     /// The federation's entries with a prefix, which begins with [`FEDERATION_PREFIX`], and the
     /// index for a blocking query.
     pub fn federation_list(&self, prefix: &str) -> (Vec<Arc<Entry>>, u64) {
-        let table = if self.has_federation_table() {
-            &self.federation
-        } else {
-            &self.kv
-        };
+        let table = self.federation_entries();
         let from = table.range::<_, str>((Bound::Included(prefix), Bound::Unbounded));
         let entries: Vec<_> = from
             .take_while(|(key, _)| key.starts_with(prefix))

@@ -14,7 +14,8 @@ use causeway_proto::verdict::{
 };
 use causeway_util::network::Network;
 
-use crate::access::exports::{Connect, Family, Op, Policy, Rights};
+use crate::access::exports::in_force::InForce;
+use crate::access::exports::{Connect, Family, Op, Rights};
 use crate::store::{Instance, SERF_CHECK, State};
 
 /// The servers' own service, which never fails over.
@@ -26,7 +27,7 @@ const SAMPLED_ADDRESSES: usize = 3;
 pub(super) struct Question<'a> {
     pub(super) request: &'a ReadinessRequest,
     pub(super) state: &'a State,
-    pub(super) exports: &'a Policy,
+    pub(super) exports: &'a InForce,
     /// The calling datacenter; `None`: it is this one.
     pub(super) from: Option<&'a str>,
     /// The permissions of its token; `None`: access control is off.
@@ -171,7 +172,11 @@ impl Question<'_> {
 /// Names the datacenters of `connect` exports that are not among the `others`. The datacenter that
 /// was meant cannot notice such a typo, because it takes the lack of any export for a route. It is
 /// only a note, since a datacenter may join later.
-pub(super) fn unknown_importers(exports: &Policy, own: &str, others: &[String]) -> Option<Finding> {
+pub(super) fn unknown_importers(
+    exports: &InForce,
+    own: &str,
+    others: &[String],
+) -> Option<Finding> {
     let is_known = |it: &&Connect| it.is_for(own) || others.iter().any(|name| it.is_for(name));
     let unknown = exports.connect.iter().filter(|it| !is_known(it));
     let names = BTreeSet::from_iter(unknown.map(|it| it.datacenter.as_str()));
@@ -203,7 +208,7 @@ mod tests {
     use causeway_util::network;
 
     use super::*;
-    use crate::access::exports::Rule;
+    use crate::access::exports::{Policy, Rule};
     use crate::store::Store;
 
     /// `web` runs beside an agent, `db` and `rds` without one, and `mixed` in both ways.
@@ -274,7 +279,7 @@ mod tests {
         let question = Question {
             request,
             state,
-            exports,
+            exports: &exports.clone().into(),
             from,
             token,
             own_token,
@@ -333,7 +338,7 @@ mod tests {
     fn an_export_to_an_unknown_datacenter_is_named() {
         let named = |others: &[&str]| {
             let others = Vec::from_iter(others.iter().map(|it| (*it).to_owned()));
-            unknown_importers(&connect(&["web"], &[]), "dc2", &others).map(|it| it.detail)
+            unknown_importers(&connect(&["web"], &[]).into(), "dc2", &others).map(|it| it.detail)
         };
         assert_eq!(named(&["dc11"]).as_deref(), Some("dc1"));
         assert_eq!([named(&["dc1", "dc3"]), named(&[])], [None, None]);

@@ -198,10 +198,10 @@ impl Replica<'_> {
     }
 }
 
-fn check_link(source: &str, method: &str) -> String {
+fn check_link(source: &str, own: &str) -> String {
     format!(
-        "Check the link to {source}. If {source} has \"exports\", it needs a block with methods = \
-         [\"{method}\"]"
+        "Check the link to {source}. If {source} has \"exports\", one of them must cover {own}, as \
+         exports {{ to = \"{own}\" }} does. Without ACLs, that block also needs methods = [\"config\"]"
     )
 }
 
@@ -214,7 +214,7 @@ fn tokens(own: &str, reply: &ReplicationReply) -> Finding {
              run `causeway reload` there. In {source}, `causeway acl token list` names them, and \
              `causeway acl token read -id ACCESSOR` shows their secrets"
         ),
-        false => check_link(source, "acl"),
+        false => check_link(source, own),
     };
     let lag_ms = if reply.error.is_empty() {
         0
@@ -244,7 +244,7 @@ fn config_entries(own: &str, source: &Source) -> Finding {
         error: "",
         is_refused: false,
     };
-    replica.finding(own, &check_link(replica.source, "config"))
+    replica.finding(own, &check_link(replica.source, own))
 }
 
 /// A finding if the last round has failed.
@@ -265,7 +265,7 @@ fn queries(own: &str, source: &str) -> Option<Finding> {
     };
     let advice = format!(
         "{}. To do without them, set replicate_prepared_queries = false",
-        check_link(source, "query")
+        check_link(source, own)
     );
     Some(replica.finding(own, &advice)).filter(|it| it.severity() != Severity::Pass)
 }

@@ -311,6 +311,7 @@ pub const TABLE: &[(&str, Need)] = &[
     ("/causeway.snapshot.v1.Snapshots/Save", Need::Snapshot),
     // Another datacenter only sees what concerns itself; the HTTP API requires operator:read.
     ("/causeway.status.v1.Status/Exports", Need::Readers),
+    ("/causeway.status.v1.Status/Files", Need::Open),
     ("/causeway.status.v1.Status/Leader", Need::Open),
     ("/causeway.status.v1.Status/Peers", Need::Open),
     // Servers call this before there is a leader that could resolve tokens; the HTTP API requires

@@ -55,6 +55,13 @@ pub const JOIN: &str = "/causeway.acl.v1.Machines/Join";
 /// Starts or ends a drain. As a `stale` call, it needs no leader.
 pub const SET_DRAIN: &str = "/causeway.operator.v1.Operator/SetDrain";
 
+/// Reads the exports of a datacenter.
+pub const EXPORTS: &str = "/causeway.status.v1.Status/Exports";
+/// Tells a datacenter of a promotion.
+pub const ANNOUNCE_PRIMARY: &str = "/causeway.acl.v1.Acl/AnnouncePrimary";
+/// Asks a datacenter about its replication of ACLs, and which primary it follows.
+pub const ACL_REPLICATION: &str = "/causeway.acl.v1.Acl/Replication";
+
 /// Restores a snapshot. The call with the last chunk writes the whole state to the log.
 pub const RESTORE: &str = "/causeway.snapshot.v1.Snapshots/Restore";
 /// The longest time for that call.
@@ -62,7 +69,7 @@ pub const RESTORE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(
 
 /// All methods, sorted by path.
 pub const TABLE: &[Method] = &[
-    row("/causeway.acl.v1.Acl/AnnouncePrimary", Kind::Write, true),
+    row(ANNOUNCE_PRIMARY, Kind::Write, true),
     row("/causeway.acl.v1.Acl/Bootstrap", Kind::Write, false),
     row("/causeway.acl.v1.Acl/Delete", Kind::Write, true),
     row("/causeway.acl.v1.Acl/DescribePrimary", Kind::Read, true),
@@ -72,7 +79,7 @@ pub const TABLE: &[Method] = &[
     row("/causeway.acl.v1.Acl/Logout", Kind::Write, true),
     row("/causeway.acl.v1.Acl/MovePrimary", Kind::Write, true),
     row("/causeway.acl.v1.Acl/Own", Kind::Read, true),
-    row("/causeway.acl.v1.Acl/Replication", Kind::Read, true),
+    row(ACL_REPLICATION, Kind::Read, true),
     row("/causeway.acl.v1.Acl/Resolve", Kind::Read, true),
     row("/causeway.acl.v1.Acl/Set", Kind::Write, true),
     row("/causeway.acl.v1.Machines/CreateToken", Kind::Write, false),
@@ -201,7 +208,8 @@ pub const TABLE: &[Method] = &[
     row("/causeway.signing.v1.Signing/Sign", Kind::Local, false),
     row("/causeway.snapshot.v1.Snapshots/Restore", Kind::Write, true),
     row("/causeway.snapshot.v1.Snapshots/Save", Kind::Read, true),
-    row("/causeway.status.v1.Status/Exports", Kind::Local, true),
+    row(EXPORTS, Kind::Local, true),
+    row("/causeway.status.v1.Status/Files", Kind::Servers, false),
     row("/causeway.status.v1.Status/Leader", Kind::Local, true),
     row("/causeway.status.v1.Status/Peers", Kind::Local, true),
     row(

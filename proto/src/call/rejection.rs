@@ -43,8 +43,16 @@ const NOT_EXPORTED: &str = "is not exported to the datacenter that asks";
 /// Error for a resource that this datacenter does not export: a [`Reason::Denied`] that
 /// [`is_not_exported`] recognises.
 pub fn not_exported(what: &str) -> Status {
-    let mut status =
-        Reason::Denied.status(format!("{}: {what} {NOT_EXPORTED}", crate::access::DENIED));
+    not_exported_with_text(format!("{}: {what} {NOT_EXPORTED}", crate::access::DENIED))
+}
+
+/// Adds a sentence to such an error.
+pub fn not_exported_because(error: &Status, sentence: &str) -> Status {
+    not_exported_with_text(format!("{}. {sentence}", error.message()))
+}
+
+fn not_exported_with_text(text: String) -> Status {
+    let mut status = Reason::Denied.status(text);
     let mut headers = std::mem::take(status.metadata_mut()).into_headers();
     headers.insert(super::meta::NOT_EXPORTED, HeaderValue::from_static("true"));
     *status.metadata_mut() = tonic::metadata::MetadataMap::from_headers(headers);

@@ -41,6 +41,7 @@ kinds! {
     Definition = "definition",
     Disk = "disk",
     Drain = "drain",
+    Exports = "exports",
     Failover = "failover",
     Gateways = "gateways",
     Hidden = "hidden",

@@ -182,6 +182,7 @@ async fn every_method_denies_all_alike_and_a_certificate_is_good_for_its_own_alo
     // The readers of a service are visible to those who may read it.
     let readers = ExportsRequest {
         readers_of: "web".into(),
+        with_pending: false,
         alone: true,
     }
     .encode_to_vec();

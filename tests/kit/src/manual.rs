@@ -29,7 +29,7 @@ pub fn find(name: &str) -> Block {
     assert_eq!(
         found.len(),
         1,
-        "exactly one fence in README.md and docs must have name={name}"
+        "exactly one fence in README.md, SECURITY.md and docs must have name={name}"
     );
     found.remove(0)
 }
@@ -41,7 +41,7 @@ pub fn all() -> Vec<Block> {
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|end| end == "md"))
-        .chain([root.join("README.md")])
+        .chain([root.join("README.md"), root.join("SECURITY.md")])
         .flat_map(|path| parse(&fs::read_to_string(path).unwrap()))
         .collect()
 }

@@ -4,7 +4,10 @@
 use std::process::ExitCode;
 
 use causeway_api::documents::exports::{Export, Exports, Replica};
+use causeway_proto::imports::matches_datacenter;
+use causeway_proto::status::PendingChange;
 
+use crate::args::printable::printable;
 use crate::args::{Command, FORMAT, Input, Outcome, Rest, columns, print_out};
 use crate::client;
 
@@ -15,7 +18,8 @@ pub static EXPORTS: Command = Command {
     rest: Rest::Flags,
     about: "Show which requests other datacenters may send here; with -datacenter, which ones \
             this one may send there",
-    more: "Configured by \"exports\" on the servers (`causeway reference config`).",
+    more: "Configured by \"exports\" on the servers (`causeway reference config`). A change applies \
+           once all live voters have\nloaded it. Until then, the command says which servers it waits for.",
     flags: &[FORMAT],
     http: true,
     run: exports,
@@ -40,6 +44,14 @@ const OPEN: &str = "all data";
 const CLOSED: &str = "no administration (keyring, operator, snapshot, exec)";
 
 fn describe(export: &Export) -> String {
+    let grants = describe_grants(export);
+    if export.withholds_replication {
+        return format!("{grants}, no replication without its methods");
+    }
+    grants
+}
+
+fn describe_grants(export: &Export) -> String {
     let mut resources = Vec::new();
     for (names, kind) in [(&export.services, "services"), (&export.kv, "keys")] {
         match names.as_slice() {
@@ -111,7 +123,7 @@ pub fn summary(exports: &Exports, datacenter: &str) -> String {
     let concerned = exports
         .rules
         .iter()
-        .filter(|rule| rule.to == "*" || rule.to.eq_ignore_ascii_case(datacenter));
+        .filter(|rule| matches_datacenter(&rule.to, datacenter));
     let mut grants: Vec<String> = concerned
         .map(describe)
         .filter(|grant| grant != "nothing")
@@ -126,32 +138,55 @@ pub fn summary(exports: &Exports, datacenter: &str) -> String {
     }
 }
 
+fn table(exports: &Exports) -> String {
+    if exports.open && exports.rules.is_empty() {
+        return format!("every linked datacenter: {OPEN}, {CLOSED}, since no exports are set\n");
+    }
+    let mut rows = vec![["To", "May"].map(str::to_owned).to_vec()];
+    if exports.open {
+        rows.push(vec!["*".to_owned(), format!("{OPEN}, {CLOSED}")]);
+    }
+    for rule in &exports.rules {
+        rows.push(vec![rule.to.clone(), describe(rule)]);
+    }
+    if rows.len() == 1 {
+        rows.push(vec!["*".to_owned(), "nothing".to_owned()]);
+    }
+    columns(&rows)
+}
+
+fn describe_change(change: &PendingChange) -> String {
+    let awaited = if change.awaited.is_empty() {
+        "a leader to store them".to_owned()
+    } else {
+        change.awaited.join(", ")
+    };
+    let mut text = format!(
+        "The files of {} have other exports or imports, which wait for {awaited}.",
+        change.servers.join(", ")
+    );
+    if !change.narrowed.is_empty() {
+        text += &format!(
+            " Any grant that they withdraw has already ended on {}.",
+            change.narrowed.join(", ")
+        );
+    }
+    text
+}
+
 fn exports(input: &Input) -> Outcome {
     client::run(input, "Error asking for the exports", |api| {
-        let found = api.get("/v1/internal/exports")?;
+        let found = api.get("/v1/internal/exports?pending")?;
         if input.value("format") == Some("json") {
             print_out(&format!("{found:#}\n"));
             return Ok(ExitCode::SUCCESS);
         }
 
-        let Exports { open, rules, .. } = client::document(&found)?;
-        if open && rules.is_empty() {
-            print_out(&format!(
-                "every linked datacenter: {OPEN}, {CLOSED}, since no exports are set\n"
-            ));
-            return Ok(ExitCode::SUCCESS);
+        let exports: Exports = client::document(&found)?;
+        print_out(&table(&exports));
+        for change in &exports.pending {
+            print_out(&format!("\n{}\n", printable(&describe_change(change))));
         }
-        let mut rows = vec![["To", "May"].map(str::to_owned).to_vec()];
-        if open {
-            rows.push(vec!["*".to_owned(), format!("{OPEN}, {CLOSED}")]);
-        }
-        for rule in &rules {
-            rows.push(vec![rule.to.clone(), describe(rule)]);
-        }
-        if rows.len() == 1 {
-            rows.push(vec!["*".to_owned(), "nothing".to_owned()]);
-        }
-        print_out(&columns(&rows));
         Ok(ExitCode::SUCCESS)
     })
 }

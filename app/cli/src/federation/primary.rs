@@ -352,26 +352,39 @@ fn promote(input: &Input, to: &str) -> Outcome {
         };
         print_out(&views(&status.datacenters));
 
-        // A datacenter that does not answer is usually the lost one, and is told when it returns.
-        let lags = |view: &&PrimaryView| {
-            let follows = view.primary == *to && view.term >= *term && view.error.is_empty();
-            !follows && !view.primary.is_empty()
-        };
-        let lagging = status.datacenters.iter().filter(lags);
-        let lagging: Vec<&str> = lagging.map(|view| view.datacenter.as_str()).collect();
-        if lagging.is_empty() {
-            return Ok(ExitCode::SUCCESS);
+        let problems = problems(&status.datacenters, to, *term);
+        for problem in &problems {
+            eprintln!("{}", printable(problem));
         }
-        let lagging = lagging.join(", ");
-        eprintln!(
-            "{}",
-            printable(&format!(
-                "These datacenters do not follow {to}: {lagging}. Remove the problem that the \
-                 table names, and repeat the command"
-            ))
-        );
-        Ok(ExitCode::from(2))
+        Ok(ExitCode::from(if problems.is_empty() { 0 } else { 2 }))
     })
+}
+
+/// Says what to do about the datacenters that answer, and are not known to follow the move.
+fn problems(views: &[PrimaryView], to: &str, term: u64) -> Vec<String> {
+    let mut problems = Vec::new();
+    let mut lagging = Vec::new();
+    for view in views {
+        let follows = view.primary == to && view.term >= term && view.error.is_empty();
+        // A datacenter that does not answer is usually the lost one, and is told when it returns.
+        let is_silent = view.primary.is_empty();
+        if view.refuses {
+            problems.push(format!(
+                "{} refuses the promotion, and may keep its old primary. {}. It then follows by itself",
+                view.datacenter, view.error
+            ));
+        } else if !follows && !is_silent {
+            lagging.push(view.datacenter.as_str());
+        }
+    }
+    if !lagging.is_empty() {
+        problems.push(format!(
+            "These datacenters do not follow {to}: {}. Remove the problem that the table names, \
+             and repeat the command",
+            lagging.join(", ")
+        ));
+    }
+    problems
 }
 
 /// Waits until each datacenter knows of the move, or has a reason not to.
@@ -380,7 +393,9 @@ fn spread(api: &Api, term: u64) -> Result<PrimaryStatus, ApiError> {
     loop {
         let mut status: PrimaryStatus = api.read(PATH)?;
         let is_settled = |view: &PrimaryView| view.term >= term || !view.error.is_empty();
-        if status.datacenters.iter().all(is_settled) || began.elapsed() > SPREAD_TIMEOUT {
+        // An empty datacenter refuses the question until it has followed, and replicated the tokens.
+        let may_change = |view: &PrimaryView| view.refuses || !is_settled(view);
+        if !status.datacenters.iter().any(may_change) || began.elapsed() > SPREAD_TIMEOUT {
             for view in status
                 .datacenters
                 .iter_mut()

@@ -1,10 +1,13 @@
 //! Reads `exports`, `imports` and `kv_replication`.
 
+use std::collections::BTreeSet;
+
 use causeway_proto::access::Secret;
 use causeway_proto::config::{Import, Imports};
+use causeway_proto::findings::some_of;
 use causeway_proto::name;
 use causeway_proto::tunnel::CONNECT;
-pub use causeway_server::access::exports::{Connect, Family, Policy, Rule};
+pub use causeway_server::access::exports::{Connect, Family, Policy, Rule, Sharing};
 pub use causeway_server::replicate::keys::ReplicatedPrefix;
 use causeway_server::replicate::keys::loops::overlap;
 use causeway_util::network;
@@ -20,6 +23,7 @@ const EXPORT_KEYS: &[&str] = &[
     "sessions",
     "operations",
     "methods",
+    "replication",
     "rate",
     "ports",
     "udp_ports",
@@ -43,10 +47,24 @@ pub fn exports(s: &Settings, datacenter: &str) -> Result<Policy, ConfigError> {
         let mut rules = Vec::new();
         let mut connects = false;
         for_each_object(v, origin, t::EXPORTS.key, &mut |object| {
-            let (rule, connect) = block(&Reader::new(origin, t::EXPORTS.key, object), datacenter)?;
+            let reader = Reader::new(origin, t::EXPORTS.key, object);
+            reader.reject_unknown_keys(EXPORT_KEYS)?;
+            let callers = datacenters(&reader, "to", datacenter)?;
+            let (rule, connect) = block(&reader)?;
             connects |= connect.is_some();
-            rules.extend(rule);
-            policy.connect.extend(connect);
+            // Each datacenter gets a grant of its own, so that none learns the names of the others.
+            for caller in callers {
+                rules.extend(rule.clone().map(|rule| Rule {
+                    datacenter: caller.clone(),
+                    ..rule
+                }));
+                policy
+                    .connect
+                    .extend(connect.clone().map(|connect| Connect {
+                        datacenter: caller,
+                        ..connect
+                    }));
+            }
             Ok(())
         })?;
         // An empty list denies all calls. Blocks that only allow connections leave calls open.
@@ -57,29 +75,32 @@ pub fn exports(s: &Settings, datacenter: &str) -> Result<Policy, ConfigError> {
     Ok(policy)
 }
 
-/// Parses a block into permissions for calls and for connections.
-fn block(
-    reader: &Reader<'_>,
-    datacenter: &str,
-) -> Result<(Option<Rule>, Option<Connect>), ConfigError> {
-    reader.reject_unknown_keys(EXPORT_KEYS)?;
-    let caller = match reader.string("to")?.as_str() {
-        "" => {
-            return Err(reader.error(
-                "to",
-                "is missing: name a datacenter, or \"*\" for every one",
-            ));
-        }
-        "*" => "*".to_owned(),
-        text => name::datacenter(text).map_err(|e| reader.error("to", e))?,
-    };
-    if caller == datacenter {
-        return Err(reader.error(
-            "to",
-            format!("is {caller:?}, this datacenter itself: what it asks of itself is not limited"),
-        ));
+/// Reads `to` or `from`: the names of other datacenters, or prefixes that end in `*`.
+fn datacenters(reader: &Reader<'_>, key: &str, own: &str) -> Result<Vec<String>, ConfigError> {
+    let texts = reader.list(key)?;
+    if texts.is_empty() || texts == [""] {
+        return Err(reader.error(key, "is missing: name a datacenter, or \"*\" for every one"));
     }
+    check_patterns(reader, key, &texts)?;
 
+    let mut patterns = Vec::new();
+    for text in &texts {
+        if text != "*" {
+            name::datacenter(text.trim_end_matches('*')).map_err(|e| reader.error(key, e))?;
+        }
+        patterns.push(text.to_ascii_lowercase());
+    }
+    // One list may serve all the datacenters in it, as "*" does.
+    patterns.retain(|pattern| pattern != own);
+    if patterns.is_empty() {
+        let text = format!("is {own:?}, this datacenter itself; name another one");
+        return Err(reader.error(key, text));
+    }
+    Ok(patterns)
+}
+
+/// Parses a block into permissions for calls and for connections, which name no datacenter yet.
+fn block(reader: &Reader<'_>) -> Result<(Option<Rule>, Option<Connect>), ConfigError> {
     let services = reader.list("services")?;
     check_patterns(reader, "services", &services)?;
     let from_nodes = reader.list("from_nodes")?;
@@ -147,6 +168,7 @@ fn block(
     }
 
     let sessions = reader.bool("sessions")?;
+    let has_replication = reader.get("replication").is_some();
     let rate = u32::try_from(reader.integer("rate", 1..=1_000_000)?).unwrap_or(0);
     if connect && services.is_empty() {
         return Err(reader.error(
@@ -171,7 +193,7 @@ fn block(
         })
     };
     let connections = Connect {
-        datacenter: caller.clone(),
+        datacenter: String::new(),
         services: services.clone(),
         ports: ports("ports")?,
         udp_ports: ports("udp_ports")?,
@@ -209,6 +231,7 @@ fn block(
             ("kv", !kv.is_empty()),
             ("sessions", sessions),
             ("methods", !methods.is_empty()),
+            ("replication", has_replication),
         ];
         if let Some((key, _)) = unused.iter().find(|(_, set)| *set) {
             return Err(reader.error(
@@ -223,7 +246,7 @@ fn block(
     // The default is read access.
     Ok((
         Some(Rule {
-            datacenter: caller,
+            datacenter: String::new(),
             services,
             kv,
             sessions,
@@ -231,6 +254,7 @@ fn block(
             write,
             methods,
             rate,
+            withholds_replication: has_replication && !reader.bool("replication")?,
         }),
         connects,
     ))
@@ -258,22 +282,13 @@ pub fn imports(s: &Settings, datacenter: &str) -> Result<Option<Imports>, Config
         for_each_object(v, origin, t::IMPORTS.key, &mut |object| {
             let reader = Reader::new(origin, t::IMPORTS.key, object);
             reader.reject_unknown_keys(IMPORT_KEYS)?;
-            let from = match reader.string("from")?.as_str() {
-                "" => {
-                    return Err(reader.error(
-                        "from",
-                        "is missing: name a datacenter, or \"*\" for every one",
-                    ));
-                }
-                "*" => "*".to_owned(),
-                text => name::datacenter(text).map_err(|e| reader.error("from", e))?,
-            };
-            if from == datacenter {
-                return Err(reader.error("from", format!("is {from:?}, this datacenter itself")));
-            }
+            let sources = datacenters(&reader, "from", datacenter)?;
             let services = reader.list("services")?;
             check_patterns(&reader, "services", &services)?;
-            rules.push(Import { from, services });
+            for from in sources {
+                let services = services.clone();
+                rules.push(Import { from, services });
+            }
             Ok(())
         })?;
     }
@@ -373,32 +388,70 @@ pub fn servers_only(s: &Settings, server: bool) -> Result<(), ConfigError> {
     }
 }
 
+/// The datacenters, or their prefixes, that may replicate and promote without a method in the
+/// exports.
+fn implied_replicas<'a>(s: &Settings, policy: &'a Policy) -> BTreeSet<&'a str> {
+    if !s.bool(&t::ACL_ENABLED) {
+        return BTreeSet::new();
+    }
+    let patterns = policy
+        .rules
+        .iter()
+        .flatten()
+        .map(|rule| rule.datacenter.as_str());
+    // As a name, a prefix matches the blocks that cover all of its datacenters.
+    let implied = patterns.filter(|pattern| policy.rights(pattern, "").implies_replication());
+    implied.collect()
+}
+
+/// Tells an operator who validates a server's files what its exports allow without saying so.
+pub fn replication_note(s: &Settings, policy: &Policy) -> Option<String> {
+    let replicas = Vec::from_iter(implied_replicas(s, policy).into_iter().map(str::to_owned));
+    if replicas.is_empty() || s.optional_string(&t::GATEWAY_CONSUL).is_some() {
+        return None;
+    }
+    Some(format!(
+        "the \"exports\" to {} also allow the replication of ACLs and config entries with the \
+         replication token, and promotions with an operator's proof. To refuse both to a \
+         datacenter, add replication = false to its block",
+        some_of(&replicas)
+    ))
+}
+
 /// Warns a primary whose exports let no datacenter replicate its tokens or its config entries.
 pub fn replication_warning(s: &Settings, policy: &Policy) -> Option<String> {
     let primary = s.optional_string(&t::PRIMARY_DATACENTER)?;
-    let rules = policy
-        .rules
-        .as_ref()
-        .filter(|_| primary.eq_ignore_ascii_case(&s.string(&t::DATACENTER)))?;
-    let reads = || rules.iter().filter(|rule| rule.read);
-    let has_tokens =
-        !s.bool(&t::ACL_ENABLED) || reads().any(|rule| rule.methods.contains(&Family::Acl));
-    let has_entries =
-        reads().any(|rule| rule.methods.is_empty() || rule.methods.contains(&Family::Config));
-    let missing = match (has_tokens, has_entries) {
-        (true, true) => return None,
-        (false, true) => r#""acl""#,
-        (true, false) => r#""config""#,
-        (false, false) => r#""acl", "config""#,
+    let rules = policy.rules.as_ref()?;
+    if !primary.eq_ignore_ascii_case(&s.string(&t::DATACENTER))
+        || !implied_replicas(s, policy).is_empty()
+    {
+        return None;
+    }
+
+    let mut has_tokens = !s.bool(&t::ACL_ENABLED);
+    let mut has_entries = false;
+    for rule in rules.iter().filter(|rule| rule.read) {
+        has_tokens |= rule.methods.contains(&Family::Acl);
+        has_entries |= rule.methods.is_empty() || rule.methods.contains(&Family::Config);
+    }
+    if has_tokens && has_entries {
+        return None;
+    }
+    let remedy = if s.bool(&t::ACL_ENABLED) {
+        "add a block for them, such as exports { to = \"*\" }, and let none have replication = false"
+    } else {
+        "add a block for them with methods = [\"config\"]"
     };
     Some(format!(
         "the \"exports\" of this primary stop replication, so changes and revocations reach no \
-         other datacenter; add a block for them with methods = [{missing}]"
+         other datacenter; {remedy}"
     ))
 }
 
 #[cfg(test)]
 mod tests {
+    use causeway_server::access::exports::Op;
+
     use super::*;
 
     fn settings(text: &str) -> Settings {
@@ -550,7 +603,7 @@ mod tests {
                 r#"key "exports.to" is missing: name a datacenter, or "*" for every one"#,
             ),
             (r#"{"to":"dc1"}"#, "this datacenter itself"),
-            (r#"{"to":"d c"}"#, "only a-z"),
+            (r#"{"to":"d/c"}"#, "only a-z"),
             (
                 r#"{"to":"*","service":["web"]}"#,
                 r#"invalid config key "exports.service"; did you mean "services"?"#,
@@ -647,6 +700,79 @@ mod tests {
         ] {
             let error = read(&format!(r#"{{"imports":{text}}}"#)).unwrap_err();
             assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn to_and_from_take_lists_and_prefixes() {
+        let text = r#"
+            exports { to = ["DC2", "dc1", "shop-*"] services = ["web"] operations = ["read", "connect"] }
+            imports { from = ["dc2", "hub*"] services = ["web"] }"#;
+        let policy = exports(&settings(text), "dc1").unwrap();
+        let callers = policy.connect.iter().map(|it| it.datacenter.as_str());
+        assert_eq!(Vec::from_iter(callers), ["dc2", "shop-*"]);
+        let imports = imports(&settings(text), "dc1").unwrap();
+        for (datacenter, is_exported, is_imported) in [
+            ("dc2", true, true),
+            ("shop-7", true, false),
+            ("hub2", false, true),
+            ("shop", false, false),
+        ] {
+            let rights = policy.rights(datacenter, "dc1");
+            assert_eq!(rights.service(Family::View, Op::Read, "web"), is_exported);
+            let found = causeway_proto::imports::is_imported(imports.as_ref(), datacenter, "web");
+            assert_eq!(found, is_imported, "{datacenter}");
+        }
+
+        for (to, expected) in [
+            ("[]", "is missing"),
+            (r#"["dc2", ""]"#, "its beginning and one *"),
+            (r#""*-1""#, "its beginning and one *"),
+            (r#""dc2,dc3""#, r#"["dc2","dc3"]"#),
+            (r#"["dc2,dc3"]"#, "only a-z"),
+            (r#"["dc1"]"#, "this datacenter itself"),
+        ] {
+            let text = format!("exports {{ to = {to} }}");
+            let error = exports(&settings(&text), "dc1").unwrap_err().to_string();
+            assert!(
+                error.contains("exports.to") && error.contains(expected),
+                "{error}"
+            );
+        }
+    }
+
+    #[test]
+    fn implied_replication_is_named_and_its_absence_warned_of() {
+        let primary = r#"datacenter = "dc1" primary_datacenter = "dc1" acl { enabled = true }"#;
+        let closed = r#"exports { to = "*" replication = false }"#;
+        let web = r#"exports { to = ["dc2", "shop-*"] services = ["web"] }"#;
+        for (blocks, named, is_warned) in [
+            (String::new(), None, false),
+            ("exports = []".to_owned(), None, true),
+            (web.to_owned(), Some("dc2, shop-*"), false),
+            (
+                format!("{web} {}", closed.replace('*', "s*")),
+                Some("dc2"),
+                false,
+            ),
+            (format!("{web} {closed}"), None, true),
+        ] {
+            let settings = settings(&format!("{primary} {blocks}"));
+            let policy = exports(&settings, "dc1").unwrap();
+            let note = replication_note(&settings, &policy);
+            let names = note.as_ref().and_then(|note| {
+                Some(
+                    note.strip_prefix("the \"exports\" to ")?
+                        .split_once(" also")?
+                        .0,
+                )
+            });
+            assert_eq!(names, named, "{blocks}");
+            assert_eq!(
+                replication_warning(&settings, &policy).is_some(),
+                is_warned,
+                "{blocks}"
+            );
         }
     }
 

@@ -297,6 +297,9 @@ pub struct PrimaryView {
     /// A fault that needs an operator, with its repair: replicas hold, or there are two primaries.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub problem: String,
+    /// Whether it answers, but its exports refuse the question. The error then says what they lack.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub refuses: bool,
 }
 
 /// The response of `GET /v1/federation/primary`.

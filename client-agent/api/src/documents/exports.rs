@@ -1,7 +1,7 @@
 //! Documents about what datacenters share: exports, replicated keys and the tunnel. Consul has none
 //! of them.
 
-use causeway_proto::status::{ExportRule, Replication};
+use causeway_proto::status::{ExportRule, PendingChange, Replication};
 use causeway_proto::tunnel::{CONNECT, CONNECT_FROM_NODES};
 use serde::{Deserialize, Serialize};
 
@@ -18,13 +18,16 @@ pub struct Exports {
     /// The grants.
     #[serde(deserialize_with = "nullable")]
     pub rules: Vec<Export>,
+    /// The changes that only some servers have in their files.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub pending: Vec<PendingChange>,
 }
 
 /// A grant of permissions to other datacenters.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Export {
-    /// The datacenter that it is for; `*`: all.
+    /// The datacenter that it is for, or a prefix that ends in `*`.
     pub to: String,
     /// Names or patterns of services.
     #[serde(deserialize_with = "nullable")]
@@ -63,6 +66,9 @@ pub struct Export {
     /// Names or patterns of the nodes that may connect; empty: all.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
     pub from_nodes: Vec<String>,
+    /// Whether the block has `replication = false`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub withholds_replication: bool,
 }
 
 /// A replicated key prefix: an entry of `/v1/internal/replication`.
@@ -163,6 +169,7 @@ impl From<&ExportRule> for Export {
             proxy_protocol: rule.proxy_protocol,
             listeners: rule.listeners,
             from_nodes: rule.from_nodes.clone(),
+            withholds_replication: rule.withholds_replication,
         }
     }
 }

@@ -28,13 +28,12 @@ use crate::message::reply::Reply;
 /// Rights of all datacenters in this one, or, with `?dc=`, those of this one there.
 pub(crate) async fn exports(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
-    let (reply, _) = call_once!(
-        call,
-        meta,
-        StatusClient<_>,
-        exports,
-        ExportsRequest::default()
-    )?;
+    // The comparison asks every server, and waits for a silent one.
+    let request = ExportsRequest {
+        with_pending: call.params.flag("pending")?,
+        ..ExportsRequest::default()
+    };
+    let (reply, _) = call_once!(call, meta, StatusClient<_>, exports, request)?;
     let mut rules = Vec::from_iter(reply.rules.iter().map(Export::from));
     let mut is_filtered = false;
     for rule in &mut rules {
@@ -45,6 +44,7 @@ pub(crate) async fn exports(call: &Call<'_>) -> Result<Reply, Failure> {
         datacenter: reply.datacenter,
         open: reply.open,
         rules,
+        pending: reply.pending,
     };
     Ok(call.json(&exports)?.filtered(is_filtered))
 }
@@ -87,7 +87,7 @@ pub(crate) async fn readers(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
     let request = ExportsRequest {
         readers_of: call.named("Missing service name")?.to_owned(),
-        alone: false,
+        ..ExportsRequest::default()
     };
     let (reply, _) = call_once!(call, meta, StatusClient<_>, exports, request)?;
     call.json(&Seq(reply.readers.iter().map(ReaderJson::from)))

@@ -34,6 +34,7 @@ fn view(standing: Standing) -> PrimaryView {
         term: record.term,
         error: standing.error,
         problem: standing.problem,
+        refuses: standing.is_refused,
     }
 }
 

@@ -22,6 +22,7 @@ use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
 use causeway_proto::status::status_server::{Status as StatusService, StatusServer};
 use causeway_proto::status::*;
+use causeway_proto::status::{FilesReply, FilesRequest};
 use futures::FutureExt;
 use http_body_util::{BodyExt, StreamBody};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -83,6 +84,9 @@ impl StatusService for Servers {
             honours_selectors: true,
             ..ExportsReply::default()
         }))
+    }
+    async fn files(&self, _: tonic::Request<FilesRequest>) -> Answer<FilesReply> {
+        Err(Status::unimplemented("test"))
     }
     async fn leader(&self, _: tonic::Request<LeaderRequest>) -> Answer<LeaderReply> {
         Err(Status::unimplemented("test"))

@@ -182,6 +182,7 @@ impl Permits {
         let request = meta.request(ExportsRequest {
             readers_of: question.service.clone(),
             alone: true,
+            with_pending: false,
         });
         let mut client =
             StatusClient::new(self.channel.clone()).max_decoding_message_size(MAX_EXPORTS_BYTES);

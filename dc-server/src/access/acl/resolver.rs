@@ -8,7 +8,7 @@ pub(crate) mod filter;
 mod lease;
 mod replication;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -136,6 +136,8 @@ struct ReplicationStatus {
     error: String,
     /// Whether the primary refused our token.
     refused: bool,
+    /// The standbys that the primary has named.
+    standbys: Vec<String>,
 }
 
 /// Access control of a server; clones share its caches.
@@ -201,6 +203,14 @@ impl Acls {
             .standbys
             .iter()
             .any(|name| name.eq_ignore_ascii_case(datacenter))
+    }
+
+    /// The datacenters that could replace the primary. A secondary that is none of them learns them
+    /// by replication, so only its leader knows them.
+    pub(crate) fn known_standbys(&self) -> BTreeSet<String> {
+        let named_by_primary = self.0.copied.lock().standbys.clone();
+        let all = self.0.settings.standbys.iter().chain(&named_by_primary);
+        all.map(|name| name.to_lowercase()).collect()
     }
 
     /// The secrets in this server's configuration, named as `federation create` names their tokens.

@@ -47,7 +47,7 @@ const EXEC: &str = "_rexec";
 const SERVERS: &str = "what servers say of themselves";
 const VERDICT: &str = "the health verdict (methods = [\"status\"])";
 const CONFIGS: &str = "config entries";
-const PROMOTIONS: &str = "moving the primary datacenter (methods = [\"acl\"], with write)";
+const PROMOTIONS: &str = "moving the primary datacenter";
 /// How a method is authorised.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Rule {
@@ -299,14 +299,14 @@ pub fn authorize(
             | Rule::Rotation
             | Rule::Drain(_)
             | Rule::Promotion => {}
-            Rule::Acl(op) if rights.named(family, op) => {}
+            Rule::Acl(op) if rights.named_where_limited(family, op) => {}
             Rule::Acl(_) => return Err(denied("the access control")),
-            Rule::Status if rights.named(family, Op::Read) => {}
+            Rule::Status if rights.named_where_limited(family, Op::Read) => {}
             Rule::Status => return Err(denied(SERVERS)),
             Rule::Verdict if may_see_verdict(rights) => filter = Filter::Verdict,
             Rule::Verdict => return Err(denied(VERDICT)),
             // Secondary datacenters replicate all of them.
-            Rule::Configs if rights.named(family, Op::Read) || all => {}
+            Rule::Configs if rights.shows_config_entries() => {}
             Rule::Configs if rights.any(family, Op::Read) => filter = Filter::Configs,
             Rule::Configs => return Err(denied(CONFIGS)),
             Rule::Catalog(op) if rights.services(family, op) => {}
@@ -450,13 +450,10 @@ pub fn precheck(path: &str, rights: &Rights) -> Result<(), Status> {
             rights.are_behind_tokens() || rights.named(family, op),
             drains(op),
         ),
-        Rule::Promotion => (
-            (rights.are_behind_tokens() && rights.is_open()) || rights.named(family, Op::Write),
-            PROMOTIONS,
-        ),
+        Rule::Promotion => (rights.allows_promotion(), PROMOTIONS),
         _ if rights.is_open() => return Ok(()),
-        Rule::Acl(op) => (rights.named(family, op), "the access control"),
-        Rule::Status => (rights.named(family, Op::Read), SERVERS),
+        Rule::Acl(op) => (rights.named_where_limited(family, op), "the access control"),
+        Rule::Status => (rights.named_where_limited(family, Op::Read), SERVERS),
         Rule::Verdict => (may_see_verdict(rights), VERDICT),
         Rule::Catalog(op) => (
             rights.services(family, op),
@@ -517,8 +514,8 @@ fn may_rule(rule: Rule, rights: &Rights, family: Family, request: &Bytes) -> Res
         },
         Rule::Drain(_) if rights.are_behind_tokens() => return Ok(()),
         Rule::Drain(op) => (op, drains(op)),
-        Rule::Promotion if rights.are_behind_tokens() && rights.is_open() => return Ok(()),
-        Rule::Promotion => (Op::Write, PROMOTIONS),
+        Rule::Promotion if rights.allows_promotion() => return Ok(()),
+        Rule::Promotion => return Err(denied(PROMOTIONS)),
         // Nodes that allow `exec` run the command in such an event.
         Rule::Event if is_exec(&message::<FireRequest>(request)?) => (Op::Write, "exec"),
         _ => return Ok(()),
@@ -531,7 +528,7 @@ fn may_rule(rule: Rule, rights: &Rights, family: Family, request: &Bytes) -> Res
 }
 
 fn may_see_verdict(rights: &Rights) -> bool {
-    rights.are_behind_tokens() || rights.named(Family::Status, Op::Read)
+    rights.are_behind_tokens() || rights.named_where_limited(Family::Status, Op::Read)
 }
 
 fn is_exec(request: &FireRequest) -> bool {

@@ -75,7 +75,7 @@ fn policies() -> Vec<(&'static str, Policy)> {
         read: true,
         write,
         methods: methods.to_vec(),
-        rate: 0,
+        ..Rule::default()
     };
     let policy_of = |rule| Policy {
         rules: Some(vec![rule]),

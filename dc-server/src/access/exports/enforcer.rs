@@ -11,7 +11,6 @@ use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use causeway_proto::channel::Response;
-use causeway_proto::config::Imports;
 use causeway_proto::meta::{FILTERED, direct_caller};
 use causeway_proto::rejection::Reason;
 use causeway_proto::status::Reader;
@@ -26,21 +25,23 @@ use tonic::body::Body;
 
 use super::authorize;
 use super::authorize::{Admission, Filter};
-use super::policy::{Family, Policy, Rights};
+use super::in_force::{InForce, Sources};
+use super::policy::{Family, Rights};
 use super::readers::{self, Readers};
+use super::sharing::Sharing;
 use crate::access::frame::{put, take};
 use crate::store::Store;
 
 /// Upper bound on the datacenters whose calls are counted; no federation has more.
 const MAX_DATACENTERS: usize = 4096;
 
-/// The current export policy, which can change at run time.
+/// The exports and imports that apply in this process, which can change at run time.
 #[derive(Debug, Clone)]
 pub struct Exports {
-    policy: Arc<watch::Sender<Arc<Policy>>>,
-    /// What this datacenter accepts from others. Stored here since it is configured and reloaded
-    /// with the policy.
-    imports: Arc<watch::Sender<Option<Imports>>>,
+    sources: Arc<Mutex<Sources>>,
+    /// Has the policy on which the servers have agreed; `None`: the files alone decide.
+    store: Option<Arc<Store>>,
+    in_force: Arc<watch::Sender<Arc<InForce>>>,
     /// Rate limits of the datacenters that have one.
     calls: Arc<Mutex<HashMap<String, Bucket>>>,
     readers: Arc<Mutex<Readers>>,
@@ -62,44 +63,76 @@ impl Drop for ReaderGuard {
 }
 
 impl Exports {
-    /// Starts with this policy.
-    pub fn new(policy: Policy) -> Self {
+    /// Applies these files, whatever other processes have.
+    pub fn new(files: Sharing) -> Self {
+        let sources = Sources::new(files);
         Self {
-            policy: Arc::new(watch::Sender::new(Arc::new(policy))),
-            imports: Arc::default(),
+            in_force: Arc::new(watch::Sender::new(Arc::new(sources.in_force()))),
+            sources: Arc::new(Mutex::new(sources)),
+            store: None,
             calls: Arc::default(),
             readers: Arc::default(),
         }
     }
 
-    /// Replaces the policy. Takes effect at once, also for open views and blocking queries.
-    pub fn set(&self, policy: Policy) {
-        self.policy.send_if_modified(|current| {
-            let changed = **current != policy;
-            if changed {
-                *current = Arc::new(policy);
-            }
-            changed
-        });
+    /// Applies the policy in a server's store, and these files while it has none.
+    pub(crate) fn of_server(files: Sharing, store: Arc<Store>) -> Self {
+        Self {
+            store: Some(store),
+            ..Self::new(files)
+        }
     }
 
-    /// The policy, and notifications of its changes.
-    pub fn watch(&self) -> watch::Receiver<Arc<Policy>> {
-        self.policy.subscribe()
+    /// Takes the files of a reload. What it changes takes effect at once, also for open views and
+    /// blocking queries.
+    pub fn reload(&self, files: Sharing) {
+        self.update(|sources| sources.reload(files));
     }
 
-    /// Sets what is accepted from other datacenters; `None`: everything.
-    pub fn set_imports(&self, imports: Option<Imports>) {
-        self.imports.send_if_modified(|current| {
-            let changed = *current != imports;
-            *current = imports;
-            changed
-        });
+    /// What applies, and notifications of its changes.
+    pub fn watch(&self) -> watch::Receiver<Arc<InForce>> {
+        // No call may meet data that is newer than the policy, as on a server that catches up.
+        self.update(|_| false);
+        self.in_force.subscribe()
     }
 
-    /// What is accepted from other datacenters, and notifications of its changes.
-    pub fn imports(&self) -> watch::Receiver<Option<Imports>> {
-        self.imports.subscribe()
+    /// What applies now.
+    pub fn in_force(&self) -> Arc<InForce> {
+        self.watch().borrow().clone()
+    }
+
+    /// What [`Self::in_force`] follows from.
+    pub(crate) fn sources(&self) -> Sources {
+        self.update(|_| false);
+        self.sources.lock().clone()
+    }
+
+    /// Reads the stored policy, and publishes the result. `change` returns whether it has changed
+    /// anything.
+    pub(crate) fn update(&self, change: impl FnOnce(&mut Sources) -> bool) {
+        let mut sources = self.sources.lock();
+        let mut has_changed = false;
+        if let Some(store) = &self.store {
+            has_changed = sources.set_stored(store.state().sharing_entry());
+        }
+        has_changed |= change(&mut sources);
+        if !has_changed {
+            return;
+        }
+
+        let new = sources.in_force();
+        let old = self.in_force.borrow().clone();
+        if *old == new {
+            return;
+        }
+        if new.is_open() && !old.is_open() {
+            tracing::warn!(
+                "other datacenters may now read and write all data that their tokens allow, \
+                 because no block of \"exports\" limits requests any more; blocks with only \
+                 \"connect\" do not. To close this datacenter again, add a file with exports = []"
+            );
+        }
+        self.in_force.send_replace(Arc::new(new));
     }
 
     /// Registers a reader of a service; `None`: the request is not about a service. `from`: the
@@ -135,7 +168,7 @@ impl Exports {
     /// [`causeway_proto::meta::FROM`], which ends with our neighbour.
     pub fn count(&self, from: &str) -> Result<(), Status> {
         let datacenter = direct_caller(from).to_ascii_lowercase();
-        let Some(rate) = self.policy.borrow().rate(&datacenter) else {
+        let Some(rate) = self.in_force.borrow().rate(&datacenter) else {
             return Ok(());
         };
         let mut calls = self.calls.lock();
@@ -193,7 +226,7 @@ struct FilteredStream {
     buffer: BytesMut,
     admitted: Admission,
     rights: Rights,
-    changes: watch::Receiver<Arc<Policy>>,
+    changes: watch::Receiver<Arc<InForce>>,
     store: Arc<Store>,
     /// Whether the view's node was exported when it began.
     saw: bool,
@@ -205,7 +238,7 @@ pub fn follow(
     response: Response,
     admitted: Admission,
     rights: Rights,
-    changes: watch::Receiver<Arc<Policy>>,
+    changes: watch::Receiver<Arc<InForce>>,
     store: Arc<Store>,
 ) -> Response {
     response.map(|body| {

@@ -1,8 +1,9 @@
 //! Export policy for other datacenters' calls. Pure.
 
+use causeway_proto::imports::matches_datacenter;
 use causeway_proto::status::{ExportRule, ExportsReply};
 use causeway_proto::tunnel::{CONNECT, CONNECT_FROM_NODES};
-use causeway_util::network::Network;
+use causeway_util::network::{self, Network};
 
 use crate::store::fold;
 
@@ -98,7 +99,7 @@ impl Family {
 /// A grant. The grants of a datacenter add up.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Rule {
-    /// The datacenter; `*`: every one.
+    /// The datacenter's name, or a prefix that ends in `*`.
     pub datacenter: String,
     /// Service names, or prefixes that end in `*`.
     pub services: Vec<String>,
@@ -113,11 +114,13 @@ pub struct Rule {
     pub methods: Vec<Family>,
     /// Calls a second at each server, of any kind, for each such datacenter; 0: unlimited.
     pub rate: u32,
+    /// Whether replication and promotions need their methods, whatever other grants say.
+    pub withholds_replication: bool,
 }
 
 impl Rule {
     fn is_for(&self, datacenter: &str) -> bool {
-        is_for(&self.datacenter, datacenter)
+        matches_datacenter(&self.datacenter, datacenter)
     }
 
     fn grants(&self, family: Family, op: Op) -> bool {
@@ -126,6 +129,10 @@ impl Rule {
             Op::Write => self.write,
         };
         op && (self.methods.is_empty() || self.methods.contains(&family))
+    }
+
+    fn names(&self, family: Family, op: Op) -> bool {
+        self.methods.contains(&family) && self.grants(family, op)
     }
 
     fn names_service(&self, name: &str) -> bool {
@@ -159,15 +166,36 @@ impl Rule {
                 .collect(),
             methods: self.methods.iter().map(|f| f.as_str().to_owned()).collect(),
             rate: self.rate,
+            withholds_replication: self.withholds_replication,
             ..ExportRule::default()
         }
+    }
+
+    /// Reverses [`Rule::shown`]. `None`: only a later release knows its methods.
+    fn from_shown(shown: &ExportRule) -> Option<Self> {
+        let methods = Vec::from_iter(shown.methods.iter().filter_map(|name| Family::parse(name)));
+        // An empty list would grant all ordinary methods.
+        if methods.is_empty() && !shown.methods.is_empty() {
+            return None;
+        }
+        Some(Self {
+            datacenter: shown.datacenter.clone(),
+            services: shown.services.clone(),
+            kv: shown.kv.clone(),
+            sessions: shown.sessions,
+            read: shown.operations.iter().any(|name| name == "read"),
+            write: shown.operations.iter().any(|name| name == "write"),
+            methods,
+            rate: shown.rate,
+            withholds_replication: shown.withholds_replication,
+        })
     }
 }
 
 /// Services to which clients of another datacenter may connect.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Connect {
-    /// The datacenter; `*`: every one.
+    /// The datacenter's name, or a prefix that ends in `*`.
     pub datacenter: String,
     /// Service names, or prefixes that end in `*`.
     pub services: Vec<String>,
@@ -196,7 +224,7 @@ pub struct Connect {
 impl Connect {
     /// Whether it applies to this datacenter.
     pub(crate) fn is_for(&self, datacenter: &str) -> bool {
-        is_for(&self.datacenter, datacenter)
+        matches_datacenter(&self.datacenter, datacenter)
     }
 
     /// Read access to these services, without which the other datacenter's agents could not find
@@ -234,10 +262,29 @@ impl Connect {
             ..ExportRule::default()
         }
     }
-}
 
-fn is_for(granted: &str, datacenter: &str) -> bool {
-    granted == "*" || granted.eq_ignore_ascii_case(datacenter)
+    /// Reverses [`Connect::shown`].
+    fn from_shown(shown: &ExportRule) -> Self {
+        let ports = |all: &[u32]| Vec::from_iter(all.iter().flat_map(|port| u16::try_from(*port)));
+        Self {
+            datacenter: shown.datacenter.clone(),
+            services: shown.services.clone(),
+            ports: ports(&shown.ports),
+            udp_ports: ports(&shown.udp_ports),
+            networks: Vec::from_iter(
+                shown
+                    .networks
+                    .iter()
+                    .filter_map(|text| network::parse(text)),
+            ),
+            flows: shown.flows,
+            flows_per_client: shown.flows_per_client,
+            rate: shown.rate,
+            proxy_protocol: shown.proxy_protocol,
+            listeners: shown.listeners,
+            from_nodes: shown.from_nodes.clone(),
+        }
+    }
 }
 
 /// Everything that this datacenter exports.
@@ -253,6 +300,24 @@ pub struct Policy {
 }
 
 impl Policy {
+    /// Reads the fields of a reply of [`Policy::to_reply`].
+    pub(crate) fn from_shown(is_open: bool, shown: &[ExportRule]) -> Self {
+        let mut rules = Vec::new();
+        let mut connect = Vec::new();
+        for rule in shown {
+            let mut operations = rule.operations.iter();
+            if operations.any(|name| name == CONNECT || name == CONNECT_FROM_NODES) {
+                connect.push(Connect::from_shown(rule));
+            } else {
+                rules.extend(Rule::from_shown(rule));
+            }
+        }
+        Self {
+            rules: (!is_open).then_some(rules),
+            connect,
+        }
+    }
+
     /// The grants of a datacenter; `None`: not configured.
     fn matching(&self, datacenter: &str) -> Option<Vec<Rule>> {
         let rules = self.rules.as_ref()?;
@@ -270,13 +335,15 @@ impl Policy {
     pub fn rights(&self, from: &str, own: &str) -> Rights {
         let rights = |datacenter: &str| {
             let mut rules = self.matching(datacenter)?;
+            // Blocks for connections do not count here.
+            let is_covered = !rules.is_empty();
             rules.extend(
                 self.connect
                     .iter()
                     .filter(|c| c.is_for(datacenter))
                     .map(Connect::visibility),
             );
-            Some(rules)
+            Some(Grants { rules, is_covered })
         };
         let datacenters: Vec<_> = from
             .split(',')
@@ -332,8 +399,6 @@ impl Policy {
             .iter()
             .filter(|c| caller.is_none_or(|caller| c.is_for(caller)));
         ExportsReply {
-            readers: Vec::new(),
-            contested: Vec::new(),
             datacenter: datacenter.to_owned(),
             open: rules.is_none(),
             honours_selectors: causeway_proto::previous_release::HONOURS_SELECTORS,
@@ -343,7 +408,22 @@ impl Policy {
                 .map(|rule| rule.shown())
                 .chain(connect.map(Connect::shown))
                 .collect(),
+            ..ExportsReply::default()
         }
+    }
+}
+
+/// What a policy that limits requests grants to one datacenter.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Grants {
+    rules: Vec<Rule>,
+    /// Whether a block with `read` or `write` is for it.
+    is_covered: bool,
+}
+
+impl Grants {
+    fn withholds_replication(&self) -> bool {
+        self.rules.iter().any(|rule| rule.withholds_replication)
     }
 }
 
@@ -351,7 +431,7 @@ impl Policy {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rights {
     /// The grants of each datacenter; `None`: not configured. Empty: a call from this datacenter.
-    datacenters: Vec<Option<Vec<Rule>>>,
+    datacenters: Vec<Option<Grants>>,
     /// Patterns of the services that [`Rights::is_protected`].
     protected: Vec<String>,
     /// Whether calls also need a token.
@@ -362,6 +442,53 @@ impl Rights {
     /// Sets whether calls also need a token.
     pub fn behind_tokens(self, tokens: bool) -> Self {
         Self { tokens, ..self }
+    }
+
+    /// Keeps only what the other rights allow as well.
+    pub(super) fn and(mut self, other: Self) -> Self {
+        self.datacenters.extend(other.datacenters);
+        self.protected.extend(other.protected);
+        self
+    }
+
+    /// Whether a block with `read` or `write` is for the caller, if any block limits requests.
+    pub(super) fn is_covered(&self) -> bool {
+        let mut limited = self.datacenters.iter().flatten();
+        limited.all(|grants| grants.is_covered)
+    }
+
+    /// Whether one of those blocks has `replication = false`.
+    pub(super) fn withholds_replication(&self) -> bool {
+        let mut limited = self.datacenters.iter().flatten();
+        limited.any(Grants::withholds_replication)
+    }
+
+    /// Whether, with access control, replication and promotions need no method.
+    pub fn implies_replication(&self) -> bool {
+        self.is_covered() && !self.withholds_replication()
+    }
+
+    /// Adds the methods that [`Rights::implies_replication`] stands for. They allow more than
+    /// replication does, so the caller must have checked the call and its token.
+    pub fn for_replication(mut self, is_standby: bool) -> Self {
+        let mut methods = vec![Family::Acl, Family::Config];
+        // A standby that lacked some prepared queries would delete them everywhere when promoted.
+        if is_standby {
+            methods.push(Family::Query);
+        }
+        let rule = Rule {
+            services: vec!["*".to_owned()],
+            read: true,
+            write: true,
+            methods,
+            ..Rule::default()
+        };
+        for grants in self.datacenters.iter_mut().flatten() {
+            if grants.is_covered && !grants.withholds_replication() {
+                grants.rules.push(rule.clone());
+            }
+        }
+        self
     }
 
     /// Whether calls also need a token.
@@ -387,23 +514,35 @@ impl Rights {
     }
 
     fn every(&self, granted: impl Fn(&Rule) -> bool) -> bool {
-        self.datacenters.iter().all(|rules| {
-            rules
-                .as_ref()
-                .is_none_or(|rules| rules.iter().any(&granted))
-        })
+        let mut limited = self.datacenters.iter().flatten();
+        limited.all(|grants| grants.rules.iter().any(&granted))
     }
 
     /// Whether the family is granted by name (`methods`), which control over a datacenter requires.
     pub fn named(&self, family: Family, op: Op) -> bool {
-        let granted = |rules: &Vec<Rule>| {
-            rules
-                .iter()
-                .any(|r| r.methods.contains(&family) && r.grants(family, op))
-        };
-        self.datacenters
-            .iter()
-            .all(|rules| rules.as_ref().is_some_and(granted))
+        self.datacenters.iter().all(Option::is_some) && self.named_where_limited(family, op)
+    }
+
+    /// Whether the family is granted by name, or by the lack of any block that limits requests.
+    pub fn named_where_limited(&self, family: Family, op: Op) -> bool {
+        self.every(|rule| rule.names(family, op))
+    }
+
+    /// Whether another datacenter may move the primary.
+    pub fn allows_promotion(&self) -> bool {
+        if self.tokens {
+            return self.named_where_limited(Family::Acl, Op::Write);
+        }
+        self.named(Family::Acl, Op::Write)
+    }
+
+    /// Whether all config entries may be read.
+    pub fn shows_config_entries(&self) -> bool {
+        self.every(|rule| {
+            let has_all_services = rule.services.iter().any(|name| name == "*");
+            rule.names(Family::Config, Op::Read)
+                || (rule.grants(Family::Config, Op::Read) && has_all_services)
+        })
     }
 
     /// Whether the family may be used for anything at all.

@@ -110,8 +110,8 @@ async fn copy_once<F: Future>(
         .await
         .map_err(|status| match Reason::from_status(&status) {
             Reason::Denied => Reason::Denied.status(format!(
-                "{}. If {primary} has `exports`, it needs a block with methods = [\"config\"] for \
-                 this datacenter",
+                "{}. If {primary} has `exports`, a block must cover this datacenter. Without ACLs, it \
+                 needs methods = [\"config\"]",
                 status.message()
             )),
             _ => status,

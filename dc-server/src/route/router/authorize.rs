@@ -14,11 +14,12 @@ use tonic::Status;
 
 use super::body::hold_until_sent;
 use super::call::{Attempt, Call, classify, refusal, timed_out};
-use super::{Router, filter};
+use super::{Router, filter, replication};
 use crate::access::acl::authorize::{AccessDecision, Need, ReplyFilter};
 use crate::access::acl::{self, Acls, Credential, Identity, confinement};
-use crate::access::exports::authorize;
 use crate::access::exports::enforcer::{filtered, follow};
+use crate::access::exports::in_force::InForce;
+use crate::access::exports::{Rights, authorize};
 use crate::route::decide::{Proof, is_long};
 
 impl Router {
@@ -118,9 +119,31 @@ impl Router {
     /// Refuses another datacenter's call before its body is read, if `exports` allows the method
     /// for no body at all.
     pub(super) fn precheck_exports(&self, method: &Method, from: &str) -> Result<(), Status> {
-        let rights = self.exports.watch().borrow().rights(from, &self.datacenter);
-        let rights = rights.behind_tokens(self.needs_token(method));
-        authorize::precheck(method.path, &rights).inspect_err(|status| not_exported(from, status))
+        // Its files alone must decide nothing, and the server that answers checks the call.
+        if !self.consensus.has_data() {
+            return Ok(());
+        }
+        let mut rights = self.exported(&self.exports.in_force(), method, from);
+        if self.acls.is_some() && replication::may_be_replication(method) {
+            rights = rights.for_replication(true);
+        }
+        authorize::precheck(method.path, &rights)
+            .map_err(|status| self.not_exported(method, from, status))
+    }
+
+    /// The rights of another datacenter's ordinary calls of a method.
+    fn exported(&self, in_force: &InForce, method: &Method, from: &str) -> Rights {
+        let rights = in_force.rights(from, &self.datacenter);
+        rights.behind_tokens(self.needs_token(method))
+    }
+
+    /// Counts a refusal by `exports`, and completes it. The label is the name in the certificate,
+    /// since callers could invent any number of others.
+    fn not_exported(&self, method: &Method, from: &str, status: Status) -> Status {
+        metrics::counter!("causeway_exports_refused_total", "from" => direct_caller(from).to_owned())
+            .increment(1);
+        tracing::debug!(from, why = status.message(), "not exported");
+        self.with_advice(method, from, status)
     }
 
     /// Whether access control keeps callers without a token from a method. A default policy of
@@ -160,11 +183,13 @@ impl Router {
         self.check_has_data(call.method)?;
         loop {
             let mut changes = self.exports.watch();
-            let rights = changes.borrow_and_update().rights(from, &self.datacenter);
-            let rights = rights.behind_tokens(self.needs_token(call.method));
+            let mut rights = self.exported(&changes.borrow_and_update(), call.method, from);
+            if !rights.is_open() {
+                rights = self.with_replication(rights, call, from);
+            }
             let admitted =
                 authorize::authorize(call.method.path, &rights, &call.body, &self.store.state())
-                    .inspect_err(|status| not_exported(from, status))?;
+                    .map_err(|status| self.not_exported(call.method, from, status))?;
 
             let mut inner = Call {
                 body: admitted.body.clone(),
@@ -393,12 +418,4 @@ async fn resolve(
         return Ok(identity);
     }
     acls.resolve(credential).await
-}
-
-/// Counts a refusal by `exports`. The label is the name in the certificate, since callers could
-/// invent any number of others.
-fn not_exported(from: &str, status: &Status) {
-    metrics::counter!("causeway_exports_refused_total", "from" => direct_caller(from).to_owned())
-        .increment(1);
-    tracing::debug!(from, why = status.message(), "not exported");
 }

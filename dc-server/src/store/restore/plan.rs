@@ -25,6 +25,7 @@ use prost::Message as _;
 use super::summary::summarize;
 use super::{check_move, tokens};
 use crate::store::credentials::{ConfiguredSecret, NOTED_SECRETS};
+use crate::store::federation::SHARING;
 use crate::store::history::{HISTORY, History, IDENTITY, POSITIONS, Progress};
 use crate::store::lineage::{Divergence, Relation};
 use crate::store::snapshot;
@@ -322,9 +323,11 @@ fn merge_facts(
         facts.remove(NOTED_SECRETS);
         for (name, entry) in by_name(saved) {
             // With the gateways' old identity, a copy could take the name from a cluster that still
-            // runs. Positions stay with their replicas.
-            let stays =
-                name == IDENTITY || (name.starts_with(POSITIONS) && facts.contains_key(&name));
+            // runs. Positions stay with their replicas. Old exports could grant what the files have
+            // withdrawn since.
+            let stays = name == IDENTITY
+                || name == SHARING
+                || (name.starts_with(POSITIONS) && facts.contains_key(&name));
             if !stays {
                 facts.insert(name, entry);
             }

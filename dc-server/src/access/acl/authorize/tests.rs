@@ -120,6 +120,7 @@ fn few_methods_need_nothing() {
             "Catalog/Summary",
             "Coordinates/Datacenters",
             "Signing/Sign",
+            "Status/Files",
             "Status/Leader",
             "Status/Peers",
             "Status/RaftConfiguration",
@@ -177,6 +178,7 @@ fn readers_of_a_service_are_seen_by_who_reads_it() {
     let exports = "/causeway.status.v1.Status/Exports";
     let readers_of = |name: &str| ExportsRequest {
         readers_of: name.into(),
+        with_pending: false,
         alone: true,
     };
     assert_eq!(need_of(exports, &body(&readers_of(""))), Some(Need::Open));

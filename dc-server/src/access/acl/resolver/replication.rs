@@ -214,6 +214,7 @@ impl Acls {
             .await?;
         let at = ResponseMeta::from_response(&reply).index;
         let reply = reply.into_inner();
+        self.0.copied.lock().standbys.clone_from(&reply.standbys);
         let primary_record = self.0.store.state().acl_primary().cloned();
 
         let own = &self.0.datacenter;
