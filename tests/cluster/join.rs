@@ -732,6 +732,17 @@ fn three_servers_join_through_a_proxy() {
         }
     });
     dc.run("causeway kv put -datacenter dc2 hello world");
+
+    // A renewal takes the stored proxy, in the directory of the join and in a server's copy.
+    for out in ["new", "s64/dc2"] {
+        let response = dc
+            .cli(&format!(
+                "causeway federation token create -renew -address {hidden}:8443 dc2 | causeway \
+                 federation join -out {out} -join-token-file -"
+            ))
+            .unwrap();
+        assert!(response.contains("Joined by proxy"), "{response}");
+    }
 }
 
 /// Tokens that are used (also after a restart), expired, altered or for another datacenter are

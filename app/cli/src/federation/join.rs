@@ -11,6 +11,7 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use causeway_certs::material::read_authorities;
+use causeway_config::options::{Settings, table as t};
 use causeway_gateway::federation::join::token::TokenError;
 use causeway_gateway::federation::join::{
     JoinError, JoinGrant, Keys, Kind, Purpose, Token, redeem_through,
@@ -93,13 +94,15 @@ pub static JOIN: Command = Command {
             "url",
             "HTTP proxy to go through where nothing else gets out: \
              http://user:password@host:port, or none. Default: HTTPS_PROXY, but for NO_PROXY. The \
-             configuration keeps the proxy that was named or used.",
+             configuration keeps the proxy that was named or used. With a token of -renew, the \
+             default is gateway.proxy in DIR, if that is set.",
         ),
         flag(
             "websocket-ca-file",
             "path",
             "PEM file with CAs for the HTTPS of a wss:// address, beside those of the system. The \
-             configuration keeps a copy. Default: SSL_CERT_FILE.",
+             configuration keeps a copy. Default: SSL_CERT_FILE, or with a token of -renew, \
+             gateway.websocket_ca_file in DIR, if that is set.",
         ),
     ],
     http: false,
@@ -180,9 +183,13 @@ impl<'a> Machine<'a> {
         let out = std::path::absolute(&out).map_err(disk(&out))?;
 
         let proxy = input.value("proxy");
+        let stored = match token.purpose() {
+            Purpose::Renewal => renewal::stored_egress(&out, &name),
+            _ => Settings::default(),
+        };
         let egress = Egress {
-            proxy: through(proxy)?,
-            websocket_authorities: websocket_authorities(input, &token)?,
+            proxy: through(proxy, &stored)?,
+            websocket_authorities: websocket_authorities(input, &stored, &token)?,
         };
         let servers = input.value("servers");
         Ok(Self {
@@ -292,34 +299,52 @@ fn forget_keys(pending: &Path) {
     let _ = std::fs::remove_dir(pending);
 }
 
-/// The CAs of the flag, or those of the environment if the token needs any.
-fn websocket_authorities(input: &Input, token: &Token) -> Result<String, FederationError> {
+/// The CAs of the flag, or if the token needs any, those of the stored settings or the environment.
+fn websocket_authorities(
+    input: &Input,
+    stored: &Settings,
+    token: &Token,
+) -> Result<String, FederationError> {
     let is_needed = token.addresses.iter().any(|address| is_websocket(address));
     let (source, path) = match (
         input.value("websocket-ca-file"),
+        stored.optional_string(&t::GATEWAY_WEBSOCKET_CA_FILE),
         std::env::var("SSL_CERT_FILE"),
     ) {
-        (Some(path), _) => ("-websocket-ca-file", path.to_owned()),
-        (None, Ok(path)) if is_needed && !path.is_empty() => ("SSL_CERT_FILE", path),
+        (Some(path), ..) => ("-websocket-ca-file", path.to_owned()),
+        (None, Some(path), _) if is_needed => ("gateway.websocket_ca_file", path),
+        (None, None, Ok(path)) if is_needed && !path.is_empty() => ("SSL_CERT_FILE", path),
         _ => return Ok(String::new()),
     };
     read_authorities(path.as_ref()).map_err(|e| FederationError::Usage(format!("{source}: {e}")))
 }
 
-/// The proxy for joining, from the flag or the environment.
-fn through(proxy: Option<&str>) -> Result<Option<Proxy>, FederationError> {
-    match proxy {
-        Some("none") => Ok(None),
+/// The proxy for joining: that of the flag, or the one that a gateway with these settings would use.
+fn through(flag: Option<&str>, stored: &Settings) -> Result<Option<Proxy>, FederationError> {
+    if let Some(text) = flag {
         // An explicit proxy applies to all addresses.
-        Some(text) => Proxy::parse(text, "")
-            .map(Some)
-            .map_err(|e| FederationError::Usage(format!("-proxy: {e}"))),
+        return named_proxy("-proxy", text);
+    }
+    let proxy = match stored.optional_string(&t::GATEWAY_PROXY) {
+        Some(text) => named_proxy("gateway.proxy", &text)?,
         None => Proxy::of_environment(|name| std::env::var(name).ok())
             .transpose()
             .map_err(|e| {
                 FederationError::Usage(format!("HTTPS_PROXY: {e} (or -proxy=none, to go without)"))
-            }),
+            })?,
+    };
+    let except = stored.list(&t::GATEWAY_NO_PROXY).join(",");
+    Ok(proxy.map(|proxy| proxy.except(&except)))
+}
+
+/// Parses a URL or `none`. `source` is the flag or key that has it.
+fn named_proxy(source: &str, text: &str) -> Result<Option<Proxy>, FederationError> {
+    if text == "none" {
+        return Ok(None);
     }
+    Proxy::parse(text, "")
+        .map(Some)
+        .map_err(|e| FederationError::Usage(format!("{source}: {e}")))
 }
 
 fn read_token(input: &Input) -> Result<Token, FederationError> {

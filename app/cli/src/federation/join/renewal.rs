@@ -3,12 +3,42 @@
 
 use std::path::{Path, PathBuf};
 
+use causeway_config::options::{Settings, table as t};
 use causeway_gateway::federation::join::{JoinGrant, Kind};
 use causeway_util::files;
 
 use super::super::directory::Datacenter;
 use super::super::{FederationError, disk, write};
 use super::{Machine, command_line};
+
+/// The settings in the output directory that say how the datacenter's gateway leaves its network.
+/// The renewal must take the same way. They are empty if no file there says so.
+pub(super) fn stored_egress(out: &Path, name: &str) -> Settings {
+    let keys = [
+        &t::GATEWAY_PROXY,
+        &t::GATEWAY_NO_PROXY,
+        &t::GATEWAY_WEBSOCKET_CA_FILE,
+    ];
+    for dir in [out.join(name), out.to_owned()] {
+        if !dir.is_dir() {
+            continue;
+        }
+        let mut settings = Settings::default();
+        if let Err(error) = settings.read(&dir, None) {
+            // The renewal may need no proxy, and is urgent if the certificates have expired.
+            eprintln!(
+                "warning: cannot look for a proxy in {}, so name it with -proxy if you need one: \
+                 {error}",
+                dir.display()
+            );
+            continue;
+        }
+        if keys.iter().any(|key| settings.is_set(key)) {
+            return settings;
+        }
+    }
+    Settings::default()
+}
 
 /// Possible paths of a certificate and its key.
 fn places(out: &Path, datacenter: &Datacenter, kind: Kind) -> [[PathBuf; 2]; 3] {
