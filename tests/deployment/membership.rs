@@ -136,9 +136,19 @@ fn commands_follow_a_promoted_primary() {
     }
 
     // dc3 lacks the CA key.
-    let output = three.cli_as(
-        &deployment.token("dc3"),
-        &["federation", "remove", "-force", "dc2"],
+    let token = deployment.token("dc3");
+    let remove =
+        |flags: &[&str]| three.cli_as(&token, &[&["federation", "remove", "dc2"], flags].concat());
+    let knows_dc2 = || printed(&three.cli_as(&token, &["catalog", "datacenters"])).contains("dc2");
+    let output = remove(&["-force"]);
+    assert_eq!(output.status.code(), Some(1), "{}", printed(&output));
+    assert!(
+        printed(&output).contains("add -local") && knows_dc2(),
+        "{}",
+        printed(&output)
     );
-    assert_eq!(output.status.code(), Some(2), "{}", printed(&output));
+    succeeded(&remove(&["-force", "-local"])).unwrap();
+    wait("dc3 to forget dc2", TEST_TIMEOUT, || {
+        (!knows_dc2()).then_some(()).ok_or_else(String::new)
+    });
 }

@@ -328,27 +328,10 @@ fn datacenters_are_added_and_removed(browser: &Browser, federation: &Federation)
     };
     let known = |gateway: &Node| list(gateway, "/v1/federation/sites").len();
 
-    // A gateway without the authority's key decides for itself alone, and says so.
+    // A gateway without the authority's key refuses, and says where to go.
     remove(two, "dc1");
-    browser.read("Only this gateway, dc2-gateway, refuses dc1 now");
-    assert_eq!((known(one), known(two)), (2, 1));
-    assert_eq!(
-        two.put("/v1/federation/readmit/dc1?old-certificates", "")
-            .code,
-        200
-    );
-    wait("both to be linked again", TEST_TIMEOUT, || {
-        let datacenters = list(one, "/v1/federation/sites");
-        let linked = datacenters
-            .iter()
-            .filter(|datacenter| datacenter["State"] == "linked")
-            .count();
-        if linked == 2 && known(two) == 2 {
-            Ok(())
-        } else {
-            Err(json!(datacenters).to_string())
-        }
-    });
+    browser.read("this gateway does not have the CA key");
+    assert_eq!((known(one), known(two)), (2, 2));
 
     remove(one, "dc2");
     browser.see("location.pathname === '/ui/~datacenters'");

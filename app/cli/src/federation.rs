@@ -147,12 +147,17 @@ pub static REMOVE: Command = Command {
     operands: "DATACENTER",
     rest: Rest::Flags,
     about: "Remove a datacenter: reject its certificates and close its links; run it on a gateway",
-    more: "With the CA key (\"gateway.ca_key_file\"), it applies to all gateways of all \
+    more: "It needs the CA key (\"gateway.ca_key_file\"), applies to all gateways of all \
            datacenters, and deletes the ACL tokens\nthat were made for the datacenter; -undo \
-           creates others. Without the key, it applies to this gateway only. It survives \
-           restarts.\nExit code 2 if other gateways still accept the datacenter, or if the ACL \
-           tokens could not be changed for another reason\nthan a lack of permission.",
+           creates others. It survives restarts.\nExit code 2 if the ACL tokens could not be \
+           changed for another reason than a lack of permission.",
     flags: &[
+        flag(
+            "local",
+            "",
+            "On a gateway without the CA key: only this gateway refuses the datacenter, until you \
+             run -undo on this gateway.",
+        ),
         flag(
             "force",
             "",
@@ -590,7 +595,7 @@ fn describe_paths(name: &str, status: &DatacenterStatus) -> String {
 fn remove(input: &Input) -> Outcome {
     let [name] = input.operands.as_slice() else {
         return fail(
-            "Usage: causeway federation remove [-force | -undo [-old-certificates]] DATACENTER",
+            "Usage: causeway federation remove [[-force] [-local] | -undo [-old-certificates]] DATACENTER",
         );
     };
     let undo = input.bool("undo");
@@ -598,15 +603,21 @@ fn remove(input: &Input) -> Outcome {
     if old && !undo {
         return fail("-old-certificates goes with -undo");
     }
+    let local = input.bool("local");
+    if local && undo {
+        return fail(
+            "-undo needs no -local: run it on the gateway that has removed the datacenter",
+        );
+    }
 
     client::run(input, "Error changing the federation", |api| {
         let verb = if undo { "readmit" } else { "remove" };
-        let which = if old {
-            "?old-certificates"
-        } else if !undo && input.bool("force") {
-            "?force"
-        } else {
-            ""
+        let which = match (!undo && input.bool("force"), local) {
+            _ if old => "?old-certificates",
+            (true, true) => "?force&local",
+            (true, false) => "?force",
+            (false, true) => "?local",
+            (false, false) => "",
         };
         let answer = api.put(
             &format!(
@@ -637,6 +648,14 @@ fn remove(input: &Input) -> Outcome {
 
         let tokens = match (everywhere, undo) {
             // For the other gateways it is still a member, and needs its tokens.
+            (false, false) if local => {
+                eprintln!(
+                    "All other gateways still accept {name}, and its ACL tokens stay valid. Only \
+                     `causeway federation remove -undo {name}` on this gateway takes this back"
+                );
+                Ok(())
+            }
+            // A gateway of release 0.7.0 without the CA key does this unasked.
             (false, false) => {
                 eprintln!(
                     "All other gateways still accept {name}, and its ACL tokens stay valid. Run \

@@ -395,12 +395,18 @@ impl FederationBackend for GatewayAdapter {
         })
     }
 
-    fn remove(&self, datacenter: String) -> BoxFuture<'_, Result<bool, BackendError>> {
+    fn remove(
+        &self,
+        datacenter: String,
+        is_local: bool,
+    ) -> BoxFuture<'_, Result<(), BackendError>> {
         Box::pin(async move {
-            self.0
-                .remove(datacenter)
-                .await
-                .map_err(|e| BackendError::Invalid(e.to_string()))
+            let removed = if is_local {
+                self.0.remove_locally(datacenter).await
+            } else {
+                self.0.remove(datacenter).await
+            };
+            removed.map_err(|e| BackendError::Invalid(e.to_string()))
         })
     }
 

@@ -29,7 +29,6 @@ export function Datacenter({ dc: name }) {
   const [steering, steer] = useState(/** @type {Drain | 'start' | undefined} */ (undefined));
   const writes = useMayWrite('operator');
   const [removing, remove] = useState(false);
-  const [removedHere, setRemovedHere] = useState(false);
   const query = `?${inDc(name)}`;
   const servers = useRead(`/v1/operator/autopilot/state${query}`, { every: 3000 });
   const exports = useRead(`/v1/internal/exports${query}`, { every: 30_000 });
@@ -43,10 +42,7 @@ export function Datacenter({ dc: name }) {
     ${steering && html`<${steering === 'start' ? StartDrain : EndDrain} dc=${name} drain=${steering} all=${all} close=${() => steer(undefined)} />`}`;
   if (!dc) {
     return html`<h1 tabindex="-1">${name}</h1>
-      ${removedHere
-        ? html`<p class="note warn" role="alert">Only this gateway, ${config.node}, refuses ${name} now: it does not have the CA key, so the other gateways ignore the removal.
-            Run this on a gateway that has <code>gateway.ca_key_file</code>: <${Copy} text=${`causeway federation remove ${quoted(name)}`} /></p>`
-        : html`<${Answers} of=${[answer]} what="datacenters" empty none=${`This agent knows no datacenter named ${name}.`} />`}
+      <${Answers} of=${[answer]} what="datacenters" empty none=${`This agent knows no datacenter named ${name}.`} />
       ${drained}`;
   }
   const { raw } = dc;
@@ -93,9 +89,8 @@ export function Datacenter({ dc: name }) {
     html`<${Confirm} title=${`Remove ${name}`} button="Remove datacenter" type=${name} close=${() => remove(false)}
       text=${`All gateways of the federation will refuse links with ${name}. The datacenter keeps running on its own.`}
       act=${async () => {
-        const { Everywhere: everywhere } = await request('PUT', `/v1/federation/remove/${encodeURIComponent(name)}`);
-        if (everywhere) go(to.datacenters());
-        else setRemovedHere(true);
+        await request('PUT', `/v1/federation/remove/${encodeURIComponent(name)}`);
+        go(to.datacenters());
       }} />`}`;
 }
 

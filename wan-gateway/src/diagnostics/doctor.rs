@@ -261,7 +261,8 @@ impl Address {
         match fault {
             Fault::Removed => format!(
                 "to readmit {0}, run `causeway federation remove -undo {0}` in a datacenter whose \
-                 gateway has the CA key; then {0} needs new certificates",
+                 gateway has the CA key, or on the refusing gateway if it was removed there with \
+                 -local; then {0} needs new certificates",
                 self.own
             ),
             Fault::NameTaken => NAME_TAKEN_ADVICE.to_owned(),

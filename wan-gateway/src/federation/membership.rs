@@ -4,7 +4,8 @@
 //! which is also the key that admits datacenters. Gateways with that key sign ([`Notice`]), and
 //! every gateway verifies. The transport does not matter: gossip, the datacenter's own store, or a
 //! file. Of two notices about a datacenter, the one with the higher version counts. A gateway
-//! without the key can block a datacenter for itself only.
+//! without the key can block a datacenter for itself only, if its operator asks for just that. No
+//! notice ends such a block.
 //!
 //! A datacenter may be removed because a key was stolen, so a readmission includes a time:
 //! certificates issued before it are refused. One signature covers the whole notice, and another,
@@ -74,6 +75,19 @@ pub enum RemoveError {
          (\"gateway.ca_key_file\")"
     )]
     Signed(String),
+    /// A removal for the whole federation cannot be signed here.
+    #[error(
+        "{0} was not removed, because this gateway does not have the CA key \
+         (\"gateway.ca_key_file\"). Run `causeway federation remove {0}` on a gateway that has it. \
+         To make only this gateway refuse {0}, add -local"
+    )]
+    NoKey(String),
+    /// A removal for this gateway only was asked for, but its removals count everywhere.
+    #[error(
+        "{0} was not removed, because this gateway has the CA key, so its removals apply to the \
+         whole federation. If you want that, repeat the command without -local"
+    )]
+    NotLocal(String),
     /// The change could not be saved.
     #[error("{0}; nothing was changed")]
     Disk(String),

@@ -357,13 +357,24 @@ impl Gateway {
 
     /// Removes a datacenter from the federation: its certificates are refused, its links closed,
     /// and calls are routed neither to it nor through it. Holds for every gateway of every
-    /// datacenter if this one has the authority's key (`true`), else for this gateway (`false`).
-    /// Saved on disk.
-    pub async fn remove(&self, datacenter: String) -> Result<bool, RemoveError> {
-        self.set_removed(datacenter, None).await
+    /// datacenter, and therefore needs the authority's key. Saved on disk.
+    pub async fn remove(&self, datacenter: String) -> Result<(), RemoveError> {
+        if !self.removals.can_sign() {
+            return Err(RemoveError::NoKey(datacenter));
+        }
+        self.set_removed(datacenter, None).await.map(drop)
     }
 
-    /// Takes the removal of a datacenter back, with the same reach as [`Gateway::remove`].
+    /// As [`Gateway::remove`], for this gateway only, which must not have the authority's key.
+    pub async fn remove_locally(&self, datacenter: String) -> Result<(), RemoveError> {
+        if self.removals.can_sign() {
+            return Err(RemoveError::NotLocal(datacenter));
+        }
+        self.set_removed(datacenter, None).await.map(drop)
+    }
+
+    /// Takes the removal of a datacenter back: everywhere if this gateway has the authority's key
+    /// (`true`), else for this gateway (`false`).
     pub async fn readmit(
         &self,
         datacenter: String,

@@ -318,7 +318,7 @@ async fn a_lost_answer_is_given_again_to_the_same_keys_only() {
         gateway.remove("c".into()).await,
         Err(RemoveError::Unknown(_))
     ));
-    assert!(gateway.remove("b".into()).await.unwrap(), "for all sites");
+    gateway.remove("b".into()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

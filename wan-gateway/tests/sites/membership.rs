@@ -128,7 +128,7 @@ async fn a_removed_datacenter_is_cut_off_everywhere_and_stays_out_over_restarts(
     let under_way = tokio::spawn(async move { send_request(&channel, NEVER, "c", "").await });
     until("the call at c", || c.toy.begun.load(Ordering::SeqCst) > 0).await;
 
-    assert!(a.gateway.remove("c".into()).await.unwrap(), "it is signed");
+    a.gateway.remove("c".into()).await.unwrap();
     for (name, gateway) in [
         ("a", &a.gateway),
         ("a2", &second.gateway),
@@ -198,8 +198,16 @@ async fn a_removed_datacenter_is_cut_off_everywhere_and_stays_out_over_restarts(
     ] {
         becomes(name, gateway, "c", Some(GatewayState::Linked)).await;
     }
-    // Without the key, a removal applies to this gateway only.
-    assert!(!second.gateway.remove("c".into()).await.unwrap());
+    // Without the key, a removal applies to this gateway only, and must be asked for as such.
+    assert!(matches!(
+        second.gateway.remove("c".into()).await,
+        Err(RemoveError::NoKey(_))
+    ));
+    assert!(matches!(
+        a.gateway.remove_locally("c".into()).await,
+        Err(RemoveError::NotLocal(_))
+    ));
+    second.gateway.remove_locally("c".into()).await.unwrap();
     becomes("a2", &second.gateway, "c", None).await;
     assert_eq!(state(&a.gateway, "c"), Some(GatewayState::Linked));
     // Undoes a removal by mistake.
@@ -236,7 +244,7 @@ async fn old_certificates_are_accepted_again_after_a_readmission_without_them() 
         readmit(Readmission::NewCertificates).await,
         Err(RemoveError::Member(_))
     ));
-    assert!(a.remove("b".into()).await.unwrap());
+    a.remove("b".into()).await.unwrap();
     becomes("a", a, "b", None).await;
 
     // The time of issue in certificates has a resolution of one second.
@@ -296,7 +304,7 @@ async fn a_datacenter_that_was_away_learns_of_a_removal_when_it_is_back() {
     becomes("a", &a.gateway, "c", Some(GatewayState::Linked)).await;
     becomes("d", d.gateway(), "c", Some(GatewayState::Linked)).await;
     let d = d.kill().await;
-    assert!(a.gateway.remove("c".into()).await.unwrap(), "it is signed");
+    a.gateway.remove("c".into()).await.unwrap();
     becomes("a", &a.gateway, "c", None).await;
 
     let d = d.start().await;
@@ -663,7 +671,7 @@ async fn the_doctor_says_who_was_removed_at_both_ends() {
         .await;
     b.linked("a").await;
     a.linked("b").await;
-    a.gateway().remove("b".to_owned()).await.unwrap();
+    a.gateway().remove_locally("b".to_owned()).await.unwrap();
     for (gateway, other, words) in [
         (a.gateway(), "b", "remove -undo b"),
         (b.gateway(), "a", "to readmit b, run"),
@@ -705,7 +713,7 @@ async fn readmitted(is_dialled: bool) {
     let c = if is_dialled { c } else { c.outbound_only() }.start().await;
     becomes("a", &a.gateway, "c", Some(GatewayState::Linked)).await;
     becomes("c", c.gateway(), "a", Some(GatewayState::Linked)).await;
-    assert!(a.gateway.remove("c".into()).await.unwrap());
+    a.gateway.remove("c".into()).await.unwrap();
 
     becomes("a", &a.gateway, "c", None).await;
     let found = a.gateway.doctor(None).await.unwrap();

@@ -187,8 +187,9 @@ pub trait FederationBackend: Send + Sync + 'static {
         &self,
         request: TokenRequest,
     ) -> BoxFuture<'_, Result<CreatedToken, BackendError>>;
-    /// Removes a datacenter from the federation. `true`: everywhere; `false`: only at this gateway.
-    fn remove(&self, datacenter: String) -> BoxFuture<'_, Result<bool, BackendError>>;
+    /// Removes a datacenter from the federation, or with `is_local` only at this gateway.
+    fn remove(&self, datacenter: String, is_local: bool)
+    -> BoxFuture<'_, Result<(), BackendError>>;
     /// Readmits a removed datacenter. `old_certificates` also accepts those that it had before,
     /// even if it was readmitted without them earlier.
     fn readmit(

@@ -218,9 +218,10 @@ pub(crate) async fn remove(call: &Call<'_>) -> Result<Reply, Failure> {
              -force to cut it off at once"
         )));
     }
-    let everywhere = port.remove(datacenter).await?;
+    let is_local = call.params.has("local");
+    port.remove(datacenter, is_local).await?;
     call.json(&MembershipChange {
-        everywhere,
+        everywhere: !is_local,
         issued_after: None,
     })
 }

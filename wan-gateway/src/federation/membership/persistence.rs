@@ -123,6 +123,11 @@ impl RemovedDatacenters {
         self.all.lock().remembers(datacenter)
     }
 
+    /// Whether this gateway has the key that makes its decisions count everywhere.
+    pub(crate) fn can_sign(&self) -> bool {
+        self.authority.is_some()
+    }
+
     /// Notifies of changes.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
