@@ -417,6 +417,11 @@ fn a_datacenter_joins_with_one_command() {
         });
     };
     gone(&federation);
+    wait("dc2 to report its removal", TEST_TIMEOUT, || {
+        let report = printed(&run_cli(&["health", &addr2]));
+        let is_right = report.contains("remove -undo dc2") && !report.contains("remove dc1");
+        is_right.then_some(()).ok_or(report)
+    });
     wait("its names to be gone", TEST_TIMEOUT, || {
         match federation
             .agent("dc1")

@@ -151,4 +151,15 @@ fn commands_follow_a_promoted_primary() {
     wait("dc3 to forget dc2", TEST_TIMEOUT, || {
         (!knows_dc2()).then_some(()).ok_or_else(String::new)
     });
+
+    // A primary that has lost all others may be the one that is cut off, or was removed unnoticed.
+    for server in [deployment.servers("dc1"), deployment.servers("dc3")].concat() {
+        server.kill();
+    }
+    wait("dc2 to doubt its own line", TEST_TIMEOUT, || {
+        let report = printed(&two.cli_as(&new, &["health"]));
+        let is_right =
+            report.contains("Check the line of dc2") && !report.contains("federation remove dc");
+        is_right.then_some(()).ok_or(report)
+    });
 }

@@ -43,6 +43,7 @@ pub(super) async fn findings(primary: &Primary) -> (Vec<Finding>, Vec<String>) {
     // The earliest time at which a gateway lost each of the others.
     let mut lost: BTreeMap<String, u64> = BTreeMap::new();
     let mut errors = BTreeMap::new();
+    let mut removed_by = BTreeSet::new();
     for mut reply in replies.into_iter().flatten() {
         findings.append(&mut reply.findings);
         if !reply.certificate_notice.is_empty() {
@@ -54,6 +55,9 @@ pub(super) async fn findings(primary: &Primary) -> (Vec<Finding>, Vec<String>) {
         for status in reply.gateways {
             let is_linked = status.state() == GatewayState::Linked;
             let name = status.record.unwrap_or_default().datacenter;
+            if status.has_removed_us {
+                removed_by.insert(name.clone());
+            }
             if !status.name_taken.is_empty() {
                 let (detail, advice) = status
                     .name_taken
@@ -109,7 +113,11 @@ pub(super) async fn findings(primary: &Primary) -> (Vec<Finding>, Vec<String>) {
         expired.map(|it| format!("If it dials {}, renew that certificate first. ", it.subject));
     findings.extend(lost.iter().map(|(name, at)| {
         let error = errors.get(name).map_or("", String::as_str);
-        let mut finding = unreachable(primary, name, linked.is_empty() && lost.len() > 1);
+        let mut finding = if removed_by.contains(name) {
+            removed(own, name)
+        } else {
+            unreachable(primary, name, linked.is_empty() && lost.len() > 1)
+        };
         finding
             .advice
             .insert_str(0, first.as_deref().unwrap_or_default());
@@ -121,31 +129,49 @@ pub(super) async fn findings(primary: &Primary) -> (Vec<Finding>, Vec<String>) {
     )
 }
 
-fn unreachable(primary: &Primary, name: &str, is_cut_off: bool) -> Finding {
-    let own = &primary.parts.datacenter;
-    let finding = Finding::new(
+fn lost_link(own: &str, name: &str) -> Finding {
+    Finding::new(
         Kind::Link,
         Severity::Failure,
         name,
         format!("{name} is unreachable from {own}"),
-    );
+    )
+}
+
+/// The finding on `name`, which refuses `own` as removed. Nothing is wrong with `name`.
+fn removed(own: &str, name: &str) -> Finding {
+    lost_link(own, name).costs(
+        format!("{name} has refused {own} as removed, so no request passes between them"),
+        format!(
+            "If {own} should return, run `causeway federation remove -undo {own}` where it was \
+             removed, and follow what that prints. If {own} has left the federation for good, stop its gateways"
+        ),
+    )
+}
+
+fn unreachable(primary: &Primary, name: &str, is_cut_off: bool) -> Finding {
+    let own = &primary.parts.datacenter;
+    let finding = lost_link(own, name);
     let first = format!(
         "Start it, or find the obstacle with `causeway federation doctor {name}`. If it is lost,"
     );
-    if primary.source().as_deref() != Some(name) {
-        return finding.costs(
-            "Requests and connections to it fail, and its names are answered from old data or not \
-             at all",
-            format!("{first} run `causeway federation remove {name}`"),
-        );
-    }
-    if is_cut_off && primary.standby().as_ref() != Some(own) {
+    let is_primary = primary.source().as_deref() == Some(name);
+    // The standby also loses all links if the primary was the hub.
+    let may_take_over = is_primary && primary.standby().as_ref() == Some(own);
+    if is_cut_off && !may_take_over {
         return finding.costs(
             format!("{own} reaches no other datacenter, and answers their names from old data"),
             format!(
                 "Check the line of {own} with `causeway federation doctor {name}`, and run \
                  `causeway health` in another datacenter"
             ),
+        );
+    }
+    if !is_primary {
+        return finding.costs(
+            "Requests and connections to it fail, and its names are answered from old data or not \
+             at all",
+            format!("{first} run `causeway federation remove {name}`"),
         );
     }
     let repair = match primary.standby() {

@@ -96,6 +96,7 @@ impl Status {
                 warnings: link.warnings,
                 name_taken: link.name_taken,
                 since_ms: 0,
+                has_removed_us: false,
             });
         }
         out

@@ -647,6 +647,9 @@ impl ControlLoop {
 
             self.connections
                 .log_closed(now, id, &link.datacenter, &error);
+            if error.end == End::Refused {
+                self.status.note_removal(&link.datacenter);
+            }
         }
 
         self.connections.links.handle(

@@ -51,6 +51,9 @@ pub(super) struct StatusPublisher {
     without_siblings: Option<Vec<GatewayStatus>>,
     /// The datacenters that are shown as linked without a link, each with the relay to it.
     on_demand: BTreeMap<String, String>,
+    /// The datacenters that have refused ours as removed. A removed datacenter gets no notice, so
+    /// this is all that it learns.
+    removed_by: BTreeSet<String>,
     was_published: bool,
 }
 
@@ -65,6 +68,7 @@ impl StatusPublisher {
             outages: Outages::default(),
             without_siblings: None,
             on_demand: BTreeMap::new(),
+            removed_by: BTreeSet::new(),
             was_published: false,
         }
     }
@@ -72,6 +76,12 @@ impl StatusPublisher {
     /// Notes that the status needs to be rebuilt.
     pub(super) fn invalidate(&mut self) {
         self.version = None;
+    }
+
+    /// Notes that a datacenter has closed a connection because ours was removed.
+    pub(super) fn note_removal(&mut self, by: &str) {
+        self.removed_by.insert(by.to_owned());
+        self.invalidate();
     }
 
     pub(super) fn is_outdated(&self, names: &NameGuard) -> bool {
@@ -88,6 +98,11 @@ impl StatusPublisher {
     pub(super) fn follow_links(&mut self, now: Instant, links: &Links) {
         let up = links.up().map(|(id, dc, ..)| (id, dc.to_owned()));
         let before = std::mem::replace(&mut self.established, up.collect());
+        let mut new = self.established.difference(&before);
+        if new.any(|(_, dc)| self.removed_by.contains(dc)) {
+            // A readmission counts for the others too, and one of them may never answer again.
+            self.removed_by.clear();
+        }
         let mut changed = before.symmetric_difference(&self.established);
         if links.size().keeps_all_in_use() || changed.any(|(_, dc)| !links.is_idle(now, dc)) {
             self.pace.expedite(now, links.size());
@@ -155,6 +170,11 @@ impl StatusPublisher {
         statuses.retain(is_member);
 
         let mut statuses = self.status.dated(now, statuses);
+        for status in &mut statuses {
+            let record = status.record.as_ref();
+            status.has_removed_us =
+                record.is_some_and(|it| self.removed_by.contains(&it.datacenter));
+        }
         // Our own servers are shown even if other datacenters may not know them.
         for record in statuses
             .iter_mut()
