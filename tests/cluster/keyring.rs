@@ -506,3 +506,31 @@ fn whole(node: &Node) -> usize {
         .filter(|pool| pool["Error"].as_str().unwrap_or_default().is_empty())
         .count()
 }
+
+#[test]
+fn a_start_with_an_old_key_does_not_override_the_corrected_one() {
+    let mut federation = Federation::start("keyring-old", 1, 1);
+    let name = federation.agent("dc1").name.clone();
+    let agent = federation.node_mut(&name);
+    let file = agent.dir.join("data/serf/local.keyring");
+    let (current, old) = (agent.config()["encrypt"].clone(), json!(keygen()));
+
+    agent.kill();
+    fs::remove_dir_all(agent.dir.join("data/serf")).unwrap();
+    agent.edit_config(|config| config["encrypt"] = old.clone());
+    agent.start();
+    harness::wait_for_log("the members have another gossip key", || agent.log());
+    agent.kill();
+    agent.edit_config(|config| config["encrypt"] = current);
+    agent.start();
+    wait("the agent to join", TEST_TIMEOUT, || {
+        agent.get("/v1/catalog/nodes").ok()
+    });
+
+    // A file with a key that the configuration lacks is kept, and the repeated warning names it.
+    agent.kill();
+    fs::write(&file, json!([old]).to_string()).unwrap();
+    agent.start();
+    harness::wait_for_log(&format!("delete {}", file.display()), || agent.log());
+    assert!(file.exists());
+}

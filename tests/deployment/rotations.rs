@@ -116,7 +116,6 @@ fn rotations_hold_with_read_only_files_and_with_old_ones_copied_back() {
         &client.config_dir,
     );
     client.edit_config("agent.json", |config| config["acl"] = token);
-    client.shell("rm dc2/data/serf/local.keyring").unwrap();
 
     // The backup of the files is complete without the ledger.
     hub.kill();

@@ -41,7 +41,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::envelope::Envelope;
 use super::event::{Event, FireError};
-use super::keyring::Report;
+use super::keyring::{Report, Ring};
 use super::machine::{ForceLeaveError, Machine};
 use super::settings::SettingsBackend;
 use super::wire::{Claim, Id, MAX_TAGS_BYTES, Snapshot, tags_len};
@@ -122,6 +122,8 @@ struct Link {
     /// Held while the keyring changes.
     keys: tokio::sync::Mutex<()>,
     key_file: Option<PathBuf>,
+    /// The keys of the configuration, over which the file takes precedence.
+    configured_keys: Ring,
     /// The last rotation run by this node for a caller: the ID of the call and its result.
     rotated: tokio::sync::Mutex<Option<(u128, Report)>>,
     /// Set once the node has started.
@@ -202,6 +204,7 @@ impl Gossip {
             return Err(StartError::Tags(tags));
         }
 
+        let configured_keys = Ring::new(config.keys.clone());
         let ring = keyring::open(config.keyring.as_deref(), config.keys).await?;
         let (udp, listener, port) = bind(config.bind).await?;
         let mut advertise = config.advertise;
@@ -252,6 +255,7 @@ impl Gossip {
             members: members.clone(),
             keys: tokio::sync::Mutex::default(),
             key_file: config.keyring,
+            configured_keys,
             rotated: tokio::sync::Mutex::default(),
             settings: OnceLock::new(),
             allowed: config.allowed,

@@ -5,6 +5,7 @@
 )]
 
 use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::{Command, Gossip, Link, discover, tcp};
+use super::{Command, Gossip, Link, discover, keyring, tcp};
 use crate::JoinError;
 use crate::envelope::OpenError;
 use crate::retry_join::{JoinSchedule, MAX_RETRY_DELAY, MIN_RETRY_DELAY};
@@ -257,6 +258,24 @@ pub struct RetryJoin {
     pub tried: CancellationToken,
 }
 
+/// `key_file` is the keyring file, if it would override a corrected configuration.
+fn warn_of_other_key(key_file: Option<&Path>) {
+    let also = key_file.map(|path| {
+        format!(
+            "this node ignores `encrypt` while it has a keyring file, so once that key is current, \
+             stop the agent, delete {}, and start it again",
+            path.display()
+        )
+    });
+    tracing::warn!(
+        also,
+        "the members have another gossip key, so this node's files may be from before a rotation. \
+         A machine that joined with a join token catches up by itself. A new server needs a \
+         fresh `causeway export-config` of a running one. On any other machine, follow \
+         \"A client missed a rotation\" in docs/troubleshooting.md"
+    );
+}
+
 /// All attempts failed.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("no node could be joined in {attempts} attempts; check retry_join: {last}")]
@@ -288,19 +307,16 @@ impl RetryJoin {
                 return Ok(());
             };
             self.tried.cancel();
-            if joined.has_other_key && joined.others == 0 {
-                tracing::warn!(
-                    "the members have another gossip key, so this node's files may be from before a rotation. \
-                     A machine that joined with a join token catches up by itself. A new server needs a \
-                     fresh `causeway export-config` of a running one. On any other machine, follow \
-                     \"A client missed a rotation\" in docs/troubleshooting.md"
-                );
-            }
             // This node may have found its datacenter in another way, or have been found.
             let members = link.members.borrow().clone();
             let alive = || members.iter().filter(|member| member.is_alive());
             let is_member = alive().count() > 1 && alive().any(|member| member.is_server());
             let has_joined = joined.others > 0 || joined.failures.is_empty() || is_member;
+            if has_joined {
+                keyring::keep_accepted(link).await;
+            } else if joined.has_other_key {
+                warn_of_other_key(keyring::discard_refused(link).await);
+            }
             let delay = joined.next_delay(&mut schedule, has_joined, link);
             let last = JoinError {
                 failures: joined.failures,

@@ -89,6 +89,44 @@ fn store(path: &Path, ring: &Ring) -> io::Result<()> {
     files::replace(path, ring.render(), files::PRIVATE)
 }
 
+/// Deletes the keyring file of a node that the members refuse, so that its next start takes a
+/// corrected `encrypt`. A file with other keys than the configured ones may have their only copy, and
+/// stays. Returns the path if the file is still there.
+pub(super) async fn discard_refused(link: &Link) -> Option<&Path> {
+    let path = link.key_file.as_deref()?;
+    let _turn = link.keys.lock().await;
+    if *link.envelope.ring() != link.configured_keys {
+        return Some(path);
+    }
+    let file = path.to_owned();
+    match tokio::task::spawn_blocking(move || std::fs::remove_file(file)).await {
+        Ok(Ok(())) => None,
+        Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => None,
+        _ => Some(path),
+    }
+}
+
+/// Writes the file that [`discard_refused`] has deleted, for a node that has joined after all.
+pub(super) async fn keep_accepted(link: &Link) {
+    let Some(path) = link.key_file.clone() else {
+        return;
+    };
+    let _turn = link.keys.lock().await;
+    let ring = link.envelope.ring();
+    if ring.keys().is_empty() {
+        return;
+    }
+    let write = move || {
+        if !path.exists()
+            && let Err(error) = store(&path, &ring)
+        {
+            tracing::error!(path = %path.display(), %error, "cannot write the gossip keyring");
+        }
+    };
+    // The task logs its failure, and the configuration has the same keys.
+    let _ = tokio::task::spawn_blocking(write).await;
+}
+
 /// Executes an operation on this node: first on disk, then in memory.
 pub(super) async fn execute(
     link: &Link,
