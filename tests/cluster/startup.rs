@@ -421,6 +421,17 @@ fn scripts_run_only_where_the_configuration_says_so() {
     let output = String::from_utf8_lossy(&out.stderr).into_owned();
     assert!(!out.status.success() && output.contains(text), "{output}");
 
+    // `validate` agrees with the agent.
+    for (flags, code) in [(&[][..], 1), (&["-enable-local-script-checks"], 0)] {
+        let out = Command::new(causeway())
+            .arg("validate")
+            .args(flags)
+            .arg(node.config_path())
+            .output()
+            .unwrap();
+        assert_eq!(out.status.code(), Some(code), "{out:?}");
+    }
+
     // `enable_local_script_checks`: allowed in files, refused over the API.
     let mut local = check;
     local["enable_local_script_checks"] = json!(true);

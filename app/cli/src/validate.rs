@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use causeway_config::options::ConfigError;
+use causeway_config::options::{ConfigError, table as t};
 use causeway_config::plan::Plan;
 use causeway_config::plan::exports::replication_note;
 use causeway_config::plan::sources::Sources;
@@ -11,15 +11,23 @@ use causeway_config::plan::sources::Sources;
 use super::agent::{CONFIG_FORMAT, config_format};
 use super::args::{Command, Input, Outcome, Rest, fail, flag, print_out};
 
+const SCRIPTS: &str = "enable-local-script-checks";
+
 pub static COMMAND: Command = Command {
     name: "validate",
     operands: "FILE_OR_DIRECTORY ...",
     rest: Rest::Flags,
     about: "Validate configuration files and directories",
-    more: "",
+    more: "Files that set data_dir count as an agent's whole configuration, so they must enable the \
+           script checks that they define.\nFor other files, that is only a warning.",
     flags: &[
         flag("quiet", "", "Print nothing if the configuration is valid."),
         CONFIG_FORMAT,
+        flag(
+            SCRIPTS,
+            "",
+            "The agent gets this flag, or -enable-script-checks.",
+        ),
     ],
     http: false,
     run,
@@ -30,7 +38,7 @@ fn run(input: &Input) -> Outcome {
         return fail("Must specify at least one config file or directory");
     }
 
-    match check(input) {
+    match check_for_start(input) {
         Ok((plan, warnings)) => {
             if !input.bool("quiet") {
                 for warning in warnings {
@@ -47,17 +55,31 @@ fn run(input: &Input) -> Outcome {
     }
 }
 
-/// Checks the files and directories that the operands name, as the configuration of one agent.
-/// Returns its plan and the warnings.
-pub(super) fn check(input: &Input) -> Result<(Plan, Vec<String>), ConfigError> {
-    let mut plan = Sources {
+/// As [`check`], but also fails for script checks that would stop a start.
+fn check_for_start(input: &Input) -> Result<(Plan, Vec<String>), ConfigError> {
+    let (plan, warnings) = check(input)?;
+    // Without `data_dir`, the agent has further files or flags, which may enable scripts too.
+    if sources(input)?.settings()?.is_set(&t::DATA_DIR) {
+        causeway_node::check_scripts(&plan)?;
+    }
+    Ok((plan, warnings))
+}
+
+fn sources(input: &Input) -> Result<Sources, ConfigError> {
+    Ok(Sources {
         paths: input.operands.iter().map(PathBuf::from).collect(),
         format: config_format(input)?,
+        flags: Vec::from_iter(input.bool(SCRIPTS).then(|| (SCRIPTS, "true".to_owned()))),
         // `data_dir` is often set by a flag.
         partial: true,
         ..Sources::default()
-    }
-    .read_as_node()?;
+    })
+}
+
+/// Checks the files and directories that the operands name, as the configuration of one agent.
+/// Returns its plan and the warnings.
+pub(super) fn check(input: &Input) -> Result<(Plan, Vec<String>), ConfigError> {
+    let mut plan = sources(input)?.read_as_node()?;
     let mut warnings = causeway_node::check(&plan)?;
     warnings.extend(causeway_node::check_machine(&mut plan)?);
     let empty = input

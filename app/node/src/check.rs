@@ -59,10 +59,9 @@ pub(crate) fn without_zones(plan: &Plan) -> Result<Vec<String>, ConfigError> {
     Ok(warnings)
 }
 
-/// Validates services and checks. Disabled scripts are only a warning, since they are often enabled
-/// by a flag.
+/// Validates services and checks. Disabled scripts are only a warning, since the plan may be of
+/// some files of an agent. [`check_scripts`] refuses them.
 fn definitions(plan: &Plan) -> Result<Vec<String>, ConfigError> {
-    let s = &plan.settings;
     let defined = &plan.definitions;
     let policy = Policy {
         enable_local_script_checks: true,
@@ -70,11 +69,6 @@ fn definitions(plan: &Plan) -> Result<Vec<String>, ConfigError> {
     };
     registry::check_definitions(&plan.node_name, policy, &defined.services, &defined.checks)
         .map_err(|e| ConfigError::new("configuration", e.to_string()))?;
-    let off = defined.scripts
-        && !s.bool(&t::ENABLE_SCRIPT_CHECKS)
-        && !s.bool(&t::ENABLE_LOCAL_SCRIPT_CHECKS);
-    let text = "a check runs a command, and no agent starts with it unless \
-                \"enable_local_script_checks\" is true";
     let of_services = defined.services.iter().flat_map(|service| {
         service
             .checks
@@ -93,7 +87,23 @@ fn definitions(plan: &Plan) -> Result<Vec<String>, ConfigError> {
             "{what} {name:?} can never pass, so correct its definition: {defect}"
         ))
     });
-    Ok(defects.chain(off.then(|| text.to_owned())).collect())
+    let scripts = check_scripts(plan).err().map(|error| error.what);
+    Ok(defects.chain(scripts).collect())
+}
+
+/// Fails if a check runs a command that the plan does not allow. No agent starts with such a plan.
+pub fn check_scripts(plan: &Plan) -> Result<(), ConfigError> {
+    let s = &plan.settings;
+    let is_allowed = s.bool(&t::ENABLE_SCRIPT_CHECKS) || s.bool(&t::ENABLE_LOCAL_SCRIPT_CHECKS);
+    if is_allowed || !plan.definitions.scripts {
+        return Ok(());
+    }
+    Err(ConfigError::new(
+        "configuration",
+        "a check runs a command, which an agent refuses unless script checks are enabled: set \
+         \"enable_local_script_checks\" to true. If a flag of the agent enables them, give \
+         `causeway validate` the flag -enable-local-script-checks",
+    ))
 }
 
 /// Checks files, users and groups in the configuration on this machine, for `validate`; an agent

@@ -68,7 +68,7 @@ use causeway_config::plan::sources::Sources;
 pub use causeway_server::store::MAX_KEY_BYTES;
 use tokio::runtime::Runtime;
 
-pub use self::check::{check, check_machine};
+pub use self::check::{check, check_machine, check_scripts};
 use self::error::StartError;
 pub use self::gateway::{ExamineError, examine_peers};
 pub use self::node::END_WITH_STDIN;

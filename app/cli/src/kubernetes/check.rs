@@ -160,7 +160,10 @@ fn validate(input: &Input, shared: &Path, next: &Path) -> Result<(), String> {
         inline_hcl: input.values("hcl").to_vec(),
         ..Sources::default()
     };
-    let warnings = sources.read().and_then(|plan| causeway_node::check(&plan));
+    let warnings = sources.read().and_then(|plan| {
+        causeway_node::check_scripts(&plan)?;
+        causeway_node::check(&plan)
+    });
     for warning in
         warnings.map_err(|error| format!("no server would start with these values: {error}"))?
     {
