@@ -124,6 +124,50 @@ pub(super) fn check(plan: &Plan) -> Result<(), ConfigError> {
     AgentTokens::of(plan, None).map(|_| ())
 }
 
+/// Warns of services and checks in files that only the anonymous token would register. The agent's
+/// token is no substitute: on a server, it is shared with the gateways and may write no service.
+pub(super) fn definitions_without_token(plan: &Plan) -> Vec<String> {
+    let s = &plan.settings;
+    let denies = s.bool(&t::ACL_ENABLED) && s.string(&t::ACL_DEFAULT_POLICY) == "deny";
+    let has_fallback = [
+        &t::ACL_TOKENS_CONFIG_FILE_SERVICE_REGISTRATION,
+        &t::ACL_TOKENS_DEFAULT,
+    ]
+    .iter()
+    .any(|def| s.optional_string(def).is_some());
+    // A persisted token is in the data directory, which `validate` may not read.
+    if !denies || has_fallback || s.bool(&t::ACL_ENABLE_TOKEN_PERSISTENCE) {
+        return Vec::new();
+    }
+
+    let warning = |what: String, identity: String| {
+        format!(
+            "{what} has no token, so the catalog refuses it unless the anonymous token may write \
+             it. Run `causeway acl token create -local {identity}`, and put the SecretID into \
+             \"token\" in the definition, or into \"acl.tokens.config_file_service_registration\""
+        )
+    };
+    let mut warnings = Vec::new();
+    for service in &plan.definitions.services {
+        if service.token.get().is_none() {
+            let name = &service.name;
+            warnings.push(warning(
+                format!("the service {name:?}"),
+                format!("-service-identity {name}"),
+            ));
+        }
+    }
+    for check in &plan.definitions.checks {
+        if check.token.get().is_none() && check.service_id.is_empty() {
+            warnings.push(warning(
+                format!("the check {:?}", check.name),
+                format!("-node-identity {}:{}", plan.node_name, plan.datacenter),
+            ));
+        }
+    }
+    warnings
+}
+
 /// Configuration of access control.
 #[derive(Clone)]
 pub(super) struct Acl {

@@ -50,6 +50,7 @@ pub(crate) fn without_zones(plan: &Plan) -> Result<Vec<String>, ConfigError> {
     let mut warnings = plan.settings.warnings().to_vec();
     warnings.extend(rate_limits::negative_sizes(plan));
     warnings.extend(definitions(plan)?);
+    warnings.extend(acl::definitions_without_token(plan));
     if !causeway_proto::name::is_dns(&plan.node_name) || plan.node_name.contains('.') {
         warnings.push(format!(
             "the node name {:?} cannot be found by DNS: a name of letters, digits and dashes can",

@@ -702,7 +702,10 @@ fn describe(action: &Action) -> String {
 fn needed(action: &Action) -> &'static str {
     match action {
         Action::RegisterNode => "acl.tokens.agent with node:write",
-        _ => "a token in the definition, or acl.tokens.default, with service:write or node:write",
+        _ => {
+            "a token with service:write or node:write in the definition, in \
+             acl.tokens.config_file_service_registration for a file, or in acl.tokens.default"
+        }
     }
 }
 

@@ -100,6 +100,23 @@ fn mistakes_in_the_files_of_the_primary_are_named_without_their_values() {
     await_words(&deployment, r#"methods = ["acl"]"#);
     fs::remove_file(server.config_dir.join("wrong.json")).unwrap();
 
+    // A server has no token for services. The warning names the command that creates one.
+    let mut definition = json!({"service": {"name": "backup", "port": 873}});
+    server.write_config("backup.json", &definition);
+    let create = "causeway acl token create -local -service-identity backup";
+    let text = printed(&server.cli(&["validate", "dc1"]));
+    assert!(text.contains(create), "{text}");
+    let token = server.shell(&format!("{create} -format=json")).unwrap();
+    definition["service"]["token"] =
+        serde_json::from_str::<serde_json::Value>(&token).unwrap()["SecretID"].clone();
+    server.write_config("backup.json", &definition);
+    let text = printed(&server.cli(&["validate", "dc1"]));
+    assert!(!text.contains(create), "{text}");
+    server.run(&["reload"]);
+    wait("the service", TEST_TIMEOUT, || {
+        server.shell("causeway catalog services | grep backup")
+    });
+
     // Release 0.3.0 generated a standby in this way.
     let standby = deployment.server("dc2");
     for server in [server, standby] {
