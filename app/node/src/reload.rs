@@ -30,7 +30,7 @@ use super::certificate_notice::CertificateNotice;
 use super::certificates::{self, TlsRules};
 use super::rate_limits::LimitSettings;
 use super::shared::Shared;
-use super::{agent, check, checks, dns, gateway, server, telemetry, watches};
+use super::{acl, agent, check, checks, dns, gateway, server, telemetry, watches};
 
 /// Explains why the configuration could not be reloaded.
 #[derive(Debug, thiserror::Error)]
@@ -315,14 +315,19 @@ impl Reloader {
         let restart = self.note_waiting(waiting);
         // The response carries the notice, which this reload may have ended.
         self.update_notice().await;
-        let warning = exports::replication_warning(&plan.settings, &plan.sharing.exports);
-        if let Some(warning) = &warning {
+        let mut warnings = Vec::from_iter(exports::replication_warning(
+            &plan.settings,
+            &plan.sharing.exports,
+        ));
+        // A response's header has room for one, and `validate` lists the others.
+        warnings.extend(acl::definitions_without_token(&plan).into_iter().next());
+        for warning in &warnings {
             tracing::warn!(%warning, "check the configuration");
         }
         tracing::info!("configuration reloaded");
         Ok(restart
             .into_iter()
-            .chain(warning)
+            .chain(warnings)
             .reduce(|first, second| format!("{first}; {second}")))
     }
 

@@ -104,8 +104,10 @@ fn mistakes_in_the_files_of_the_primary_are_named_without_their_values() {
     let mut definition = json!({"service": {"name": "backup", "port": 873}});
     server.write_config("backup.json", &definition);
     let create = "causeway acl token create -local -service-identity backup";
-    let text = printed(&server.cli(&["validate", "dc1"]));
-    assert!(text.contains(create), "{text}");
+    for command in [&["validate", "dc1"][..], &["reload"]] {
+        let text = printed(&server.cli(command));
+        assert!(text.contains(create), "{text}");
+    }
     let token = server.shell(&format!("{create} -format=json")).unwrap();
     definition["service"]["token"] =
         serde_json::from_str::<serde_json::Value>(&token).unwrap()["SecretID"].clone();
