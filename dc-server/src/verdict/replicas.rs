@@ -201,7 +201,8 @@ impl Replica<'_> {
 fn check_link(source: &str, own: &str) -> String {
     format!(
         "Check the link to {source}. If {source} has \"exports\", one of them must cover {own}, as \
-         exports {{ to = \"{own}\" }} does. Without ACLs, that block also needs methods = [\"config\"]"
+         exports {{ to = \"{own}\" }} does, and none may have replication = false. Without ACLs, \
+         that block also needs methods = [\"config\"]"
     )
 }
 

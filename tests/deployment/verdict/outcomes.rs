@@ -91,13 +91,13 @@ fn mistakes_in_the_files_of_the_primary_are_named_without_their_values() {
 
     server.write_config(
         "wrong.json",
-        &json!({"exports": {"to": "*", "services": ["web"]}}),
+        &json!({"exports": {"to": "*", "services": ["web"], "replication": false}}),
     );
     for command in [&["validate", "dc1"][..], &["reload"]] {
         let text = printed(&server.cli(command));
-        assert!(text.contains(r#"methods = ["acl"]"#), "{text}");
+        assert!(text.contains("of this primary stop replication"), "{text}");
     }
-    await_words(&deployment, r#"methods = ["acl"]"#);
+    await_words(&deployment, "none may have replication = false");
     fs::remove_file(server.config_dir.join("wrong.json")).unwrap();
 
     // A server has no token for services. The warning names the command that creates one.
