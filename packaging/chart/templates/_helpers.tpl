@@ -40,7 +40,8 @@ i-{{ printf "%s %v" .service (.listenerPort | default .port) | sha256sum | trunc
 {{- end }}
 
 {{- define "causeway.exports" -}}
-{{- $blocks := deepCopy .Values.exports }}
+{{- /* The value is null if the last block was deleted from a file, and the key has stayed. */}}
+{{- $blocks := .Values.exports | default list | deepCopy }}
 {{- range $blocks }}
   {{- if and (has "connect" (.operations | default list)) (not (hasKey . "networks")) }}
     {{- $_ := set . "networks" (include "causeway.podNetworks" $ | fromJsonArray) }}
@@ -62,6 +63,8 @@ i-{{ printf "%s %v" .service (.listenerPort | default .port) | sha256sum | trunc
 {{- end -}}
 settings.json: {{ include "causeway.settings" . | b64enc }}
 exports.json: {{ include "causeway.exports" . | b64enc }}
+{{- /* The check compares this digest to learn whether an upgrade replaces the pods. */}}
+pods: {{ include (print .Template.BasePath "/servers.yaml") . | sha256sum | b64enc }}
 {{- with or .Values.recover.snapshot .Values.recover.survivor }}
 recover: {{ b64enc . }}
 {{- end }}

@@ -1,7 +1,7 @@
 {{- /* A rollback must not repeat a recovery. */ -}}
 {{- $events := print "pre-install,pre-upgrade" (ternary "" ",pre-rollback" (empty (or .Values.recover.snapshot .Values.recover.survivor))) -}}
-# This job runs before Helm changes anything. It validates the new configuration with the new image, and asks the running servers
-# whether they can spare one.
+# This job runs before Helm changes anything. It validates the new configuration with the new image. If the pods would be replaced,
+# it also asks the running servers whether they can spare one.
 apiVersion: v1
 kind: Secret
 metadata:

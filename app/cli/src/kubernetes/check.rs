@@ -24,7 +24,7 @@ pub static COMMAND: Command = Command {
     rest: Rest::Flags,
     about: "Check new values before they are applied; the Helm chart runs this",
     more: "It fails if a server would not start with them, if the number of servers changes, or \
-           if the datacenter cannot spare a server.",
+           if they replace the pods\nwhile the datacenter cannot spare a server.",
     flags: &[
         flag(
             "dir",
@@ -77,6 +77,9 @@ struct Release {
     /// The snapshot or the survivor; empty: there is no recovery.
     #[serde(skip)]
     recovery: String,
+    /// The digest of the servers' StatefulSet; `None`: the chart was too old to record one.
+    #[serde(skip)]
+    pods: Option<String>,
 }
 
 impl Release {
@@ -86,6 +89,7 @@ impl Release {
             std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<Self>(&bytes)?));
         Ok(Self {
             recovery: std::fs::read_to_string(dir.join("recover")).unwrap_or_default(),
+            pods: std::fs::read_to_string(dir.join("pods")).ok(),
             ..release.map_err(|error| format!("{} cannot be read: {error}", path.display()))?
         })
     }
@@ -198,6 +202,11 @@ fn may_replace(
     if is_repair || current.replicas == 1 {
         return Ok(());
     }
+    // A repeated recovery has the same digest too, although its StatefulSet was deleted.
+    let keeps_pods = next.pods.is_some() && next.pods == current.pods && next.recovery.is_empty();
+    if keeps_pods {
+        return Ok(());
+    }
     let problem = match tolerance() {
         Ok(1..) => return Ok(()),
         Ok(0) => "the datacenter cannot spare a server, so a restart would stop it".to_owned(),
@@ -224,6 +233,7 @@ mod tests {
         let release = |replicas, recovery: &str| Release {
             replicas,
             recovery: recovery.to_owned(),
+            pods: None,
         };
         for (replicas, recovery, is_repair, tolerance, is_allowed) in [
             (3, "", false, Some(1), true),
@@ -244,6 +254,29 @@ mod tests {
                 result.is_ok(),
                 is_allowed,
                 "{replicas} {recovery} {is_repair} {tolerance:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn an_upgrade_that_replaces_no_pod_needs_no_spare_server() {
+        for (current, next, recovery, is_allowed) in [
+            (Some("a"), Some("a"), "", true),
+            (Some("a"), Some("b"), "", false),
+            (None, Some("a"), "", false),
+            (None, None, "", false),
+            (Some("a"), Some("a"), "s-0", false),
+        ] {
+            let release = |pods: Option<&str>| Release {
+                replicas: 3,
+                recovery: recovery.to_owned(),
+                pods: pods.map(str::to_owned),
+            };
+            let result = may_replace(&release(current), &release(next), false, || Ok(0));
+            assert_eq!(
+                result.is_ok(),
+                is_allowed,
+                "{current:?} {next:?} {recovery}"
             );
         }
     }
