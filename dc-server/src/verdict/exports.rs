@@ -52,6 +52,12 @@ pub(super) async fn standbys(primary: &Primary, exports: &InForce) -> Vec<Findin
     let mut standbys = acls.known_standbys();
     standbys.remove(own);
     standbys.remove(&primary.record().datacenter);
+    if standbys.is_empty() {
+        return Vec::new();
+    }
+    // The list outlives a datacenter that was removed.
+    let members = primary.others().await.unwrap_or_default();
+    standbys.retain(|name| members.contains(name));
 
     let replies = join_all(standbys.iter().map(|name| exports_of(primary, name))).await;
     let mut findings = Vec::new();

@@ -67,16 +67,11 @@ pub(super) fn advised(finding: &Finding) -> String {
     format!("{}. {}", finding.text(), finding.advice)
 }
 
-fn is_primary(api: &Api, datacenter: &str) -> Result<bool, ApiError> {
-    let status: PrimaryStatus = api.read("/v1/federation/primary")?;
-    Ok(status
-        .datacenters
-        .iter()
-        .any(|view| view.primary == datacenter))
-}
-
 /// The duties that only this datacenter has.
-fn roles(api: &Api, lost: &str, is_primary: Result<bool, ApiError>) -> Vec<String> {
+fn roles(api: &Api, lost: &str) -> Vec<String> {
+    let primary = api.read::<PrimaryStatus>("/v1/federation/primary");
+    let is_primary =
+        primary.map(|status| status.datacenters.iter().any(|view| view.primary == lost));
     let findings = api.read::<Vec<DoctorRow>>("/v1/federation/doctor/");
     let is_holder =
         |finding: &DoctorRow| finding.check == "single-ca-key" && finding.subject == lost;
@@ -147,11 +142,8 @@ fn describe(
     is_whole: bool,
 ) -> (String, bool) {
     let forecast = federation.without(lost);
-    let is_primary = is_primary(api, lost);
-    let mut promotions = Vec::new();
-    if !matches!(is_primary, Ok(false)) {
-        promotions.extend(federation.standby_faults.iter().map(advised));
-    }
+    let standby_faults = federation.standby_faults.get(lost).into_iter().flatten();
+    let promotions = Vec::from_iter(standby_faults.map(advised));
     let unknown = lines(&gaps.unknown);
     let broken = Vec::from_iter(forecast.broken.values().map(|it| advised(it)));
     let unmoved = [forecast.unmoved, lines(&forecast.held)].concat();
@@ -164,7 +156,7 @@ fn describe(
         ("Quorums that would have no majority", &forecast.quorums),
     ];
     let others = [
-        ("Roles that would be lost", &roles(api, lost, is_primary)),
+        ("Roles that would be lost", &roles(api, lost)),
         ("Services that a drain would not move", &unmoved),
         (DOUBTS, &Vec::from_iter(forecast.doubts)),
         ("Load that would move", &forecast.moved),

@@ -10,6 +10,9 @@ pub struct Verdict {
     pub datacenter: String,
     /// `healthy`, `failing`, `unavailable` or `hidden`.
     pub state: String,
+    /// The primary that it follows; empty: it has no access control, or is not known.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub primary: String,
     /// The reason why the lists may be incomplete.
     pub incomplete: Option<String>,
     /// The worst comes first.

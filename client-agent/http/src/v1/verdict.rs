@@ -398,6 +398,7 @@ fn verdict(name: String, mut report: ReportReply, outages: &Outages) -> Verdict 
     Verdict {
         datacenter: name.clone(),
         state: state.to_owned(),
+        primary: report.primary.clone(),
         incomplete: gap.map(|it| finding(it.clone()).text()),
         findings: report.findings.into_iter().map(explained).collect(),
         checks: report.checks.into_iter().map(check).collect(),

@@ -43,8 +43,13 @@ pub(super) struct Federation {
     pub(super) obstacles: BTreeMap<String, BTreeMap<Place, Arc<Finding>>>,
     /// The faults of a datacenter that concern only some callers or instances.
     pub(super) reports: BTreeMap<String, Vec<Finding>>,
-    /// The findings on what a promotion of a standby would leave broken.
-    pub(super) standby_faults: Vec<Finding>,
+    /// The findings on what a promotion of a standby would leave broken, by the primary that it
+    /// would replace.
+    pub(super) standby_faults: BTreeMap<String, Vec<Finding>>,
+    /// The datacenters whose catalog is not known in full.
+    pub(super) unknown: BTreeSet<String>,
+    /// The services that an unreachable datacenter had when this token last read its catalog.
+    pub(super) last_seen: BTreeMap<String, BTreeSet<String>>,
     /// The services of which only one instance is meant to be healthy.
     pub(super) roles: BTreeSet<String>,
     /// The datacenters of each cluster, by the service under which its members reach each other.
@@ -119,10 +124,6 @@ pub(super) struct Trials {
 
 fn place(id: &TargetId) -> Place {
     (id.datacenter.to_string(), id.service.to_string())
-}
-
-fn datacenters(targets: &[TargetId]) -> impl Iterator<Item = String> {
-    targets.iter().map(|id| id.datacenter.to_string())
 }
 
 fn joined<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
@@ -372,6 +373,20 @@ impl Federation {
         names
     }
 
+    /// The datacenters that might serve a name for which no working target is left.
+    fn possible_targets(&self, answer: &Answer, name: &str) -> Vec<String> {
+        if !answer.can_fail_over {
+            return Vec::new();
+        }
+        if !answer.listed.is_empty() {
+            return Vec::from_iter(answer.listed.iter().map(|id| id.datacenter.to_string()));
+        }
+        // Any datacenter may be the nearest, unless it is known not to have had the service.
+        let mut unknown = Vec::from_iter(self.unknown.iter().cloned());
+        unknown.retain(|there| self.last_seen.get(there).is_none_or(|it| it.contains(name)));
+        unknown
+    }
+
     /// Whether a caller's rule counts on a target outside the lost datacenter, which has instances.
     fn has_reserve(&self, answer: &Answer, lost: &str) -> bool {
         let mut targets = answer.listed.iter().chain(&answer.down);
@@ -494,7 +509,7 @@ impl Federation {
                 let needs_standby = *caller == lost && !self.roles.contains(&name);
                 // A rehearsal must not pass because the outage that it is about has begun.
                 if usual.serving.is_empty() {
-                    forecast.needed.extend(datacenters(&usual.listed));
+                    forecast.needed.extend(self.possible_targets(&usual, &name));
                     if is_at_home && needs_standby && usual.expects_standby {
                         forecast.without_standby.push(name.clone());
                     }
@@ -516,7 +531,7 @@ impl Federation {
                     .is_none_or(|it| !it.stays_local && it.serving.keys().any(is_there));
                 // A hidden or misspelt target has no instances that could have been chosen.
                 if stays && !usual.serving.is_empty() {
-                    forecast.needed.extend(datacenters(&usual.listed));
+                    forecast.needed.extend(self.possible_targets(&usual, &name));
                     for finding in self.named_obstacles(caller, &name, &blocked) {
                         match finding.severity.as_str() {
                             "warning" | "failure" => obstacles.push(finding),
@@ -784,6 +799,28 @@ mod tests {
             branch(&[("dc1", "apii")]).trials(None).unused_rules,
             ["api"]
         );
+    }
+
+    #[test]
+    fn an_unreachable_datacenter_is_needed_if_it_may_be_the_only_standby_of_a_name() {
+        for (last_seen, has_other_standby, is_needed) in [
+            (Some("web"), false, true),
+            (None, false, true),
+            (Some("till"), false, false),
+            (Some("web"), true, false),
+        ] {
+            let instances = [("dc1", "web"), ("dc2", "web")];
+            let mut federation = federation(&instances[..1 + usize::from(has_other_standby)]);
+            federation.own = "dc1".into();
+            federation.unknown.insert("dc3".into());
+            if let Some(name) = last_seen {
+                federation
+                    .last_seen
+                    .insert("dc3".into(), [name.to_owned()].into());
+            }
+            let needed = federation.trials(None).needed;
+            assert_eq!(needed.contains("dc3"), is_needed, "{last_seen:?}");
+        }
     }
 
     #[test]

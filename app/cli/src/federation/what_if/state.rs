@@ -74,7 +74,8 @@ fn add_findings(federation: &mut Federation, verdict: Verdict) -> Option<String>
     let is = |finding: &Finding, kind: Kind| finding.name == kind.name();
     let is_hidden = verdict.findings.iter().any(|it| is(it, Kind::Hidden));
     let standbys = verdict.findings.iter().filter(|it| is(it, Kind::Standby));
-    federation.standby_faults.extend(standbys.cloned());
+    let faults = federation.standby_faults.entry(verdict.primary.clone());
+    faults.or_default().extend(standbys.cloned());
     let roles = verdict.findings.iter().filter(|it| is(it, Kind::Role));
     federation
         .roles
@@ -160,6 +161,10 @@ pub(super) fn collect(
         if !is_reached(at) {
             gaps.unknown
                 .insert(at.datacenter.clone(), "it is unreachable".to_owned());
+            let names = tallies.iter().map(|tally| tally.name.to_lowercase());
+            federation
+                .last_seen
+                .insert(at.datacenter.clone(), names.collect());
             if Some(at.datacenter.as_str()) != lost {
                 continue;
             }
@@ -191,6 +196,7 @@ pub(super) fn collect(
             .views
             .insert(place, Arc::new(ServiceView { instances }));
     }
+    federation.unknown = gaps.unknown.keys().cloned().collect();
     Ok((federation, gaps))
 }
 
