@@ -163,6 +163,8 @@ pub struct Continuity {
     leadership: Mutex<Option<Leadership>>,
     /// By datacenter.
     refused: Mutex<BTreeMap<String, RefusedReads>>,
+    /// The term and the time of each datacenter's last accepted read from this one as its primary.
+    followers: Mutex<BTreeMap<String, (u64, Instant)>>,
     /// The reasons for which this datacenter's own replicas hold, by list.
     holds: Mutex<BTreeMap<String, String>>,
     pub(crate) founding: Arc<founding::Remembered>,
@@ -175,6 +177,7 @@ impl Continuity {
             environment,
             leadership: Mutex::default(),
             refused: Mutex::default(),
+            followers: Mutex::default(),
             holds: Mutex::default(),
             founding: Arc::default(),
         }
@@ -262,7 +265,27 @@ impl Continuity {
         }
         // A blocking query may have spanned a restore.
         write_header(response.headers_mut(), &self.admit(from, progress)?);
+        // Only the announcements of a promotion need this, and they also end its entries.
+        if let Some(term @ 1..) = progress.term {
+            self.followers
+                .lock()
+                .insert(from.to_owned(), (term, Instant::now()));
+        }
         Ok(Some(response))
+    }
+
+    /// Whether a datacenter has lately replicated from this one as the primary of this term.
+    pub(crate) fn is_followed_by(&self, datacenter: &str, term: u64) -> bool {
+        let followers = self.followers.lock();
+        let last = followers.get(datacenter);
+        last.is_some_and(|(theirs, at)| *theirs == term && at.elapsed() < HOLDER_TTL)
+    }
+
+    /// Forgets the datacenters that no longer replicate.
+    pub(crate) fn expire_followers(&self) {
+        self.followers
+            .lock()
+            .retain(|_, (_, at)| at.elapsed() < HOLDER_TTL);
     }
 
     /// Decides whether a replica in the datacenter `from` may follow, and returns the position that

@@ -30,7 +30,7 @@ pub(crate) mod record;
 mod replication;
 mod takeover;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use causeway_proto::acl::{PrimaryRecord, Standing};
@@ -117,6 +117,8 @@ pub struct Primary {
     pause: tokio::sync::Notify,
     /// The last refusal of an announcement, by datacenter.
     refusals: Mutex<BTreeMap<String, String>>,
+    /// The datacenters that were last found to have the record, or not to be concerned by it.
+    settled: Mutex<BTreeSet<String>>,
     /// The primary that each related datacenter followed when it was last sent an announcement.
     followed: Mutex<BTreeMap<String, String>>,
 }
@@ -144,6 +146,7 @@ impl Primary {
             copying: tokio::sync::RwLock::default(),
             pause: tokio::sync::Notify::new(),
             refusals: Mutex::default(),
+            settled: Mutex::default(),
             followed: Mutex::default(),
         }
     }
@@ -233,6 +236,7 @@ impl Primary {
             has_acls: self.parts.acls.is_some(),
             error: String::new(),
             is_refused: false,
+            announcements: BTreeMap::new(),
             problem: self
                 .continuity
                 .problem()

@@ -39,6 +39,7 @@ impl Primary {
                 continue;
             }
             self.refusals.lock().clear();
+            self.settled.lock().clear();
             self.followed.lock().clear();
             tokio::select! {
                 biased;
@@ -60,8 +61,18 @@ impl Primary {
     }
 
     /// The reason for which a datacenter refused the last announcement.
-    pub(crate) fn refusal_of(&self, datacenter: &str) -> Option<String> {
+    fn refusal_of(&self, datacenter: &str) -> Option<String> {
         self.refusals.lock().get(datacenter).cloned()
+    }
+
+    /// The result of the last announcement to each datacenter that has answered: its refusal, or an
+    /// empty text.
+    pub(crate) fn announcements(&self) -> BTreeMap<String, String> {
+        let mut results = self.refusals.lock().clone();
+        for datacenter in self.settled.lock().iter() {
+            results.entry(datacenter.clone()).or_default();
+        }
+        results
     }
 
     /// Remembers a promotion that this datacenter does not follow.
@@ -101,6 +112,7 @@ impl Primary {
         let mut answered: BTreeMap<String, Instant> = BTreeMap::new();
         loop {
             answered.retain(|_, at| Instant::now() < *at);
+            self.continuity.expire_followers();
             let listed = match self.source() {
                 // A primary that has lost its data must not take over a second time.
                 Some(_) if self.parts.store.state().is_promotion_complete() => Ok(Vec::new()),
@@ -116,6 +128,9 @@ impl Primary {
                 self.refusals
                     .lock()
                     .retain(|datacenter, _| due.contains(datacenter));
+                self.settled
+                    .lock()
+                    .retain(|datacenter| due.contains(datacenter));
             }
             due.retain(|datacenter| !answered.contains_key(datacenter));
 
@@ -129,6 +144,7 @@ impl Primary {
             while let Some((datacenter, result)) = results.next().await {
                 let Err(status) = result else {
                     self.refusals.lock().remove(&datacenter);
+                    self.settled.lock().insert(datacenter.clone());
                     answered.insert(datacenter, Instant::now() + RECHECK_INTERVAL);
                     continue;
                 };
@@ -174,9 +190,9 @@ impl Primary {
     async fn tell(&self, datacenter: &str, record: &PrimaryRecord) -> Result<(), Status> {
         let standing = match self.ask(datacenter, false).await {
             Ok((standing, _)) => standing,
-            // A datacenter that has lost its data may not know the replication token, and can
-            // still verify the proof.
-            Err(status) if is_not_exported(&status) => return self.announce_own(datacenter).await,
+            Err(status) if is_not_exported(&status) => {
+                return self.tell_unasked(datacenter, record).await;
+            }
             Err(status) => return Err(status),
         };
         let theirs = standing.primary_record.unwrap_or_default();
@@ -194,6 +210,20 @@ impl Primary {
             .lock()
             .insert(datacenter.to_owned(), theirs.datacenter);
         self.announce_own(datacenter).await
+    }
+
+    /// The same for a datacenter whose exports refuse the question. One that has lost its data may
+    /// not know the replication token, and can still verify the proof.
+    async fn tell_unasked(&self, datacenter: &str, record: &PrimaryRecord) -> Result<(), Status> {
+        // A replica learns of a handover from the old primary, whatever it exports.
+        if self.continuity.is_followed_by(datacenter, record.term) {
+            return Ok(());
+        }
+        match self.announce_own(datacenter).await {
+            // It has a primary of its own.
+            Err(status) if Reason::from_status(&status) == Reason::NotFound => Ok(()),
+            result => result,
+        }
     }
 
     async fn announce_own(&self, datacenter: &str) -> Result<(), Status> {

@@ -787,12 +787,20 @@ impl<L: Log> Acl for Service<L> {
         if !standing {
             return Ok(self.answer(1).response(self.acls()?.replication()));
         }
-        let asker = request
-            .extensions()
-            .get::<Neighbour>()
-            .filter(|_| baseline)
-            .map(|caller| caller.datacenter.as_str());
-        let mut standing = self.primary()?.standing(asker.is_some());
+        let primary = self.primary()?;
+        let caller = request.extensions().get::<Neighbour>();
+        let caller = caller.map(|caller| caller.datacenter.as_str());
+        let asker = if baseline { caller } else { None };
+        let mut standing = primary.standing(asker.is_some());
+        // The command for a handover runs in the old primary. Others learn nothing of third parties.
+        if primary
+            .record()
+            .former
+            .iter()
+            .any(|name| Some(name.as_str()) == caller)
+        {
+            standing.announcements = primary.announcements();
+        }
         standing.primary_record = standing
             .primary_record
             .map(|record| crate::primary::record::without_token(record, asker));

@@ -55,6 +55,26 @@ fn is_concerned(current: &PrimaryRecord, standing: &Standing) -> bool {
         .is_some_and(|theirs| record::is_related(current, theirs))
 }
 
+/// Says what it means for a promotion that a datacenter refuses the question about its primary.
+/// `announcement`: its entry in [`Standing::announcements`].
+fn explain_refusal(standing: &mut Standing, announcement: Option<&String>, primary: &str) {
+    match announcement.map(String::as_str) {
+        Some("") => {
+            standing.is_refused = false;
+            standing.error = format!(
+                "its exports refuse the question, but it follows {primary} or has a primary of its own"
+            );
+        }
+        Some(refusal) => standing.error = format!("it refuses the promotion: {refusal}"),
+        None => {
+            standing.error = format!(
+                "its exports refuse the question; `causeway federation primary` in {primary} \
+                 shows whether it follows"
+            );
+        }
+    }
+}
+
 fn moved(record: &PrimaryRecord, done: bool) -> MoveReply {
     MoveReply {
         primary_record: Some(published(record)),
@@ -525,7 +545,7 @@ impl<L: Log> Service<L> {
         self.log.current().await?;
         let current = primary.record();
         if !record::is_related(&current, &next) {
-            return Err(refused(format!(
+            return Err(Reason::NotFound.status(format!(
                 "{own} follows {}, which this promotion does not replace",
                 current.datacenter
             )));
@@ -600,13 +620,26 @@ impl<L: Log> Service<L> {
             others.sort();
             datacenters.extend(primary.survey(&others).await);
         }
+        // Only the new primary knows how its announcements have fared.
+        let announcements = if current.datacenter == self.datacenter {
+            primary.announcements()
+        } else {
+            let of_primary = datacenters
+                .iter()
+                .find(|it| it.datacenter == current.datacenter);
+            of_primary
+                .map(|it| it.announcements.clone())
+                .unwrap_or_default()
+        };
         for standing in &mut datacenters {
-            if standing
-                .primary_record
-                .as_ref()
-                .is_some_and(|theirs| record::is_news(&current, theirs))
+            standing.announcements.clear();
+            let announcement = announcements.get(&standing.datacenter);
+            if standing.is_refused && current.governs_all {
+                explain_refusal(standing, announcement, &current.datacenter);
+            } else if let Some(theirs) = &standing.primary_record
+                && record::is_news(&current, theirs)
             {
-                standing.error = primary.refusal_of(&standing.datacenter).unwrap_or_default();
+                standing.error = announcement.cloned().unwrap_or_default();
             }
             if let Some(theirs) = &standing.primary_record
                 && standing.problem.is_empty()

@@ -13,6 +13,10 @@ use super::expect;
 use crate::disasters::{await_last_check, bring_token};
 use crate::verdict::await_finding;
 
+const MONITORING: &str =
+    r#"operator = "read" node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
+const REFUSAL: &str = "dc4 may keep its old primary, because it refuses the promotion";
+
 /// The blocks of the manual, in which dc3 and dc4 are the partners.
 fn blocks(server: &Machine) -> String {
     match server.datacenter.as_str() {
@@ -220,24 +224,47 @@ fn a_refusal_is_reported_beforehand_and_by_the_promotion(deployment: &Deployment
     await_finding(four, root, "standby", "warning");
     expect(one, root, "health", 2, &[finding, line]);
     expect(one, root, "federation what-if dc1", 2, &[finding, line]);
-    let of_partner = expect(one, root, "federation what-if dc3", 0, &[]);
+    let monitoring = &deployment.create_token(MONITORING).secret;
+    expect(
+        one,
+        monitoring,
+        "federation what-if dc1",
+        2,
+        &[finding, line],
+    );
+    let of_partner = expect(one, monitoring, "federation what-if dc3", 0, &[]);
     assert!(!of_partner.contains(finding), "{of_partner}");
+
+    // A handover reaches even a closed datacenter, which replicates the news from the old primary.
+    set_blocks(four, "exports = []");
+    one.run(&["federation", "promote", "dc2"]);
+    revoke_a_token(two, &[one, four], root);
+    expect(two, root, "federation promote dc1", 0, &["it follows dc1"]);
+    revoke_a_token(one, &[two, three, four], root);
+    set_blocks(four, &only_primary);
 
     one.kill();
     let refusal = two.shell(&code_block("primary-gone-promote")).unwrap_err();
-    for text in [
-        "dc2 is the primary datacenter now",
-        "dc4 refuses the promotion",
-        line,
-    ] {
+    for text in ["dc2 is the primary datacenter now", REFUSAL, line] {
         assert!(refusal.contains(text), "{refusal}");
     }
     let promote = "federation promote -force dc2";
-    expect(two, root, promote, 2, &["dc4 refuses the promotion"]);
+    expect(two, root, promote, 2, &[REFUSAL]);
     revoke_a_token(two, &[three], root);
     set_blocks(four, &format!("{only_primary}{line}"));
     revoke_a_token(two, &[four], root);
     expect(two, root, promote, 0, &[]);
+
+    // Nobody needs an export to a standby that was removed.
+    two.shell(&code_block("primary-gone-remove")).unwrap();
+    set_blocks(four, line);
+    expect(
+        two,
+        root,
+        "health -ignore-applications -datacenter dc4",
+        0,
+        &[],
+    );
 }
 
 #[test]

@@ -370,7 +370,7 @@ fn problems(views: &[PrimaryView], to: &str, term: u64) -> Vec<String> {
         let is_silent = view.primary.is_empty();
         if view.refuses {
             problems.push(format!(
-                "{} refuses the promotion, and may keep its old primary. {}. It then follows by itself",
+                "{} may keep its old primary, because {}",
                 view.datacenter, view.error
             ));
         } else if !follows && !is_silent {

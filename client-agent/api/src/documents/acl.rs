@@ -297,7 +297,8 @@ pub struct PrimaryView {
     /// A fault that needs an operator, with its repair: replicas hold, or there are two primaries.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub problem: String,
-    /// Whether it answers, but its exports refuse the question. The error then says what they lack.
+    /// Whether its exports refuse the question, and it is not known to follow. The error says what
+    /// to do.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub refuses: bool,
 }

@@ -106,7 +106,10 @@ impl Router {
         let (own, caller) = (&self.datacenter, direct_caller(from));
         let rights = self.exports.in_force().rights(from, own);
         if self.acls.is_some() && rights.implies_replication() {
-            let reason = format!("The call has no replication token that {own} knows");
+            let reason = format!(
+                "The call has no replication token that {own} knows. If the two share their ACLs, \
+                 set acl.tokens.replication on the servers of {caller}"
+            );
             return not_exported_because(&status, &reason);
         }
         let advice = replication::advice(&rights, own, caller, self.acls.is_some());
