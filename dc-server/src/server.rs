@@ -3,6 +3,7 @@
 mod contested;
 mod in_process;
 mod node;
+mod rollback;
 mod settings;
 pub mod status;
 #[cfg(test)]
@@ -36,6 +37,7 @@ use self::settings::Agent;
 pub use self::settings::{Dependencies, ServerConfig};
 use self::status::StatusService;
 use crate::access::exports::enforcer::Exports;
+use crate::access::exports::in_force::Sources;
 use crate::access::machines::{ReadSecrets, SecretsSource, entrance};
 use crate::access::signing::{self, ProofCheck};
 use crate::consensus::network::{Addresses, Channels, MAX_MESSAGE};
@@ -217,12 +219,16 @@ impl Server {
         handlers.mover = mover.clone();
 
         let exports = Exports::of_server(config.sharing, store.clone());
+        if rollback::renew_mark(&config.data_dir.join("raft")).await {
+            exports.update(Sources::doubt_stored);
+        }
         let agreement = Arc::new(Agreement {
             consensus: consensus.clone(),
             store: store.clone(),
             members: members.clone(),
             datacenter: config.datacenter.clone(),
             exports: exports.clone(),
+            expects_others: config.bootstrap_expect > 1,
             wake_leader: Notify::new(),
         });
         let copies = ReplicatedPrefixes::new(config.replicate);

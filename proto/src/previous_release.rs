@@ -41,6 +41,10 @@ pub const TAKES_DERIVED: bool = true;
 /// tokens. An empty file lists none.
 pub const RELEASES_FILE: &str = "federation/releases";
 
+/// An empty file among a server's Raft snapshots. Release 0.7.0 deletes it at its start, like every
+/// file there with this extension, so its absence shows that a rollback may have taken place.
+pub const NO_ROLLBACK_FILE: &str = "no-rollback.tmp";
+
 /// A server of 0.7.0 sends the secrets of tokens in answer to a call with this header. It trusts
 /// the gateways of its datacenter to remove the header from the calls of others.
 pub const GETS_SECRETS: HeaderName = HeaderName::from_static("causeway-gets-secrets");

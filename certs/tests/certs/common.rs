@@ -97,6 +97,13 @@ pub struct TestStatus;
 
 #[tonic::async_trait]
 impl Status for TestStatus {
+    async fn files(
+        &self,
+        _: tonic::Request<causeway_proto::status::FilesRequest>,
+    ) -> Result<tonic::Response<causeway_proto::status::FilesReply>, tonic::Status> {
+        Err(tonic::Status::unimplemented("test"))
+    }
+
     async fn leader(
         &self,
         r: tonic::Request<LeaderRequest>,

@@ -28,6 +28,7 @@ use self::survey::{Answer, Survey};
 use super::peers;
 use crate::access::exports::Sharing;
 use crate::access::exports::enforcer::Exports;
+use crate::access::exports::in_force::Sources;
 use crate::consensus::Consensus;
 use crate::consensus::types::Peer;
 use crate::store::{SHARING_KEY, Store, Topic};
@@ -47,6 +48,8 @@ pub struct Agreement {
     pub(crate) members: watch::Receiver<Members>,
     pub(crate) datacenter: String,
     pub(crate) exports: Exports,
+    /// Whether the configuration says that the datacenter has further servers.
+    pub(crate) expects_others: bool,
     /// Wakes the leader when its own files or the other servers' releases have changed.
     pub(crate) wake_leader: Notify,
 }
@@ -75,6 +78,9 @@ impl Agreement {
         let survey = self.survey(FilesRequest::default()).await;
         let awaited = survey.awaited_by(&sources.files.digest);
         let mut notice = if awaited.is_empty() {
+            // All live voters have these files, also if they have started with them. Without this,
+            // a datacenter that has no leader could not end what a restart has withdrawn.
+            self.exports.update(Sources::narrow);
             let stored = async {
                 while !self.exports.sources().are_files_stored() {
                     changes.changed().await;
@@ -92,8 +98,10 @@ impl Agreement {
                 awaited.join(", ")
             )
         };
-        if sources.is_narrowed() {
+        if self.exports.sources().is_narrowed() {
             notice += ". Any grant that they withdraw has already ended on this server";
+        } else {
+            notice += ". Until then, this server also gives the grants that they lack";
         }
         Some(notice)
     }
@@ -142,14 +150,14 @@ impl Agreement {
                 continue;
             }
 
-            let is_first = sources.stored.is_none();
+            let is_first = sources.stored.is_none() || sources.is_in_doubt;
             let survey = self
                 .survey(FilesRequest {
                     with_policy: is_first,
                 })
                 .await;
             let agreed = if is_first {
-                survey.first_policy().cloned()
+                survey.first_policy(self.expects_others).cloned()
             } else if survey.is_agreed(&sources.files.digest) {
                 Some(sources.files.sharing.to_message())
             } else {

@@ -487,6 +487,8 @@ async fn a_fresh_server_gets_a_snapshot_and_then_votes() {
 
     let snapshots = std::fs::read_dir(datacenter.dirs[1].path().join("raft/snapshots"))
         .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| path.extension().is_some_and(|end| end == "snap"))
         .count();
     assert!(snapshots >= 1, "it came by the log alone");
     assert_eq!(

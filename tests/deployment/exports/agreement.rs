@@ -304,6 +304,11 @@ fn exports_change_by_reload_and_by_restart_also_with_a_server_down() {
     assert_eq!(stage.read(other, "/v1/kv/c?dc=dc1&stale"), Value::Null);
     assert_ne!(stage.read(other, "/v1/kv/b?dc=dc1&stale"), Value::Null);
 
+    // So does a reload after a restart with the edited files.
+    restart(first);
+    assert!(reload(first).contains("has already ended on this server"));
+    assert_eq!(stage.read(other, "/v1/kv/c?dc=dc1&stale"), Value::Null);
+
     // The server that has missed the changes applies them, and is named.
     share(second, "b");
     second.start();
@@ -344,4 +349,19 @@ fn the_files_decide_after_a_rollback_and_the_next_upgrade() {
     restart(first);
     stage.elect(first);
     stage.assert_shared("bc");
+
+    // No server sees one of the other release, and one has other files than the rest.
+    for (executable, files) in [
+        (earlier_release(), ["a"; 3]),
+        (causeway().into(), ["a", "a", "ab"]),
+    ] {
+        stage.servers().into_iter().for_each(Machine::terminate);
+        for (server, services) in stage.servers().into_iter().zip(files) {
+            server.install(&executable);
+            share(server, services);
+            server.start();
+            assert!(!stage.connectable(server).contains('c'), "{}", server.name);
+        }
+        stage.await_shared("a");
+    }
 }

@@ -4,7 +4,8 @@
 //! |---|---|
 //! | The servers have stored a policy | That policy, whatever this server's files say |
 //! | A reload has since changed this server's files | What both the stored policy and the files allow |
-//! | There is no stored policy, or a server of 0.7.0 may have outdated it | The files |
+//! | This server has run 0.7.0 since, so the policy may be any age | The same |
+//! | There is no stored policy, or a server of 0.7.0 has been alive beside this one since | The files |
 //!
 //! A start withdraws nothing, because a server that was rebuilt from old files looks just like one
 //! whose files were edited. A reload that changes the blocks is an operator's order.
@@ -136,6 +137,8 @@ pub(crate) struct Sources {
     stored_index: Option<u64>,
     /// Whether a reload has changed the files since they last equalled the stored policy.
     has_reloaded: bool,
+    /// Whether the stored policy is from before a rollback of this server.
+    pub(crate) is_in_doubt: bool,
     /// Whether a live server runs a release that applies its own files.
     pub(crate) has_old_server: bool,
 }
@@ -147,6 +150,7 @@ impl Sources {
             stored: None,
             stored_index: None,
             has_reloaded: false,
+            is_in_doubt: false,
             has_old_server: false,
         }
     }
@@ -158,7 +162,20 @@ impl Sources {
             return false;
         }
         self.files = files;
+        self.is_in_doubt &= !self.are_files_stored();
+        self.narrow()
+    }
+
+    /// Ends the grants that the files lack, until they are stored.
+    pub(crate) fn narrow(&mut self) -> bool {
         self.has_reloaded = !self.are_files_stored();
+        true
+    }
+
+    /// Does the same for a policy that this server has found after a rollback, until the leader
+    /// stores any other.
+    pub(crate) fn doubt_stored(&mut self) -> bool {
+        self.is_in_doubt = self.stored.is_some() && !self.are_files_stored();
         true
     }
 
@@ -169,6 +186,7 @@ impl Sources {
         }
         self.stored_index = index;
         self.stored = None;
+        self.is_in_doubt = false;
         if let Some(entry) = entry
             && !self.has_old_server
             && let Ok(message) = SharingPolicy::decode(entry.value.as_slice())
@@ -196,14 +214,14 @@ impl Sources {
 
     /// Whether the files limit the stored policy.
     pub(crate) fn is_narrowed(&self) -> bool {
-        self.has_reloaded && self.stored.is_some()
+        (self.has_reloaded || self.is_in_doubt) && self.stored.is_some()
     }
 
     pub(super) fn in_force(&self) -> InForce {
         let Some(stored) = &self.stored else {
             return InForce::of(&self.files.sharing);
         };
-        if self.has_reloaded {
+        if self.is_narrowed() {
             return InForce::of_both(&stored.sharing, &self.files.sharing);
         }
         InForce::of(&stored.sharing)

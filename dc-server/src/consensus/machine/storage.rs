@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use causeway_proto::jobs;
+use causeway_proto::previous_release::NO_ROLLBACK_FILE;
 use futures::{Stream, StreamExt};
 use openraft::EntryPayload;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
@@ -137,6 +138,7 @@ impl Machine {
             let path = entry.map_err(fail("list"))?.path();
             match path.extension().and_then(|e| e.to_str()) {
                 Some("snap") => found.push(path),
+                Some("tmp") if path.ends_with(NO_ROLLBACK_FILE) => {}
                 Some("tmp") => std::fs::remove_file(&path).map_err(fail("clean"))?,
                 _ => {}
             }

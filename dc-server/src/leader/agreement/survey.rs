@@ -50,13 +50,15 @@ impl Survey {
         self.is_complete() && self.awaited_by(digest).is_empty()
     }
 
-    /// The policy for a datacenter that has none stored, as when it is new or was just upgraded.
+    /// The policy for a datacenter that has none stored, or only one from before a rollback.
     ///
     /// If the files differ, waiting would leave each server with its own. The usual cause is a
     /// forgotten file, so files that have a kind of block win over those that lack it. After that,
     /// the number of servers decides.
-    pub(super) fn first_policy(&self) -> Option<&SharingPolicy> {
-        if !self.is_complete() {
+    pub(super) fn first_policy(&self, expects_others: bool) -> Option<&SharingPolicy> {
+        // A restored server leads alone at first, and may be the one with the forgotten file.
+        let is_early = expects_others && self.0.iter().filter(|it| it.is_voter).count() < 2;
+        if is_early || !self.is_complete() {
             return None;
         }
         let mut candidates = Vec::new();
@@ -161,16 +163,18 @@ mod tests {
             ("b a a", Some("a")),
             ("a a b", Some("a")),
             ("o o ?", None),
+            ("o", None),
         ] {
             let survey = survey(voters);
             let chosen = survey
-                .first_policy()
+                .first_policy(true)
                 .map(|policy| match policy.rules.first() {
                     Some(rule) => rule.datacenter.as_str(),
                     None => "",
                 });
             assert_eq!(chosen, expected, "{voters}");
         }
+        assert!(survey("o").first_policy(false).is_some());
     }
 
     #[test]

@@ -87,6 +87,16 @@ fn a_policy_from_before_a_rollback_never_applies_again() {
 }
 
 #[test]
+fn a_server_that_has_run_the_previous_release_brings_no_withdrawn_grant_back() {
+    let mut sources = Sources::new(exporting(&["b", "c"]));
+    store(&mut sources, 1, &exporting(&["a", "b"]));
+    sources.doubt_stored();
+    assert_eq!(visible(&sources), "b");
+    store(&mut sources, 2, &exporting(&["a"]));
+    assert_eq!(visible(&sources), "a");
+}
+
+#[test]
 fn replication_is_implied_for_covered_datacenters_unless_a_block_withholds_it() {
     let block = |datacenter: &str, methods: &[Family], withholds_replication| Rule {
         datacenter: datacenter.into(),
