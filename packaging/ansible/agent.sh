@@ -10,6 +10,7 @@
 #                wanted/    The files that the inventory asks for.
 #                previous/  The files that they have replaced, until the agent is known to work.
 #                pending    This file exists while the agent needs a restart.
+#                unloaded   This file exists while a server needs a reload. A restart does as well.
 #                exported   The archive of another server in base64, until a new server has installed it.
 #   SERVERS    On a server, the number of servers that the inventory has in its datacenter.
 #   TIMEOUT    On a server, the number of seconds to wait for a healthy datacenter.
@@ -46,7 +47,25 @@ is_installed() {
   for file in "$STATE"/wanted/*; do cmp -s "$file" "$(target "$file")" || return 1; done
 }
 
-needs_restart() { [[ -e $STATE/pending ]] || ! is_installed; }
+needs_restart() { [[ -e $STATE/pending || -e $STATE/unloaded ]] || ! is_installed; }
+
+# Prints the settings in the file $1, except for exports and imports. A machine may have no parser for JSON, so this relies on
+# the playbook's layout, which indents each key by four spaces. A file with another layout differs, and so causes a restart.
+other_settings() {
+  awk '
+    /^    "(exports|imports)": / { is_inside = 1; next }
+    is_inside && /^    ( |]|})/ { next }
+    { is_inside = 0; sub(/,$/, "") }
+    !/^[{}]+$/
+  ' "$1"
+}
+
+# Succeeds if a reload puts all wanted files into effect.
+reload_is_enough() {
+  [[ ! -e $STATE/pending && -e $DIRECTORY/settings.json ]] || return 1
+  cmp -s "$STATE/wanted/causeway.service" "$(target "$STATE/wanted/causeway.service")" || return 1
+  [[ $(other_settings "$STATE/wanted/settings.json") == "$(other_settings "$DIRECTORY/settings.json")" ]]
+}
 
 # Checks the wanted settings together with the other files of the directory.
 validate() {
@@ -58,38 +77,47 @@ validate() {
     fail "The new settings were not installed. Correct causeway_settings or causeway_services."
 }
 
+install_file() {
+  local path
+  path=$(target "$1")
+  cp -p "$1" "$path.part"
+  mv "$path.part" "$path"
+}
+
 # Installs the files of $STATE/$1, and removes those that it lacks.
 install_from() {
   for file in "$STATE"/wanted/*; do
-    local source=$STATE/$1/${file##*/} path
-    path=$(target "$file")
+    local source=$STATE/$1/${file##*/}
     if [[ -e $source ]]; then
-      cp -p "$source" "$path.part"
-      mv "$path.part" "$path"
+      install_file "$source"
     else
-      rm -f "$path"
+      rm -f "$(target "$file")"
     fi
   done
+}
+
+# Copies the installed files, unless an interrupted run has already kept the last ones that worked.
+keep_previous() {
+  [[ ! -e $STATE/previous ]] || return 0
+  mkdir -p "$STATE/previous.part"
+  for file in "$STATE"/wanted/*; do
+    [[ ! -e $(target "$file") ]] || cp -p "$(target "$file")" "$STATE/previous.part"
+  done
+  mv "$STATE/previous.part" "$STATE/previous"
 }
 
 install_wanted() {
   ! is_installed || return 0
   touch "$STATE/pending"
   # A new machine has nothing to go back to.
-  if [[ ! -e $STATE/previous ]] && { is_running || [[ -e $DIRECTORY/settings.json ]]; }; then
-    mkdir -p "$STATE/previous.part"
-    for file in "$STATE"/wanted/*; do
-      [[ ! -e $(target "$file") ]] || cp -p "$(target "$file")" "$STATE/previous.part"
-    done
-    mv "$STATE/previous.part" "$STATE/previous"
-  fi
+  if is_running || [[ -e $DIRECTORY/settings.json ]]; then keep_previous; fi
   install_from wanted
   echo "Changed: the new files are installed."
 }
 
 restart_unit() { systemctl daemon-reload && systemctl restart causeway; }
 
-finish() { rm -rf "$STATE/previous" "$STATE/pending"; }
+finish() { rm -rf "$STATE/previous" "$STATE/pending" "$STATE/unloaded"; }
 
 # Fails with the message $1, after an attempt to run the agent with its previous files.
 roll_back() {
@@ -113,6 +141,12 @@ ask() {
   # shellcheck disable=SC1091  # The file is generated.
   answer=$(. "$DIRECTORY/env" && causeway "$@" 2>&1)
 }
+
+# The command also succeeds, with this warning, if changes that someone has made to other files keep it from applying anything.
+reload() { ask reload && [[ $answer != *'nothing was reloaded'* ]]; }
+
+# Succeeds unless live servers have exports or imports that do not apply. Release 0.7.0 never reports any.
+exports_apply() { ask federation exports -format=json && [[ $answer != *'"Pending":'* ]]; }
 
 # The probe for pods asks exactly this, and works on every server.
 is_healthy_voter() { ask kubernetes ready; }
@@ -202,6 +236,25 @@ case $1 in
     finish
     ;;
 
+  reload-server)
+    needs_restart && reload_is_enough || exit 0
+    # A server that has never had a leader accepts no token, and so no reload. The steps that restart servers deal with it.
+    within $((TIMEOUT / 4)) ask info || exit 0
+    touch "$STATE/unloaded"
+    keep_previous
+    install_file "$STATE/wanted/settings.json"
+    if ! reload; then
+      echo "$answer" >&2
+      install_file "$STATE/previous/settings.json"
+      # The server may have loaded the new file although the command failed.
+      if reload; then finish; fi
+      fail "This server did not reload its exports and imports, for the reason above. The previous settings are back." \
+        "Remove the cause, and run the playbook again."
+    fi
+    finish
+    echo "Changed: the server has reloaded its exports and imports."
+    ;;
+
   repair-server)
     needs_restart || exit 0
     # An election, or a server that has just started, is no reason for a repair.
@@ -243,6 +296,14 @@ case $1 in
     within "$TIMEOUT" reaches "${@:2}" ||
       fail "$answer" "This server does not reach all of ${*:2}. Run causeway federation doctor there." \
         "If all servers of a datacenter were rebuilt after a rotation, restore their configuration from a backup."
+    ;;
+
+  await-exports)
+    # A change also waits for a server that is down, until gossip has noticed.
+    within "$TIMEOUT" exports_apply && exit 0
+    ask federation exports || fail "$answer" "This server cannot say which exports apply. Run causeway health there."
+    fail "$answer" "The exports and imports of some servers do not apply, because the live servers of this datacenter have different ones." \
+      "Give them the same ones in the inventory, and run the playbook for all of them."
     ;;
 
   await-tokens)

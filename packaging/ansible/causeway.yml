@@ -1,5 +1,5 @@
 # Deploys a federation on machines that have Causeway's package. docs/automation.md explains the inventory.
-# The script agent.sh checks the files, restarts the agents, and puts the previous files back if that fails.
+# The script agent.sh checks the files, reloads or restarts the agents, and puts the previous files back if that fails.
 - name: Check the inventory
   hosts: causeway_servers:causeway_clients
   gather_facts: false
@@ -37,8 +37,18 @@
       loop: "{{ groups.causeway_servers }}"
       register: survey
       ignore_unreachable: true
+      # Without this, run_once ends the run at an unreachable machine all the same.
+      ignore_errors: true
       check_mode: false
       changed_when: false
+
+    - name: Make sure that each reachable server has answered
+      vars:
+        silent: "{{ survey.results | rejectattr('unreachable', 'defined') | select('failed') | map(attribute='item') | list }}"
+      ansible.builtin.assert:
+        that: silent | length == 0
+        fail_msg: Nothing was changed, because the previous task failed on {{ silent | join(', ') }}. Correct the error that it shows.
+        quiet: true
 
     - name: Note them, with the healthy ones first
       vars:
@@ -71,7 +81,7 @@
             cmd: causeway federation create {{ causeway_create }}
             chdir: "{{ causeway_generated }}"
 
-- name: Prepare the servers, and start those that are stopped
+- name: Prepare the servers, start those that are stopped, and reload new exports
   hosts: causeway_servers
   gather_facts: false
   become: true
@@ -134,7 +144,7 @@
       ansible.builtin.copy: { src: "{{ source }}/", dest: "{{ directory }}/", force: false, owner: causeway, group: causeway, mode: "0600" }
       diff: false
 
-    # Settings and services may have tokens, which --diff would print.
+    # Settings and services may have tokens, which --diff would print. agent.sh relies on the layout of to_nice_json.
     - name: Write the exports and your own settings
       ansible.builtin.copy:
         content: "{{ causeway_settings | default({}) | combine({'exports': causeway_exports} if causeway_exports is defined else {}) | to_nice_json }}"
@@ -158,6 +168,11 @@
 
     - name: Start the server if it is stopped
       ansible.builtin.script: { cmd: agent.sh start-server, executable: /bin/bash }
+      <<: *step
+
+    # A reload costs no quorum, so all servers do it together, and none waits for a healthy datacenter.
+    - name: Reload the server if only its exports or imports have changed
+      ansible.builtin.script: { cmd: agent.sh reload-server, executable: /bin/bash }
       <<: *step
 
     - name: Start the server at boot
@@ -320,4 +335,15 @@
       delegate_to: "{{ server }}"
       ansible.builtin.script: { cmd: "agent.sh await-client {{ node | quote }} {{ 10 if step is changed else 0 }}", executable: /bin/bash }
       environment: "{{ on_server }}"
+      changed_when: false
+
+# This comes last, so that a server outside --limit does not keep the clients from getting their changes.
+- name: Confirm that the exports apply
+  hosts: causeway_servers
+  gather_facts: false
+  become: true
+  environment: *server_environment
+  tasks:
+    - name: Wait until all live servers of the datacenter have the same exports and imports
+      ansible.builtin.script: { cmd: agent.sh await-exports, executable: /bin/bash }
       changed_when: false

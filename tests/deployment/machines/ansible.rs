@@ -12,7 +12,7 @@ use causeway_testkit::deployment::{Deployment, Machine, Uplink, succeeded};
 use causeway_testkit::harness::{TEST_TIMEOUT, causeway, wait};
 use causeway_testkit::manual::code_block;
 use causeway_testkit::repository;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::manual::private;
 
@@ -154,6 +154,18 @@ impl Fleet {
         });
     }
 
+    /// The services that a server exports. No change of them may be waiting.
+    fn exported(&self, server: &str) -> Vec<String> {
+        let exports = self.on(server, "causeway federation exports -format=json");
+        let exports: Value = serde_json::from_str(&exports).unwrap();
+        assert_eq!(exports["Pending"], Value::Null);
+        let rules = exports["Rules"].as_array().unwrap().iter();
+        let services = rules.flat_map(|rule| rule["Services"].as_array().unwrap());
+        services
+            .map(|name| name.as_str().unwrap().to_owned())
+            .collect()
+    }
+
     /// Occupies a port of a machine.
     fn occupy(&self, machine: &str, port: u16) -> TcpListener {
         let machine = self.deployment.machine(machine);
@@ -179,6 +191,20 @@ fn with_server_settings(settings: &str) -> String {
     let heading = "    causeway_servers:\n";
     let variables = format!("      vars: {{ causeway_settings: {{ {settings} }} }}\n");
     inventory().replace(heading, &format!("{heading}{variables}"))
+}
+
+/// Replaces the manual's `causeway_exports` with another variable.
+fn in_place_of_exports(variable: &str) -> String {
+    let inventory = inventory();
+    let mut lines = inventory.lines();
+    let exports = lines.find(|line| line.contains("causeway_exports:"));
+    inventory.replace(exports.unwrap().trim_start(), variable)
+}
+
+fn exporting(service: &str) -> String {
+    in_place_of_exports(&format!(
+        "causeway_exports: [{{ to: '*', services: [{service}], operations: [connect] }}]"
+    ))
 }
 
 #[test]
@@ -397,12 +423,70 @@ fn a_server_that_fails_with_valid_settings_gets_the_previous_ones_back() {
     fleet.await_service("web");
 }
 
+/// Changes the exports by reloads alone, despite a failure, an interruption and a server that is down.
+fn change_exports(fleet: &Fleet) {
+    let [first, second, third, _] = SERVERS;
+    let two = format!("--limit {first},{second}");
+    fleet.started();
+
+    // Only root can read this file, so the settings are valid but the first server cannot reload them.
+    // The run is interrupted on the second, just before its reload.
+    let unreadable = "/etc/causeway/dc1/unreadable.json";
+    fleet.on(first, &format!("umask 077; echo {{}} >{unreadable}"));
+    let interrupt = r#"if [ "${1:-}" = reload ]; then kill -KILL $$; exit; fi"#;
+    fleet.on(
+        second,
+        &format!("printf '\\n%s\\n' '{interrupt}' >>/etc/causeway/dc1/env"),
+    );
+    let output = fleet.fail(&exporting("shop"), &two);
+    assert!(output.contains(unreadable) && output.contains("The previous settings are back"));
+    assert_eq!(fleet.configured_with("shop"), [second]);
+    assert_eq!(fleet.exported(second), ["*"]);
+    fleet.on(first, &format!("rm {unreadable}"));
+    fleet.on(second, "sed -i '$d' /etc/causeway/dc1/env");
+
+    let output = fleet.fail(&exporting("shop"), &format!("{IMPATIENT} {two}"));
+    assert!(output.contains(&format!(
+        "The files of {first}, {second} have other exports or imports, which wait for {third}."
+    )));
+
+    // Without its shell, the machine is unreachable for Ansible.
+    fleet.on(third, "systemctl stop causeway");
+    let shell = fleet.deployment.machine(third).home.join("shell");
+    let working_shell = fs::read(&shell).unwrap();
+    fs::write(&shell, "#!/bin/sh\nexit 255\n").unwrap();
+    assert!(fleet.fail(&inventory(), "").contains("unreachable=1"));
+    assert_eq!(fleet.configured_with("shop"), [first, second]);
+    let others = format!("--limit '!{third}'");
+    fleet.run(&in_place_of_exports(""), &others).unwrap();
+    assert_eq!(fleet.exported(first), NONE);
+    let with_imports = exporting("billing").replace(
+        "    causeway_servers:\n",
+        "    causeway_servers:\n      vars: { causeway_settings: { imports: [{ from: '*', services: [web] }] } }\n",
+    );
+    fleet.run(&with_imports, &two).unwrap();
+    assert_eq!(fleet.exported(first), ["billing"]);
+    assert_eq!(fleet.configured_with("imports"), [first, second]);
+    assert_eq!(fleet.started(), NONE);
+
+    // The machine returns, and its server is still stopped.
+    fs::write(&shell, working_shell).unwrap();
+    assert_eq!(fleet.play(&exporting("web")), 4);
+    assert_eq!(fleet.started(), [third]);
+    for server in SERVERS {
+        assert_eq!(fleet.exported(server), ["web"]);
+    }
+    assert_eq!(fleet.those("ls /var/lib/causeway-playbook/unloaded"), NONE);
+}
+
 #[test]
 #[ignore = "on request: .ci/nightly automation"]
-fn the_next_run_finishes_an_interrupted_one_but_not_while_a_server_is_down() {
+fn the_next_run_finishes_an_interrupted_one_but_only_reloads_while_a_server_is_down() {
     let fleet = Fleet::deploy("ansible-interrupted");
+    change_exports(&fleet);
+
+    // The exports change again, but the other setting needs restarts.
     let changed = with_server_settings("log_level: warn");
-    fleet.started();
     fleet.on("dc1-server-1", "touch /var/lib/interrupt");
     fleet.fail(&changed, "");
     assert_eq!(fleet.configured_with("warn"), SERVERS[..1]);
