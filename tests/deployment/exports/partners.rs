@@ -4,7 +4,7 @@
 use std::fs;
 use std::net::Ipv4Addr;
 
-use causeway_testkit::deployment::{Deployment, Machine, Options, PUBLIC, Uplink};
+use causeway_testkit::deployment::{Deployment, Machine, Options, PUBLIC, Uplink, printed};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::manual::code_block;
 use serde_json::json;
@@ -267,6 +267,28 @@ fn a_refusal_is_reported_beforehand_and_by_the_promotion(deployment: &Deployment
     );
 }
 
+fn a_rotation_spares_a_partner_with_its_own_primary(deployment: &Deployment, root: &str) {
+    let [primary, partner] = ["dc2", "dc3"].map(|name| deployment.server(name));
+    let promote = "causeway federation promote -force -accept-split -accept-loss dc3";
+    // It exits with 2, because no other datacenter follows.
+    let (Ok(text) | Err(text)) = partner.shell(promote);
+    assert!(text.contains("dc3 is the primary datacenter now"), "{text}");
+    let rotate = [
+        "federation",
+        "rotate",
+        "tokens",
+        "-datacenter=dc3",
+        "-timeout=1s",
+    ];
+    let output = primary.cli_as(root, &rotate);
+    let text = printed(&output);
+    assert!(
+        !output.status.success() && text.contains("would lock it out"),
+        "{text}"
+    );
+    partner.run(&["reload"]);
+}
+
 #[test]
 #[ignore = "needs root"]
 fn narrow_exports_survive_the_loss_of_the_primary() {
@@ -276,4 +298,5 @@ fn narrow_exports_survive_the_loss_of_the_primary() {
     a_partner_rehearses_its_own_failovers(&deployment, root);
     the_runbooks_pass(&deployment, root);
     a_refusal_is_reported_beforehand_and_by_the_promotion(&deployment, root);
+    a_rotation_spares_a_partner_with_its_own_primary(&deployment, root);
 }

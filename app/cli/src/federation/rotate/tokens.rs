@@ -7,13 +7,16 @@ use std::collections::BTreeMap;
 
 use causeway_api::documents::acl::Token;
 use causeway_api::documents::agent::AgentConfig;
+use causeway_api::documents::verdict::Verdict;
 use causeway_proto::access::REPLACED_BY;
+use causeway_proto::findings::Kind;
 use causeway_util::uuid;
 use serde_json::{Value, json};
 
 use super::retries::{Retries, is_transient};
 use super::{RotationError, request_rotation};
 use crate::args::Input;
+use crate::args::printable::printable;
 use crate::client::{Api, ApiError, text};
 
 /// Description of the initial management token, which the operators of the primary datacenter use.
@@ -271,6 +274,38 @@ fn founder(tokens: &[Value], datacenters: Vec<String>, configured: &str) -> Opti
         .min_by_key(|name| (has(name, "operators"), name != configured))
 }
 
+/// The reason why a datacenter would never learn of new tokens, so that they would lock it out.
+fn obstacle(verdict: &Verdict, primary: &str) -> Option<String> {
+    let datacenter = &verdict.datacenter;
+    if !verdict.primary.is_empty() && verdict.primary != primary {
+        return Some(format!(
+            "{datacenter} follows the primary {} instead of {primary}",
+            verdict.primary
+        ));
+    }
+    let mut findings = verdict.findings.iter();
+    let failure =
+        findings.find(|it| it.name == Kind::AclReplication.name() && it.severity == "failure");
+    failure.map(|finding| finding.text())
+}
+
+fn check_replica(api: &Api, datacenter: &str, primary: &str) -> Result<(), RotationError> {
+    // A datacenter that gives no verdict has shown no obstacle, and the next step reports an outage.
+    let verdicts = api.read::<Vec<Verdict>>(&format!("/v1/health/verdict?dc={datacenter}"));
+    let mut verdicts = verdicts
+        .iter()
+        .flatten()
+        .filter(|it| it.datacenter == datacenter);
+    match verdicts.find_map(|verdict| obstacle(verdict, primary)) {
+        Some(reason) => Err(RotationError::Failed(format!(
+            "new tokens would lock it out, because {}. It keeps its old ones until `causeway health` \
+             no longer reports that",
+            printable(&reason)
+        ))),
+        None => Ok(()),
+    }
+}
+
 /// Replaces the tokens of a datacenter, continuing an earlier attempt.
 fn replace(
     api: &Api,
@@ -285,6 +320,10 @@ fn replace(
         .collect();
     if datacenter == founder {
         names.push(FIRST.to_owned());
+    }
+
+    if datacenter != primary {
+        check_replica(api, datacenter, primary)?;
     }
 
     let own = api.token().unwrap_or_default();
@@ -366,6 +405,21 @@ mod tests {
         ] {
             let members = members.split(' ').map(str::to_owned).collect();
             assert_eq!(founder(&tokens, members, configured).as_deref(), expected);
+        }
+    }
+
+    #[test]
+    fn a_datacenter_that_gets_no_new_tokens_keeps_its_old_ones() {
+        for (follows, severity, is_kept) in [
+            ("dc1", "pass", false),
+            ("", "unknown", false),
+            ("dc3", "pass", true),
+            ("dc1", "failure", true),
+        ] {
+            let finding = json!({ "Name": Kind::AclReplication.name(), "Severity": severity });
+            let verdict = json!({ "Datacenter": "dc3", "Primary": follows, "Findings": [finding] });
+            let found = obstacle(&crate::client::document(&verdict).unwrap(), "dc1");
+            assert_eq!(found.is_some(), is_kept, "{verdict}");
         }
     }
 
