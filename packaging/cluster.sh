@@ -112,7 +112,8 @@ END
 # Imports an image of the folder NAME/root, with a program, its libraries, and more of the image's configuration as JSON.
 import_image() {
   local folder=$1 tag=$2 program=$3 config=$4
-  for library in $(ldd "$folder/root$program" 2>/dev/null | grep -o '/[^ ]*'); do install -D "$library" "$folder/root$library"; done
+  # The image's loader looks only in the system's directories.
+  for library in $(LD_LIBRARY_PATH=/lib/$(uname -m)-linux-gnu ldd "$folder/root$program" 2>/dev/null | grep -o '/[^ ]*'); do install -D "$library" "$folder/root$library"; done
   tar -C "$folder/root" -cf "$folder/layer.tar" .
   jq --arg layer "sha256:$(sha256sum "$folder/layer.tar" | cut -d ' ' -f 1)" --arg cpu "$(kubectl get node node -o 'jsonpath={..architecture}')" \
     '{ architecture: $cpu, os: "linux", config: ., rootfs: { type: "layers", diff_ids: [$layer] } }' <<<"$config" >"$folder/config.json"

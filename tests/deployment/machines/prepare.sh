@@ -30,7 +30,7 @@ cat >lib/bin/await-ready <<'END'
 import os, select, socket, subprocess, sys
 notices = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
 notices.bind("\0ready")
-child = subprocess.Popen(sys.argv[1:], env=os.environ | {"NOTIFY_SOCKET": "@ready"}, close_fds=False)
+child = subprocess.Popen(sys.argv[1:], env=os.environ | {"NOTIFY_SOCKET": "@ready"}, close_fds=False, start_new_session=True)
 with open("pid", "w") as file:
     print(child.pid, file=file)
 while not select.select([notices], [], [], 0.1)[0]:
