@@ -121,17 +121,22 @@ impl Reloader {
     /// Reads the configuration and applies the reloadable settings. The error names the file or
     /// key. Returns a warning about the new settings.
     pub(super) async fn reload(&self) -> Result<Option<String>, ReloadError> {
+        let was_open = self.agreement.as_ref().is_some_and(|it| it.is_open());
         let warning = self.apply(Purpose::Reload).await?;
         let Some(agreement) = &self.agreement else {
             return Ok(warning);
         };
-        let Some(waiting) = agreement.await_files().await else {
-            return Ok(warning);
+        let notice = match agreement.await_files().await {
+            Some(notice) => notice,
+            None if !was_open && agreement.is_open() => {
+                "no export limits requests any more, so other datacenters may read and write all services and keys".to_owned()
+            }
+            None => return Ok(warning),
         };
-        tracing::warn!(warning = %waiting, "check the configuration");
+        tracing::warn!(warning = %notice, "check the configuration");
         Ok(Some(match warning {
-            Some(warning) => format!("{warning}; {waiting}"),
-            None => waiting,
+            Some(warning) => format!("{warning}; {notice}"),
+            None => notice,
         }))
     }
 

@@ -66,6 +66,13 @@ impl Agreement {
         self.wake_leader.notify_one();
     }
 
+    /// Whether no block that applies limits the requests of other datacenters.
+    pub fn is_open(&self) -> bool {
+        let sources = self.exports.sources();
+        let applied = sources.stored.unwrap_or(sources.files);
+        applied.sharing.to_message().open
+    }
+
     /// Waits until this server's files apply, if only the leader's write is missing. Otherwise,
     /// returns a notice that says what they wait for.
     pub async fn await_files(&self) -> Option<String> {

@@ -634,7 +634,10 @@ impl<L: Log> Service<L> {
         for standing in &mut datacenters {
             standing.announcements.clear();
             let announcement = announcements.get(&standing.datacenter);
-            if standing.is_refused && current.governs_all {
+            // The refusal advises an export, which a third datacenter neither needs nor should have.
+            let is_between_others =
+                ![&self.datacenter, &standing.datacenter].contains(&&current.datacenter);
+            if standing.is_refused && (current.governs_all || is_between_others) {
                 explain_refusal(standing, announcement, &current.datacenter);
             } else if let Some(theirs) = &standing.primary_record
                 && record::is_news(&current, theirs)

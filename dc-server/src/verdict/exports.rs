@@ -33,8 +33,9 @@ pub(super) fn differing_files(pending: &[PendingChange]) -> Vec<Finding> {
                 .because(format!("they wait for {}", change.awaited.join(", ")))
                 .costs(
                     impact,
-                    "Give all servers the same blocks, and run `causeway reload` on those that you \
-                     change. `causeway federation exports` shows what applies",
+                    "If its files are outdated or lack the blocks, copy those of another server. If \
+                     they are the new ones, give them to the others. Run `causeway reload` on each \
+                     server that you change",
                 );
             findings.push(finding);
         }

@@ -200,7 +200,8 @@ impl Replica<'_> {
 
 fn check_link(source: &str, own: &str) -> String {
     format!(
-        "Check the link to {source}. If {source} has \"exports\", one of them must cover {own}, as \
+        "Check the link to {source}, and with ACLs \"acl.tokens.replication\" on the servers of {own}. \
+         If {source} has \"exports\", one of them must cover {own}, as \
          exports {{ to = \"{own}\" }} does, and none may have replication = false. Without ACLs, \
          that block also needs methods = [\"config\"]"
     )

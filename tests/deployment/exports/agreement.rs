@@ -319,6 +319,13 @@ fn exports_change_by_reload_and_by_restart_also_with_a_server_down() {
     share(third, "b");
     reload(third);
     expect(third, &stage.token, "health -ignore-applications", 0, &[]);
+
+    // The reload that opens the datacenter says so.
+    let notices = stage.servers().map(|server| {
+        omit_blocks(server);
+        reload(server).contains("no export limits requests any more")
+    });
+    assert_eq!(notices, [false, false, true]);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! `federation exports` and `kv replication`: shows permissions between datacenters, and the state
 //! of replicated keys.
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use causeway_api::documents::exports::{Export, Exports, Replica};
@@ -45,10 +46,11 @@ const CLOSED: &str = "no administration (keyring, operator, snapshot, exec)";
 
 fn describe(export: &Export) -> String {
     let grants = describe_grants(export);
-    if export.withholds_replication {
-        return format!("{grants}, no replication without its methods");
+    match (export.withholds_replication, grants.as_str()) {
+        (false, _) => grants,
+        (true, "nothing") => "no replication".to_owned(),
+        (true, _) => format!("{grants}, no replication"),
     }
-    grants
 }
 
 fn describe_grants(export: &Export) -> String {
@@ -165,13 +167,23 @@ fn describe_change(change: &PendingChange) -> String {
         "The files of {} have other exports or imports, which wait for {awaited}.",
         change.servers.join(", ")
     );
-    if !change.narrowed.is_empty() {
+    if change.narrowed.is_empty() {
+        text += " If those files are outdated, correct them instead.";
+    } else {
         text += &format!(
             " Any grant that they withdraw has already ended on {}.",
             change.narrowed.join(", ")
         );
     }
     text
+}
+
+/// The values of `to` that fit no datacenter, as after a slip.
+fn unknown_names<'a>(exports: &'a Exports, known: &[String]) -> BTreeSet<&'a str> {
+    let names = exports.rules.iter().map(|rule| rule.to.as_str());
+    names
+        .filter(|name| !known.iter().any(|it| matches_datacenter(name, it)))
+        .collect()
 }
 
 fn exports(input: &Input) -> Outcome {
@@ -184,6 +196,17 @@ fn exports(input: &Input) -> Outcome {
 
         let exports: Exports = client::document(&found)?;
         print_out(&table(&exports));
+        // Another datacenter's rules may name datacenters that are hidden from this one.
+        if input.value("datacenter").is_none()
+            && let Ok(known) = api.datacenters()
+        {
+            for name in unknown_names(&exports, &known) {
+                eprintln!(
+                    "Note: no datacenter matches {:?}, so its block has no effect yet.",
+                    printable(name)
+                );
+            }
+        }
         for change in &exports.pending {
             print_out(&format!("\n{}\n", printable(&describe_change(change))));
         }
@@ -243,6 +266,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_name_that_fits_no_datacenter_is_noted() {
+        let rules = ["*", "partner-*", "partnr-a", "dc1"].map(|to| json!({ "To": to }));
+        let exports: Exports = client::document(&json!({ "Rules": rules })).unwrap();
+        let known = ["dc1", "partner-a"].map(str::to_owned);
+        assert_eq!(unknown_names(&exports, &known), ["partnr-a"].into());
+    }
 
     #[test]
     fn summaries() {

@@ -46,7 +46,8 @@ const EXEC: &str = "_rexec";
 /// Subject of the refusals for [`Rule::Status`].
 const SERVERS: &str = "what servers say of themselves";
 const VERDICT: &str = "the health verdict (methods = [\"status\"])";
-const CONFIGS: &str = "config entries";
+const CONFIGS: &str = "reading config entries";
+const ACCESS_CONTROL: &str = "the access control (methods = [\"acl\"])";
 const PROMOTIONS: &str = "moving the primary datacenter";
 /// How a method is authorised.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -300,7 +301,7 @@ pub fn authorize(
             | Rule::Drain(_)
             | Rule::Promotion => {}
             Rule::Acl(op) if rights.named_where_limited(family, op) => {}
-            Rule::Acl(_) => return Err(denied("the access control")),
+            Rule::Acl(_) => return Err(denied(ACCESS_CONTROL)),
             Rule::Status if rights.named_where_limited(family, Op::Read) => {}
             Rule::Status => return Err(denied(SERVERS)),
             Rule::Verdict if may_see_verdict(rights) => filter = Filter::Verdict,
@@ -310,7 +311,7 @@ pub fn authorize(
             Rule::Configs if rights.any(family, Op::Read) => filter = Filter::Configs,
             Rule::Configs => return Err(denied(CONFIGS)),
             Rule::Catalog(op) if rights.services(family, op) => {}
-            Rule::Catalog(_) => return Err(denied("changing the catalog or its queries")),
+            Rule::Catalog(op) => return Err(denied(whole_catalog(op))),
             Rule::Sessions(op) if rights.sessions(family, op) => {}
             Rule::Sessions(_) => return Err(denied("what this does with sessions")),
             Rule::Event if rights.services(family, Op::Write) => {}
@@ -452,13 +453,10 @@ pub fn precheck(path: &str, rights: &Rights) -> Result<(), Status> {
         ),
         Rule::Promotion => (rights.allows_promotion(), PROMOTIONS),
         _ if rights.is_open() => return Ok(()),
-        Rule::Acl(op) => (rights.named_where_limited(family, op), "the access control"),
+        Rule::Acl(op) => (rights.named_where_limited(family, op), ACCESS_CONTROL),
         Rule::Status => (rights.named_where_limited(family, Op::Read), SERVERS),
         Rule::Verdict => (may_see_verdict(rights), VERDICT),
-        Rule::Catalog(op) => (
-            rights.services(family, op),
-            "changing the catalog or its queries",
-        ),
+        Rule::Catalog(op) => (rights.services(family, op), whole_catalog(op)),
         Rule::Sessions(op) => (rights.sessions(family, op), "what this does with sessions"),
         Rule::Event => (rights.services(family, Op::Write), "firing events"),
         Rule::KvApply => (rights.any(family, Op::Write), "writing keys"),
@@ -475,6 +473,14 @@ pub fn precheck(path: &str, rights: &Rights) -> Result<(), Status> {
         Rule::Configs => (rights.any(family, Op::Read), CONFIGS),
     };
     if may { Ok(()) } else { Err(denied(what)) }
+}
+
+/// Describes a request that needs all services in its refusal, with the setting that allows it.
+fn whole_catalog(op: Op) -> &'static str {
+    if op == Op::Read {
+        return "reading the whole catalog (services = [\"*\"])";
+    }
+    "changing the catalog, its queries or config entries (services = [\"*\"], operations = [\"write\"])"
 }
 
 /// Describes a request for control over the datacenter in its refusal, with the setting that allows
