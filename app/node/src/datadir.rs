@@ -2,6 +2,7 @@
 //! is written before the checks.
 
 mod consul;
+pub mod history;
 pub(crate) mod state;
 
 use std::fs;
@@ -12,6 +13,8 @@ use causeway_config::plan::Plan;
 use causeway_config::plan::advertise::Basis;
 use causeway_config::plan::advertise::records::{MACHINE_FILE, machine_text};
 use causeway_util::{files, uuid};
+
+use self::history::Identity;
 
 /// Reason why a data directory cannot be used. It is unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -102,6 +105,12 @@ pub struct DataDir {
     machine: String,
     /// The name that the node had before its host was renamed.
     former_name: Option<String>,
+    /// Whether it runs neither a server nor a gateway, so that only gossip can make its name known.
+    is_client: bool,
+    /// Whether it replaces the identity of a client that has never met another member.
+    starts_anew: bool,
+    /// Whether the configuration has a gossip key.
+    has_gossip_key: bool,
     lock: Option<fs::File>,
     consul: Option<ConsulDir>,
 }
@@ -175,6 +184,8 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
     let choice = plan.detection.as_ref().map(|it| &it.choice);
     let machine = machine_record(plan.advertise, choice.map(|it| it.basis));
     let mut former_name = None;
+    let is_client = !plan.server && plan.gateway.is_none();
+    let has_gossip_key = !plan.gossip_keys.is_empty();
     let id_of_host = || {
         host_id()
             .as_deref()
@@ -195,6 +206,9 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
             identity,
             machine,
             former_name,
+            is_client,
+            starts_anew: false,
+            has_gossip_key,
             lock: None,
             consul: None,
         });
@@ -214,15 +228,15 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
 
     state::check_readable(dir)?;
 
-    if let Some(text) = read(&dir.join("identity"))?
-        && text != identity
-    {
-        let field = |name: &str| {
-            text.lines()
-                .find_map(|l| l.strip_prefix(name)?.strip_prefix(' '))
-                .map(str::to_owned)
-        };
-        let (Some(has), Some(has_dc)) = (field("node_name"), field("datacenter")) else {
+    let other_identity = read(&dir.join("identity"))?.filter(|text| *text != identity);
+    let is_other_id = plan.node_id.is_some() && plan.node_id != history::node_id(dir);
+    let starts_anew = (other_identity.is_some() || is_other_id) && history::is_alone(dir);
+    if let Some(text) = other_identity.filter(|_| !starts_anew) {
+        let Some(Identity {
+            node_name: has,
+            datacenter: has_dc,
+        }) = Identity::parse(&text)
+        else {
             return Err(DataDirError::Damaged {
                 path: dir.join("identity"),
                 what: "it names no node".into(),
@@ -266,7 +280,8 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
         _ => dir.join("node-id"),
     };
 
-    let node_id = match read(&id_file)? {
+    // The directory may be part of an image, whose machines must not share an ID.
+    let node_id = match read(&id_file)?.filter(|_| !starts_anew) {
         None => new_id(),
         Some(text) => {
             let has = text.trim().to_ascii_lowercase();
@@ -293,6 +308,9 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
         identity,
         machine,
         former_name,
+        is_client,
+        starts_anew,
+        has_gossip_key,
         lock: None,
         consul,
     })
@@ -336,6 +354,15 @@ impl DataDir {
         }
         self.lock = Some(lock);
 
+        if self.is_client && self.consul.is_none() && !dir.join("node-id").exists() {
+            history::mark_alone(&dir).map_err(io(&dir, "cannot be written"))?;
+        }
+        // The agent prefers this file to the configured key, which is that of the new datacenter.
+        if self.starts_anew && self.has_gossip_key {
+            let keyring = dir.join("serf/local.keyring");
+            history::remove(&keyring).map_err(io(&keyring, "cannot be deleted"))?;
+        }
+
         // An identity without this file is taken for that of an old release, so it comes first.
         let path = dir.join(MACHINE_FILE);
         if fs::read_to_string(&path).ok().as_ref() != Some(&self.machine)
@@ -348,10 +375,14 @@ impl DataDir {
             ("identity", self.identity.clone()),
         ] {
             let path = dir.join(name);
-            if path.exists() && self.former_name.is_none() {
+            if path.exists() && self.former_name.is_none() && !self.starts_anew {
                 continue;
             }
             files::replace(&path, text, files::PUBLIC).map_err(io(&path, "cannot be written"))?;
+        }
+
+        if !self.is_client {
+            history::unmark_alone(&dir).map_err(io(&dir, "cannot be written"))?;
         }
 
         if let Some(former_name) = &self.former_name {
@@ -400,6 +431,7 @@ mod tests {
         first.claim().unwrap();
         let again = inspect(&plan(&dir, r#","node_name":"a""#)).unwrap();
         assert_eq!(again.node_id, first.node_id);
+        history::unmark_alone(&dir).unwrap();
         let other = inspect(&plan(&dir, r#","node_name":"b""#)).err().unwrap();
         assert!(matches!(other, DataDirError::Foreign { .. }), "{other}");
         let mut second = inspect(&plan(&dir, r#","node_name":"a""#)).unwrap();
@@ -411,6 +443,33 @@ mod tests {
         .err()
         .unwrap();
         assert!(matches!(id, DataDirError::OtherId { .. }), "{id}");
+    }
+
+    #[test]
+    fn only_a_client_that_has_never_met_a_member_takes_another_identity() {
+        let next = r#","node_name":"b","datacenter":"dc2""#;
+        for (first, has_met, is_free) in [
+            ("", false, true),
+            ("", true, false),
+            (r#","server":true"#, false, false),
+        ] {
+            let temp = tempfile::tempdir().unwrap();
+            let dir = temp.path();
+            let mut before = inspect(&plan(dir, &format!(r#","node_name":"a"{first}"#))).unwrap();
+            before.claim().unwrap();
+            let former_id = before.node_id.clone();
+            drop(before);
+            if has_met {
+                history::unmark_alone(dir).unwrap();
+            }
+            let after = inspect(&plan(dir, next));
+            assert_eq!(after.is_ok(), is_free, "{first} {has_met}");
+            let Ok(mut after) = after else { continue };
+            after.claim().unwrap();
+            assert_ne!(after.node_id, former_id);
+            assert_eq!(history::node_id(dir).as_ref(), Some(&after.node_id));
+            assert_eq!(history::identity(dir).unwrap().datacenter, "dc2");
+        }
     }
 
     #[test]

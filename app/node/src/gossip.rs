@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use causeway_proto::member::{Members, listeners_tag, tag};
 use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
 
+use super::datadir::history;
 use super::error::StartError;
 use super::shared::Shared;
 
@@ -45,6 +47,9 @@ pub(super) async fn start(
     }
 
     let plan = &shared.plan;
+    if let Some(directory) = plan.data_dir.clone() {
+        shared.spawn(bind_identity(gossip.members(), directory));
+    }
     if let Some(replacement) = plan.cloud_join_replacement() {
         let mut members = gossip.members();
         shared.spawn(async move {
@@ -82,6 +87,17 @@ pub(super) async fn start(
         });
     }
     Ok((gossip, events))
+}
+
+/// Binds the data directory to this node's name, once another member knows that name.
+async fn bind_identity(mut members: watch::Receiver<Members>, directory: PathBuf) {
+    if members.wait_for(|all| all.len() > 1).await.is_err() {
+        return;
+    }
+    let unmark = move || history::unmark_alone(&directory);
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(unmark).await {
+        tracing::warn!(%error, "cannot delete the file \"alone\" of the data directory, so another name would not stop a start");
+    }
 }
 
 async fn inform_server(gossip: Gossip, tried_retry_join: CancellationToken, to: ToServer) {
@@ -126,7 +142,10 @@ pub fn config(plan: &Plan, node_id: &str) -> Result<causeway_gossip::Config, Con
     config.allowed = s.networks(&t::SERF_LAN_ALLOWED_CIDRS)?;
     config.tags = tags(plan, node_id);
     config.timing = plan.gossip.clone();
-    config.snapshot = plan.data_dir.as_ref().map(|dir| dir.join("serf/members"));
+    config.snapshot = plan
+        .data_dir
+        .as_ref()
+        .map(|dir| dir.join(history::MEMBERS_FILE));
     config.rejoin_after_leave = s.bool(&t::REJOIN_AFTER_LEAVE);
     config.encrypt_verify_incoming = s.bool(&t::ENCRYPT_VERIFY_INCOMING);
     config.encrypt_verify_outgoing = s.bool(&t::ENCRYPT_VERIFY_OUTGOING);

@@ -31,6 +31,7 @@ use causeway_util::files::SavedContent;
 use causeway_util::network::Network;
 use causeway_util::quota::Quotas;
 use causeway_util::tasks::Tasks;
+pub use file::saved_addresses;
 use futures::future::BoxFuture;
 use owner::Owner;
 use ring::rand::{SecureRandom, SystemRandom};

@@ -50,6 +50,11 @@ pub(super) fn parse(text: &str) -> SavedPeers {
     known
 }
 
+/// The gossip addresses in the text of the file.
+pub fn saved_addresses(text: &str) -> Vec<SocketAddr> {
+    Vec::from_iter(parse(text).peers.into_iter().map(|(address, _)| address))
+}
+
 /// Reads the file. A missing file has no members.
 pub(super) fn load(path: &Path) -> io::Result<SavedPeers> {
     let file = match std::fs::File::open(path) {
