@@ -1,6 +1,6 @@
 //! Tokens that servers create together with the first one (`acl.initial_tokens`).
 
-use causeway_proto::access::{Ruleset, Secret};
+use causeway_proto::access::{ANONYMOUS_SECRET, Ruleset, Secret};
 use causeway_proto::name;
 pub use causeway_server::access::acl::InitialToken;
 use causeway_server::access::names::is_name;
@@ -31,11 +31,14 @@ pub fn initial(s: &Settings, warned: &mut Settings) -> Result<Vec<InitialToken>,
                     "is missing, in use already, or has more than letters, digits, - and _",
                 ));
             }
-            if !uuid::is_valid(&secret)
+            if !uuid::is_valid(&secret) && secret != ANONYMOUS_SECRET
                 || first.as_ref() == Some(&secret)
                 || all.iter().any(|other| other.secret.0 == secret)
             {
-                return Err(reader.error("secret", "must be a UUID that no other token has"));
+                return Err(reader.error(
+                    "secret",
+                    "must be \"anonymous\" or a UUID, which no other token has",
+                ));
             }
             let refusal = |e| reader.error("rules", format!("make no sense: {e}"));
             let rules = match Ruleset::prepare(&rules) {

@@ -639,16 +639,20 @@ pub fn global_read_only() -> Item {
     )
 }
 
+fn anonymous_token(now_ns: u64) -> Token {
+    Token {
+        accessor_id: ANONYMOUS.to_owned(),
+        secret_id: causeway_proto::access::ANONYMOUS_SECRET.to_owned(),
+        description: "Anonymous Token".to_owned(),
+        create_time_ns: now_ns,
+        ..Token::default()
+    }
+}
+
 /// The token of callers without one.
 pub fn anonymous(now_ns: u64) -> Item {
     Item {
-        item: Some(AclItem::Token(Token {
-            accessor_id: ANONYMOUS.to_owned(),
-            secret_id: causeway_proto::access::ANONYMOUS_SECRET.to_owned(),
-            description: "Anonymous Token".to_owned(),
-            create_time_ns: now_ns,
-            ..Token::default()
-        })),
+        item: Some(AclItem::Token(anonymous_token(now_ns))),
     }
 }
 
@@ -687,14 +691,17 @@ pub fn initial(
         datacenters: token.datacenters.clone(),
         ..Policy::default()
     };
-    let token = Token {
+    let mut token = Token {
         accessor_id: accessor,
         secret_id: token.secret.0.clone(),
         description: token.name.clone(),
-        policies: vec![link],
         create_time_ns: now_ns,
         ..Token::default()
     };
+    if token.secret_id == causeway_proto::access::ANONYMOUS_SECRET {
+        token = anonymous_token(now_ns);
+    }
+    token.policies.push(link);
     [AclItem::Policy(policy), AclItem::Token(token)].map(|item| Item { item: Some(item) })
 }
 
