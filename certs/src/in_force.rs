@@ -66,7 +66,12 @@ fn load(path: &Path) -> io::Result<Ledger> {
 
 /// The ledger that applies to a file.
 pub fn ledger_of(file: &Path) -> io::Result<Ledger> {
-    load(&data_dir(file).join(LEDGER_FILE))
+    ledger_in(&data_dir(file))
+}
+
+/// The ledger of a data directory.
+pub fn ledger_in(directory: &Path) -> io::Result<Ledger> {
+    load(&directory.join(LEDGER_FILE))
 }
 
 /// Reads a text file as it is in force, without a byte order mark.

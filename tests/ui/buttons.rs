@@ -318,7 +318,7 @@ fn datacenters_are_added_and_removed(browser: &Browser, federation: &Federation)
     browser.press("Add a datacenter");
     browser.write("dialog input", "dc3");
     browser.press("Create a join token");
-    browser.read("causeway federation join causeway1.");
+    browser.read("sudo causeway setup causeway1.");
 
     let remove = |gateway: &Node, name: &str| {
         browser.go(&address(gateway, &format!("~datacenters/{name}")));

@@ -220,7 +220,19 @@ impl Input {
             .collect()
     }
 
-    fn push(&mut self, name: &'static str, value: String) {
+    /// A copy with only these flags, and without operands.
+    pub fn only(&self, names: &[&'static str]) -> Self {
+        let mut copy = Self::default();
+        for name in names {
+            for value in self.values(name) {
+                copy.push(name, value.clone());
+            }
+        }
+        copy
+    }
+
+    /// Adds a value of a flag.
+    pub fn push(&mut self, name: &'static str, value: String) {
         self.flags.entry(name).or_default().push(value);
         self.order.push(name);
     }

@@ -35,7 +35,7 @@ pub static COMMAND: Command = Command {
     run,
 };
 
-const MAX_BYTES: u64 = 256 << 20;
+pub(crate) const MAX_BYTES: u64 = 256 << 20;
 /// This also ends a loop of symbolic links.
 const MAX_DEPTH: usize = 16;
 
@@ -86,7 +86,7 @@ fn named(path: &Path) -> impl FnOnce(io::Error) -> io::Error {
 }
 
 /// Adds all below a directory by its name in the archive, except for the data.
-fn collect(
+pub(crate) fn collect(
     directory: &Path,
     name: &Path,
     data: Option<&Path>,

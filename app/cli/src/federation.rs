@@ -3,7 +3,7 @@
 mod access;
 mod company_ca;
 pub(crate) mod create;
-mod directory;
+pub(crate) mod directory;
 pub(crate) mod drain;
 pub(crate) mod exports;
 pub(crate) mod join;
@@ -38,7 +38,7 @@ pub static TOKEN: Command = Command {
     operands: "create | list | revoke ID",
     rest: Rest::Flags,
     about: "Create a join token for a machine or a new datacenter, or list and revoke those for machines",
-    more: "Redeem the token with `causeway federation join`. With -node, it adds machines to this datacenter, and the caller needs acl:write.\nA token for one name \
+    more: "Redeem the token with `causeway setup`. With -node, it adds machines to this datacenter, and the caller needs acl:write.\nA token for one name \
            works once, and one for a pattern until it expires.\nWith -datacenter, it adds a datacenter and works once. Run the command on a gateway that has the CA key\n(\"gateway.ca_key_file\"). With access \
            control, the caller needs operator:write and acl:write.",
     flags: &[

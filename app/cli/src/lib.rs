@@ -40,6 +40,7 @@ mod reference;
 mod resolve;
 mod rtt;
 mod services;
+mod setup;
 mod snapshot;
 mod spelling;
 mod tls;
@@ -187,6 +188,7 @@ pub static COMMANDS: &[&Command] = &[
     &peering::EXPORTED,
     &peering::IMPORTED,
     &services::REGISTER,
+    &setup::COMMAND,
     &snapshot::DECODE,
     &snapshot::INSPECT,
     &snapshot::RESTORE,

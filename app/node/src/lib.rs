@@ -41,6 +41,7 @@ pub mod log;
 pub mod machine;
 mod node;
 mod notices;
+mod other_servers;
 mod ports;
 mod process_limits;
 mod rate_limits;
@@ -72,7 +73,8 @@ pub use self::check::{check, check_machine, check_scripts};
 use self::error::StartError;
 pub use self::gateway::{ExamineError, examine_peers};
 pub use self::node::END_WITH_STDIN;
-pub use self::secret_files::{files_with_secrets, name_elsewhere};
+pub use self::other_servers::{OtherServer, ask_other_servers};
+pub use self::secret_files::{files_with_secrets, name_elsewhere, named_files};
 
 /// Runs an agent until it is stopped.
 pub fn main(plan: Plan, sources: Sources) -> ExitCode {

@@ -280,26 +280,37 @@ pub fn files_with_secrets(sources: &Sources, plan: &Plan) -> BTreeSet<PathBuf> {
         }
     }
 
+    for path in named_files(plan) {
+        if path.is_dir() {
+            all.extend(entries(&path).0);
+        } else {
+            all.insert(path);
+        }
+    }
+    all.extend(plan.data_dir.as_ref().map(|dir| dir.join(acl::TOKENS_FILE)));
+    all
+}
+
+/// The certificates, keys and directories of CAs that a configuration names.
+pub fn named_files(plan: &Plan) -> BTreeSet<PathBuf> {
     let gateway = plan.gateway.as_ref();
     let https = plan.https_tls.as_ref().map(|https| &https.files);
-    let tls = plan
+    let mut all = BTreeSet::from_iter(gateway.and_then(|gateway| gateway.ca_key.clone()));
+    for files in plan
         .tls
         .iter()
-        .chain(gateway.map(|gateway| &gateway.tls))
-        .chain(https);
-    all.extend(
-        tls.clone()
-            .flat_map(|files| files.cert.iter().chain(&files.key).cloned()),
-    );
-    for file in tls.flat_map(|files| &files.ca) {
-        all.extend(if file.is_dir() {
-            entries(file).0
-        } else {
-            vec![file.clone()]
-        });
+        .chain(gateway.map(|it| &it.tls))
+        .chain(https)
+    {
+        all.extend(
+            files
+                .ca
+                .iter()
+                .chain(&files.cert)
+                .chain(&files.key)
+                .cloned(),
+        );
     }
-    all.extend(gateway.and_then(|gateway| gateway.ca_key.clone()));
-    all.extend(plan.data_dir.as_ref().map(|dir| dir.join(acl::TOKENS_FILE)));
     all
 }
 

@@ -135,7 +135,7 @@ function Join({ gateway, close }) {
   return html`<${Dialog} title="Add a datacenter" close=${close}>
     ${made
       ? html`<p>Run this command on a machine in ${name} within ${span(made.Expires * 1000 - Date.now())}:</p>
-          <p ref=${command}><${Copy} text=${`causeway federation join ${made.Token} -out fed`} /></p>
+          <p ref=${command}><${Copy} text=${`sudo causeway setup ${made.Token}`} /></p>
           <p class="dim">Keep the token secret. It can be used once.</p>`
       : html`<label>Name of the new datacenter<input value=${name} onInput=${(/** @type {any} */ event) => setName(event.target.value.trim())} /></label>
           ${admitsHere(gateway, config)

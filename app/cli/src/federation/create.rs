@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use causeway_certs::tls_command::{CaOptions, CertOptions, Kind, TlsError, create_ca, create_cert};
 use causeway_config::plan::sockaddr::is_private;
 use causeway_gateway::Access;
+use causeway_proto::access::ANONYMOUS_SECRET;
 use serde_json::{Value, json};
 
 use super::directory::{Datacenter, Secrets, TokenSpec, Tokens, is_plain, public_addresses};
@@ -17,6 +18,9 @@ use crate::args::{Command, Input, Rest, fail, flag, print_out};
 /// File of the authority.
 const CA: &str = "consul-agent-ca.pem";
 const CA_KEY: &str = "consul-agent-ca-key.pem";
+/// The rules with which DNS answers for all services and nodes.
+const DNS_RULES: &str =
+    r#"service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }"#;
 
 /// `federation create`.
 pub static CREATE: Command = Command {
@@ -27,9 +31,9 @@ pub static CREATE: Command = Command {
     more: "NAME is a datacenter, ADDRESS one of its servers and gateways, with :PORT if its \
            gateway does not use 443. One datacenter needs an\naddress that the others reach: a \
            public one, or one with port forwarding. The others may name private addresses; they \
-           connect\noutwards. Copy the directory NAME to its machines and run `causeway agent \
-           -config-dir NAME` there. `. NAME/env` sets the address,\ncertificate and token for the \
-           command line. NAME/agent is for machines without a server. The first datacenter is the \
+           connect\noutwards. It writes a directory NAME for each datacenter, and prints the line that sets \
+           up each server with it. On a server,\n`. NAME/env` sets the address, certificate and token for \
+           the command line. NAME/agent is for machines without a server.\nThe first datacenter is the \
            primary:\nits token (NAME/token) has all permissions everywhere; the other tokens have \
            them in their own datacenter only. Its gateways have the\nCA key, with which they \
            renew certificates and admit datacenters. Above 20 datacenters, all others dial only \
@@ -54,6 +58,11 @@ pub static CREATE: Command = Command {
             "",
             "Datacenters that have only private addresses and no -public accept no connections, \
              and nobody dials them.",
+        ),
+        flag(
+            "publish-dns",
+            "",
+            "Let the anonymous token read all services and nodes, so that DNS answers for them.",
         ),
         flag(
             "standby",
@@ -244,7 +253,7 @@ fn add_standbys(
 }
 
 /// Settings of the servers in each datacenter; those of the first one create all tokens.
-fn servers(datacenters: &[Datacenter], secrets: &[Secrets]) -> Vec<Value> {
+fn servers(datacenters: &[Datacenter], secrets: &[Secrets], publishes_dns: bool) -> Vec<Value> {
     let mut all: Vec<Value> = datacenters
         .iter()
         .zip(secrets)
@@ -255,7 +264,7 @@ fn servers(datacenters: &[Datacenter], secrets: &[Secrets]) -> Vec<Value> {
         secrets.first().and_then(|own| own.tokens.as_ref()),
     ) {
         first["acl"]["tokens"]["initial_management"] = json!(own.operators);
-        first["acl"]["initial_tokens"] = initial_tokens(datacenters, secrets);
+        first["acl"]["initial_tokens"] = initial_tokens(datacenters, secrets, publishes_dns);
     }
 
     // A holder of the CA key is trusted as much as the primary, so it gets the tokens' secrets, too.
@@ -271,7 +280,7 @@ fn servers(datacenters: &[Datacenter], secrets: &[Secrets]) -> Vec<Value> {
 
 /// Setting with which the servers of the primary datacenter create all tokens except the first one
 /// (`acl.initial_tokens`).
-fn initial_tokens(datacenters: &[Datacenter], secrets: &[Secrets]) -> Value {
+fn initial_tokens(datacenters: &[Datacenter], secrets: &[Secrets], publishes_dns: bool) -> Value {
     let mut all = Vec::new();
     for (at, (Datacenter { name, .. }, own)) in datacenters.iter().zip(secrets).enumerate() {
         // Operators of the primary datacenter use the first token.
@@ -290,7 +299,31 @@ fn initial_tokens(datacenters: &[Datacenter], secrets: &[Secrets]) -> Value {
             json!({ "name": name, "secret": secret, "rules": rules, "datacenters": valid_in })
         }));
     }
+    if publishes_dns {
+        all.push(json!({ "name": "dns", "secret": ANONYMOUS_SECRET, "rules": DNS_RULES }));
+    }
     Value::Array(all)
+}
+
+/// The lines that set up the servers, with those of the primary first.
+fn setup_lines(datacenters: &[Datacenter]) -> String {
+    let mut text = "==> Set up the servers with these lines. For a trial, run `causeway agent -config-dir NAME` on each instead\n".to_owned();
+    for Datacenter {
+        name,
+        machines,
+        dir,
+        ..
+    } in datacenters
+    {
+        let flag = match dir.as_str() {
+            "" => String::new(),
+            dir => format!(" -dir {dir}"),
+        };
+        for (host, _) in machines {
+            text += &format!("tar -c {name} | ssh {host} sudo causeway setup{flag} -\n");
+        }
+    }
+    text
 }
 
 /// Writes the directories, and returns the instructions to print.
@@ -400,12 +433,11 @@ pub(crate) fn created(input: &Input) -> Result<String, FederationError> {
         .map(|_| Secrets::new(Some(Tokens::new())))
         .collect::<Result<Vec<_>, _>>()?;
 
-    let mut text = String::new();
-    for ((datacenter, own), config) in datacenters
-        .iter()
-        .zip(&secrets)
-        .zip(servers(&datacenters, &secrets))
-    {
+    for ((datacenter, own), config) in datacenters.iter().zip(&secrets).zip(servers(
+        &datacenters,
+        &secrets,
+        input.bool("publish-dns"),
+    )) {
         let dir = Path::new(&datacenter.name);
         write(&dir.join(datacenter.ca()), &ca)?;
         for kind in [Kind::Server, Kind::Gateway, Kind::Cli] {
@@ -431,26 +463,13 @@ pub(crate) fn created(input: &Input) -> Result<String, FederationError> {
             write(&dir.join(datacenter.ca_key()), &ca_key)?;
         }
         datacenter.write(dir, &ca, own, &config)?;
-
-        let hosts: Vec<&str> = datacenter
-            .machines
-            .iter()
-            .map(|(host, _)| host.as_str())
-            .collect();
-        let name = &datacenter.name;
-        let hosts = hosts.join(", ");
-        let dir = &datacenter.dir;
-        let to = if dir.is_empty() {
-            String::new()
-        } else {
-            format!(" as {dir}{name}")
-        };
-        text.push_str(&format!(
-            "==> {name}: copy the directory {name} to {hosts}{to}, and run there: causeway agent \
-             -config-dir {dir}{name}\n"
-        ));
     }
 
+    let names = Vec::from_iter(datacenters.iter().map(|it| it.name.as_str()));
+    let mut text = format!(
+        "==> Wrote a directory for each datacenter: {}\n",
+        names.join(", ")
+    );
     text.extend(describe_hubs(&datacenters));
     let first = &datacenters[0].name;
     let holders = datacenters.iter().filter(|datacenter| datacenter.authority);
@@ -475,7 +494,7 @@ pub(crate) fn created(input: &Input) -> Result<String, FederationError> {
              if {first} is lost\n"
         ));
     }
-    Ok(text + &describe_single_points(&datacenters))
+    Ok(text + &describe_single_points(&datacenters) + &setup_lines(&datacenters))
 }
 
 #[cfg(test)]
@@ -648,7 +667,7 @@ mod tests {
         let secrets = datacenters
             .each_ref()
             .map(|_| Secrets::new(Some(Tokens::new())).unwrap());
-        let servers = servers(&datacenters, &secrets);
+        let servers = servers(&datacenters, &secrets, true);
         for ((datacenter, own), server) in datacenters.iter().zip(&secrets).zip(&servers) {
             for config in [server.clone(), datacenter.agent(own)] {
                 let mut settings = causeway_config::options::Settings::default();

@@ -314,22 +314,12 @@ impl Datacenter {
     /// The packaged service unit, adapted to this directory. `None`: its path cannot be written in
     /// a unit.
     pub(super) fn unit(&self) -> Option<String> {
-        let unit = include_str!("../../../../packaging/causeway.service");
         let dir = if self.dir.is_empty() {
             "/etc/causeway/"
         } else {
             self.dir.as_str()
         };
-        let place = format!("{dir}{}", self.name);
-        let mut start = "ExecStart=causeway".to_owned();
-        // A directory elsewhere may have been chosen for its disk, so its data stays in it.
-        if dir.starts_with("/etc/") && self.data_dir.is_none() {
-            start.insert_str(0, &data_link_commands(&place, &self.name));
-        }
-        is_plain(dir).then(|| {
-            unit.replace("/etc/causeway", &place)
-                .replace("ExecStart=/usr/bin/causeway", &start)
-        })
+        is_plain(dir).then(|| unit(&Path::new(dir).join(&self.name), self.data_dir.is_none()))
     }
 
     /// Writes all files except certificates into `dir`. The settings are last: their presence means
@@ -364,6 +354,21 @@ impl Datacenter {
     }
 }
 
+/// The packaged unit, adapted to a generated directory with a [plain](is_plain) path. `links_data`:
+/// whether the data would otherwise be in that directory.
+pub(crate) fn unit(directory: &Path, links_data: bool) -> String {
+    let place = directory.display().to_string();
+    let mut start = "ExecStart=causeway".to_owned();
+    // A directory elsewhere may have been chosen for its disk, so its data stays in it.
+    if directory.starts_with("/etc") && links_data {
+        let name = directory.file_name().unwrap_or_default().to_string_lossy();
+        start.insert_str(0, &data_link_commands(&place, &name));
+    }
+    include_str!("../../../../packaging/causeway.service")
+        .replace("/etc/causeway", &place)
+        .replace("ExecStart=/usr/bin/causeway", &start)
+}
+
 /// The lines of a unit that make `data` in the configuration directory a link into
 /// `/var/lib/causeway`. With a flag in the unit instead, a server that is started by hand would find
 /// no data. With the path in the configuration, only root could start it.
@@ -378,7 +383,7 @@ fn data_link_commands(config_dir: &str, name: &str) -> String {
 }
 
 /// Whether this is an absolute path that never needs quoting.
-pub(super) fn is_plain(dir: &str) -> bool {
+pub(crate) fn is_plain(dir: &str) -> bool {
     dir.starts_with('/')
         && dir
             .chars()

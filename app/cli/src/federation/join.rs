@@ -22,14 +22,74 @@ use causeway_util::clock::{millis, since_epoch};
 
 use super::directory::{self, Datacenter};
 use super::{FederationError, disk, write};
-use crate::args::{Command, Input, Rest, fail, flag, print_out};
+use crate::args::{Command, Flag, Input, Rest, fail, flag, print_out};
+
+pub(crate) const NODE: Flag = flag(
+    "node",
+    "name",
+    "For a machine: its node name. Default: node_name in its files, the name in the token, or the first part of the host name.",
+);
+pub(crate) const DATACENTER: Flag = flag(
+    "datacenter",
+    "name",
+    "For a token of a new datacenter: its name. Default: the one in the token.",
+);
+pub(crate) const SERVERS: Flag = flag(
+    "servers",
+    "addresses",
+    "Machines of this datacenter that run a server, separated by commas. Default: this machine. For a machine: the servers to ask instead of those in the token.",
+);
+pub(crate) const SETTINGS: Flag = flag(
+    "settings",
+    "path",
+    "For another gateway: configuration of another machine of this datacenter, such as \
+     its directory `agent`, for the gossip key and the servers to join.",
+);
+pub(crate) const LISTEN: Flag = flag(
+    "listen",
+    "ip:port",
+    "Address (UDP and TCP) at which other datacenters may dial this one. Default: none, \
+     this datacenter only dials out.",
+);
+pub(crate) const PUBLIC: Flag = flag(
+    "public",
+    "address",
+    "With -listen: address at which the other datacenters reach all gateways of this one: \
+     a load balancer, port forwarding, or wss://host/path.",
+);
+pub(crate) const PROXY: Flag = flag(
+    "proxy",
+    "url",
+    "HTTP proxy to go through where nothing else gets out: \
+     http://user:password@host:port, or none. Default: HTTPS_PROXY, but for NO_PROXY. The \
+     configuration keeps the proxy that was named or used. With a token of -renew, the \
+     default is gateway.proxy in the files, if that is set.",
+);
+pub(crate) const WEBSOCKET_CA_FILE: Flag = flag(
+    "websocket-ca-file",
+    "path",
+    "PEM file with CAs for the HTTPS of a wss:// address, beside those of the system. The \
+     configuration keeps a copy. Default: SSL_CERT_FILE, or with a token of -renew, \
+     gateway.websocket_ca_file in the files, if that is set.",
+);
+/// The names of these flags, which `setup` has too.
+pub(crate) const SHARED_FLAGS: &[&str] = &[
+    NODE.name,
+    DATACENTER.name,
+    SERVERS.name,
+    SETTINGS.name,
+    LISTEN.name,
+    PUBLIC.name,
+    PROXY.name,
+    WEBSOCKET_CA_FILE.name,
+];
 
 pub static JOIN: Command = Command {
     name: "federation join",
     operands: "[TOKEN]",
     rest: Rest::Flags,
     about: "Join a federation as a machine or a new datacenter: create its keys, certificates and configuration",
-    more: "Needs no running agent. With a token of `federation token create -node`, DIR becomes the directory of a client agent. Repeating the\ncommand there changes nothing, \
+    more: "It only writes files, whereas `causeway setup` also installs and starts the service.\n\nNeeds no running agent. With a token of `federation token create -node`, DIR becomes the directory of a client agent. Repeating the\ncommand there changes nothing, \
            or lets the machine in again with a new token. Its agent catches up with rotations by itself.\n\nFor a new datacenter, it tries UDP, TCP and the HTTP proxy, and takes what answers \
            first. DIR/NAME is the directory of this datacenter,\nas `federation create` makes it: \
            `causeway agent -config-dir DIR/NAME` starts a server and gateway, `. DIR/NAME/env` \
@@ -44,11 +104,7 @@ pub static JOIN: Command = Command {
             "path",
             "File with the token, which keeps it out of the list of processes. \"-\" is standard input.",
         ),
-        flag(
-            "node",
-            "name",
-            "For a machine: its node name. Default: node_name in DIR, the name in the token, or the first part of the host name.",
-        ),
+        NODE,
         flag(
             "out",
             "dir",
@@ -60,50 +116,13 @@ pub static JOIN: Command = Command {
             "The agent's data directory: writes to its subdirectory \"join\" and names it in \
              gateway.json.",
         ),
-        flag(
-            "datacenter",
-            "name",
-            "Name of this datacenter. Default: the one in the token.",
-        ),
-        flag(
-            "servers",
-            "addresses",
-            "Machines of this datacenter that run a server, separated by commas; copy DIR/NAME to \
-             each. Default: this machine. For a machine: the servers to ask instead of those in the token.",
-        ),
-        flag(
-            "settings",
-            "path",
-            "For another gateway: configuration of another machine of this datacenter, such as \
-             its directory `agent`, for the gossip key and the servers to join.",
-        ),
-        flag(
-            "listen",
-            "ip:port",
-            "Address (UDP and TCP) at which other datacenters may dial this one. Default: none, \
-             this datacenter only dials out.",
-        ),
-        flag(
-            "public",
-            "address",
-            "With -listen: address at which the other datacenters reach all gateways of this one: \
-             a load balancer, port forwarding, or wss://host/path.",
-        ),
-        flag(
-            "proxy",
-            "url",
-            "HTTP proxy to go through where nothing else gets out: \
-             http://user:password@host:port, or none. Default: HTTPS_PROXY, but for NO_PROXY. The \
-             configuration keeps the proxy that was named or used. With a token of -renew, the \
-             default is gateway.proxy in DIR, if that is set.",
-        ),
-        flag(
-            "websocket-ca-file",
-            "path",
-            "PEM file with CAs for the HTTPS of a wss:// address, beside those of the system. The \
-             configuration keeps a copy. Default: SSL_CERT_FILE, or with a token of -renew, \
-             gateway.websocket_ca_file in DIR, if that is set.",
-        ),
+        DATACENTER,
+        SERVERS,
+        SETTINGS,
+        LISTEN,
+        PUBLIC,
+        PROXY,
+        WEBSOCKET_CA_FILE,
     ],
     http: false,
     run: |input| match joined(input) {
@@ -118,7 +137,23 @@ pub static JOIN: Command = Command {
 /// Subdirectory for keys until their certificates arrive.
 const PENDING: &str = "pending";
 
+/// The command that redeems a token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Caller {
+    Join,
+    /// It starts the agent itself, and needs no files for other layouts.
+    Setup,
+}
+
+/// The result of a join.
+pub(crate) struct Joined {
+    /// What to tell the operator.
+    pub(crate) text: String,
+    pub(crate) has_changed: bool,
+}
+
 struct Machine<'a> {
+    caller: Caller,
     token: Token,
     /// Name of its datacenter.
     name: String,
@@ -138,7 +173,7 @@ struct Machine<'a> {
 }
 
 impl<'a> Machine<'a> {
-    fn read(input: &'a Input, token: Token) -> Result<Self, FederationError> {
+    fn read(input: &'a Input, token: Token, caller: Caller) -> Result<Self, FederationError> {
         if input.value("node").is_some() {
             return Err(FederationError::Usage(
                 "-node needs a token of `causeway federation token create -node`".to_owned(),
@@ -193,6 +228,7 @@ impl<'a> Machine<'a> {
         };
         let servers = input.value("servers");
         Ok(Self {
+            caller,
             token,
             name,
             listen,
@@ -373,16 +409,39 @@ fn read_token(input: &Input) -> Result<Token, FederationError> {
 
 /// Joins, and returns the instructions to print.
 pub(crate) fn joined(input: &Input) -> Result<String, FederationError> {
-    let token = read_token(input)?;
+    Ok(redeem(input, read_token(input)?, Caller::Join)?.text)
+}
+
+/// Refuses flags that do not fit a token, without using the token.
+pub(crate) fn check(input: &Input, token: &Token) -> Result<(), FederationError> {
+    if token.purpose() == Purpose::Machine {
+        return client::check_flags(input);
+    }
+    let machine = Machine::read(input, token.clone(), Caller::Setup)?;
+    match (token.purpose(), input.value("settings")) {
+        (Purpose::Gateway, settings) => gateway::check(&machine, settings.map(Path::new)),
+        (_, None) => Ok(()),
+        (_, Some(_)) => Err(FederationError::Usage(
+            "-settings applies only to a token for another gateway".to_owned(),
+        )),
+    }
+}
+
+/// Redeems a token, and writes the files.
+pub(crate) fn redeem(
+    input: &Input,
+    token: Token,
+    caller: Caller,
+) -> Result<Joined, FederationError> {
     let join: fn(&Machine<'_>, &Input) -> _ = match token.purpose() {
-        Purpose::Machine => return client::join(input, &token),
+        Purpose::Machine => return client::join(input, &token, caller),
         Purpose::Datacenter => |machine, _| datacenter::join(machine),
         Purpose::Gateway => {
             |machine, input| gateway::join(machine, input.value("settings").map(Path::new))
         }
         Purpose::Renewal => |machine, _| renewal::join(machine),
     };
-    let machine = Machine::read(input, token)?;
+    let machine = Machine::read(input, token, caller)?;
     let (done, granted) = join(&machine, input)?;
     forget_keys(&machine.out.join(PENDING));
     let now = since_epoch(SystemTime::now());
@@ -400,10 +459,10 @@ pub(crate) fn joined(input: &Input) -> Result<String, FederationError> {
         )
     });
     let proxy = proxy.unwrap_or_default();
-    Ok(format!(
-        "{done}{proxy}Joined by {}.\n{clocks}",
-        granted.path
-    ))
+    Ok(Joined {
+        text: format!("{done}{proxy}Joined by {}.\n{clocks}", granted.path),
+        has_changed: true,
+    })
 }
 
 #[cfg(test)]

@@ -96,8 +96,7 @@ fn create(api: &Api, input: &Input) -> Outcome {
         "once"
     };
     eprintln!(
-        "The token {} works {how}, until {}. On the machine, run:\n  causeway federation join \
-         -out /etc/causeway -join-token-file FILE",
+        "The token {} works {how}, until {}. On the machine, pass it to `sudo causeway setup -`.",
         made.id,
         expiry(&made)
     );

@@ -22,6 +22,7 @@ use serde_json::{Value, json};
 use self::servers::Servers;
 use super::super::directory::{Datacenter, Secrets};
 use super::super::{FederationError, disk};
+use super::{Caller, Joined};
 use crate::args::Input;
 
 const CONFIG_FILE: &str = "agent.json";
@@ -109,6 +110,14 @@ fn config(
     for (key, value) in existing.and_then(Value::as_object).into_iter().flatten() {
         config[key] = value.clone();
     }
+    // Until the agent has seen a server, only this tells it where to ask after a rotation.
+    let port = grant.server.port();
+    if i64::from(port) != there.integer(&t::PORTS_SERVER)
+        && !there.is_set(&t::PORTS_SERVER)
+        && !config["ports"].is_array()
+    {
+        config["ports"]["server"] = port.into();
+    }
     config["node_name"] = node.into();
     config["encrypt"] = reply.gossip_key.clone().into();
     for purpose in ["agent", "config_file_service_registration"] {
@@ -153,14 +162,20 @@ fn outdated_keyring(
     }
 }
 
-/// Joins, and returns what to print.
-pub(super) fn join(input: &Input, token: &Token) -> Result<String, FederationError> {
-    if let Some((flag, _)) = input
-        .all_flags()
-        .find(|(name, _)| !["out", "join-token-file", "node", "servers"].contains(name))
-    {
-        return refuse(format!("-{flag} does not apply to a token for machines"));
+pub(super) fn check_flags(input: &Input) -> Result<(), FederationError> {
+    let mut names = input.all_flags().map(|(name, _)| name);
+    match names.find(|name| !["out", "join-token-file", "node", "servers"].contains(name)) {
+        Some(flag) => refuse(format!("-{flag} does not apply to a token for machines")),
+        None => Ok(()),
     }
+}
+
+pub(super) fn join(
+    input: &Input,
+    token: &Token,
+    caller: Caller,
+) -> Result<Joined, FederationError> {
+    check_flags(input)?;
     let name = &token.datacenter;
     let out = input
         .value("out")
@@ -263,7 +278,10 @@ pub(super) fn join(input: &Input, token: &Token) -> Result<String, FederationErr
         [] => "no service".to_owned(),
         all => all.join(", "),
     };
-    Ok(match (&existing, changes.is_empty()) {
+    let text = match (&existing, changes.is_empty()) {
+        (None, _) if caller == Caller::Setup => {
+            format!("{node} has joined {name}, and may register {services}.\n")
+        }
         (None, _) => format!(
             "{node} has joined {name}, and may register {services}. Start the service, or \
              run:\n\n  causeway agent -config-dir {}\n",
@@ -284,6 +302,10 @@ pub(super) fn join(input: &Input, token: &Token) -> Result<String, FederationErr
                 paths.join("\n  ")
             )
         }
+    };
+    Ok(Joined {
+        text,
+        has_changed: !changes.is_empty() || grant.reply.added_services,
     })
 }
 

@@ -11,13 +11,13 @@ use serde_json::json;
 
 use super::super::directory::{self, Datacenter, Secrets, Tokens, beside};
 use super::super::{FederationError, write};
-use super::{Machine, command_line};
+use super::{Caller, Machine, command_line};
 
 /// Joins, and returns the instructions to print.
 pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), FederationError> {
     let servers = servers(machine)?;
     let config = machine.out.join("gateway.json");
-    if config.exists() {
+    if machine.caller == Caller::Join && config.exists() {
         return Err(FederationError::Exists(config));
     }
 
@@ -40,7 +40,6 @@ pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), Federat
             .extend(dialled.filter(|it| !gateways.contains(it)));
     }
     write_directory(&datacenter, machine, &keys, &granted, &secrets)?;
-    settle(machine, &keys, &granted, &secrets.gossip)?;
 
     let name = &machine.name;
     let access = granted.access.as_ref().filter(|_| secrets.tokens.is_none());
@@ -49,14 +48,20 @@ pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), Federat
         .unwrap_or_default();
     let out = machine.out.display();
     let issuer = &machine.token.issuer;
-    let done = format!(
-        "{name} has joined the federation of {issuer}. Start it, and use the command line \
-         there:\n\n\x20 causeway agent -config-dir {out}/{name}\n\x20 . \
-         {out}/{name}/env\n\n{out}/{name}/agent is for machines without a server. Configurations \
-         for a separate gateway or server are in {out}; they lack data_dir,\nretry_join and \
-         tokens.\n\nOther datacenters may read and write all services and keys of {name} until \
-         \"exports\" is set on its servers\n(`causeway federation exports`). Gossip uses a new \
-         key. If this datacenter already has agents, set \"encrypt\" to their key.\n{access}",
+    let mut done = format!("{name} has joined the federation of {issuer}.");
+    if machine.caller == Caller::Join {
+        settle(machine, &keys, &granted, &secrets.gossip)?;
+        done += &format!(
+            " Start it, and use the command line there:\n\n\x20 causeway agent -config-dir \
+             {out}/{name}\n\x20 . {out}/{name}/env\n\n{out}/{name}/agent is for machines without a \
+             server. Configurations for a separate gateway or server are in {out}; they lack \
+             data_dir,\nretry_join and tokens.\n"
+        );
+    }
+    done += &format!(
+        "\nOther datacenters may read and write all services and keys of {name} until \"exports\" is \
+         set on its servers\n(`causeway federation exports`). Gossip uses a new key. If this \
+         datacenter already has agents, set \"encrypt\" to their key.\n{access}",
     );
     Ok((done, granted))
 }

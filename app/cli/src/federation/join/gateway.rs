@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::super::directory::{self, Datacenter, beside};
 use super::super::{FederationError, disk, write};
-use super::Machine;
+use super::{Caller, Machine};
 
 /// Settings of another machine in the datacenter.
 #[derive(Debug, Default, PartialEq)]
@@ -75,6 +75,11 @@ impl Neighbour {
             token: settings.string(&t::ACL_TOKENS_AGENT),
         })
     }
+}
+
+/// Refuses `-settings` if the join could not use it.
+pub(super) fn check(machine: &Machine<'_>, settings: Option<&Path>) -> Result<(), FederationError> {
+    Neighbour::read(machine, settings).map(drop)
 }
 
 /// Joins, and returns the instructions to print.
@@ -147,10 +152,15 @@ pub(super) fn join(
     } else {
         String::new()
     };
+    let start = match machine.caller {
+        Caller::Join => format!(
+            " Start it:\n\n  causeway agent -config-dir {}\n\n",
+            dir.display()
+        ),
+        Caller::Setup => " ".to_owned(),
+    };
     let done = format!(
-        "This machine can be another gateway of {name}. Start it:\n\n\x20 causeway agent \
-         -config-dir {}\n\nIt joins {servers}.\n{access}",
-        dir.display()
+        "This machine can be another gateway of {name}.{start}It joins {servers}.\n{access}"
     );
     Ok((done, granted))
 }

@@ -1,0 +1,322 @@
+//! The units of systemd: the agent's, the firewall rule's and the backups'.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::account::USER;
+use super::changes::{Changes, at, run};
+use super::occupant::{CONFIG_ROOT, Occupant, Target, UNIT_FILE};
+use crate::args::Input;
+use crate::args::printable::printable;
+use crate::federation::directory;
+
+/// The directories of units, by precedence. The first is the administrator's.
+const UNIT_DIRECTORIES: [&str; 3] = [
+    "/etc/systemd/system",
+    "/usr/lib/systemd/system",
+    "/lib/systemd/system",
+];
+/// The places at which systemd finds the executable, by precedence.
+const EXECUTABLES: [&str; 2] = ["/usr/local/bin/causeway", "/usr/bin/causeway"];
+
+const AGENT: &str = include_str!("../../../../packaging/causeway.service");
+const REACH: &str = include_str!("../../../../packaging/causeway-reach.service");
+const BACKUP: &str = include_str!("../../../../packaging/causeway-backup@.service");
+const BACKUP_TIMER: &str = include_str!("../../../../packaging/causeway-backup@.timer");
+
+pub(super) struct Service {
+    /// Whether systemd runs this machine.
+    pub(super) has_systemd: bool,
+    /// The configuration directory that the installed unit names.
+    directory: Option<PathBuf>,
+}
+
+fn find_unit(name: &str) -> Option<PathBuf> {
+    let mut paths = UNIT_DIRECTORIES.iter().map(|it| Path::new(it).join(name));
+    paths.find(|path| path.exists())
+}
+
+fn own_unit(name: &str) -> PathBuf {
+    Path::new(UNIT_DIRECTORIES[0]).join(name)
+}
+
+/// The last `-config-dir` that the text of a unit starts the agent with.
+fn config_directory(unit: &str) -> Option<PathBuf> {
+    let unit = unit.replace("\\\n", " ");
+    let command = unit.lines().rfind(|line| line.starts_with("ExecStart="))?;
+    let (_, rest) = command.rsplit_once("-config-dir")?;
+    let path = rest
+        .trim_start_matches(['=', ' '])
+        .split_whitespace()
+        .next()?;
+    Some(Path::new(path.trim_matches('"')).components().collect())
+}
+
+pub(super) fn systemctl(arguments: &[&str]) -> io::Result<()> {
+    run("systemctl", arguments).map(drop)
+}
+
+pub(super) fn is_active(unit: &str) -> bool {
+    systemctl(&["is-active", unit]).is_ok()
+}
+
+/// Writes a unit of the package, unless the machine has it.
+fn provide(name: &str, packaged: &str, changes: &mut Changes) -> Result<(), String> {
+    if find_unit(name).is_some() {
+        return Ok(());
+    }
+    changes.write(
+        &own_unit(name),
+        &packaged.replace("=/usr/bin/causeway", "=causeway"),
+    )
+}
+
+/// Copies this executable to a place where the unit finds it, unless one is there.
+fn provide_executable(changes: &mut Changes) -> Result<(), String> {
+    let own =
+        std::env::current_exe().map_err(|error| format!("cannot find this executable: {error}"))?;
+    let mut places = EXECUTABLES.into_iter().map(Path::new);
+    let Some(installed) = places.find(|path| path.exists()) else {
+        let what = format!("copy this executable to {}", EXECUTABLES[0]);
+        return changes.make(&what, || {
+            causeway_util::files::replace(Path::new(EXECUTABLES[0]), std::fs::read(own)?, 0o755)
+        });
+    };
+    let size = |path: &Path| path.metadata().map(|it| it.len()).ok();
+    if size(installed) != size(&own) {
+        eprintln!(
+            "Note: the service runs {}, which is not this executable.",
+            installed.display()
+        );
+    }
+    Ok(())
+}
+
+impl Service {
+    pub(super) fn find() -> Result<Self, String> {
+        let mut service = Self {
+            has_systemd: Path::new("/run/systemd/system").is_dir(),
+            directory: None,
+        };
+        let Some(unit) = find_unit(UNIT_FILE) else {
+            return Ok(service);
+        };
+        let drop_ins = std::fs::read_dir(own_unit("causeway.service.d"))
+            .into_iter()
+            .flatten();
+        let mut drop_ins = Vec::from_iter(drop_ins.flatten().map(|entry| entry.path()));
+        drop_ins.retain(|path| path.extension().is_some_and(|it| it == "conf"));
+        drop_ins.sort();
+        let mut text = String::new();
+        for path in [&unit].into_iter().chain(&drop_ins) {
+            text += &(std::fs::read_to_string(path).map_err(at(path))? + "\n");
+        }
+        service.directory = Some(config_directory(&text).ok_or_else(|| {
+            format!(
+                "{} is masked, or starts no agent with -config-dir. Correct or remove that unit",
+                unit.display()
+            )
+        })?);
+        Ok(service)
+    }
+
+    pub(super) fn directory(&self) -> Option<&Path> {
+        self.directory.as_deref()
+    }
+
+    /// The place for the generated directory of a datacenter. `parent` is the value of `-dir`.
+    pub(super) fn directory_of(&self, datacenter: &str, parent: Option<PathBuf>) -> PathBuf {
+        let installed = self
+            .directory
+            .clone()
+            .filter(|it| it.ends_with(datacenter) && it != Path::new(CONFIG_ROOT));
+        let named = parent.map(|parent| parent.join(datacenter));
+        named
+            .or(installed)
+            .unwrap_or_else(|| Path::new(CONFIG_ROOT).join(datacenter))
+    }
+
+    /// Refuses what would fail after the files are installed.
+    pub(super) fn check(&self, target: &Target, input: &Input) -> Result<(), String> {
+        if let Some(flag) = ["reach", "backups"].into_iter().find(|it| input.bool(it))
+            && !self.has_systemd
+        {
+            return Err(format!(
+                "-{flag} needs systemd. Without it, run `causeway reach enable` at each boot, and \
+                 `causeway snapshot save -retain 48 DIRECTORY` from cron"
+            ));
+        }
+        if input.bool("reach") && run("nft", &["--version"]).is_err() {
+            return Err("-reach needs the program nft. Install the package nftables".to_owned());
+        }
+        let is_standard = target.directory.parent() == Some(Path::new(CONFIG_ROOT));
+        if input.bool("backups") && !(target.is_server && is_standard) {
+            return Err(format!(
+                "-backups needs a server with a generated directory in {CONFIG_ROOT}. Leave the flag \
+                 out on this machine"
+            ));
+        }
+        if !self.has_systemd || is_active("causeway") {
+            return Ok(());
+        }
+        // The unit is not active yet while its agent starts.
+        let state = run("systemctl", &["show", "causeway", "--property=ActiveState"]);
+        if Occupant::read(&target.directory)?.is_running
+            && !state.is_ok_and(|it| it.contains("activating"))
+        {
+            return Err(format!(
+                "an agent that systemd has not started runs with {}. Stop it first",
+                target.directory.display()
+            ));
+        }
+        Ok(())
+    }
+
+    /// Installs and starts the agent's unit, and those that the flags ask for.
+    pub(super) fn start(
+        &self,
+        target: &Target,
+        input: &Input,
+        changes: &mut Changes,
+    ) -> Result<(), String> {
+        provide_executable(changes)?;
+        if !self.has_systemd {
+            return Ok(());
+        }
+        let stops = self.stop_lone_client(changes)?;
+        if self.directory() != Some(&target.directory) {
+            install_agent_unit(target, changes)?;
+        }
+        if input.bool("reach") {
+            provide("causeway-reach.service", REACH, changes)?;
+            self.enable("causeway-reach", false, changes)?;
+        }
+        self.enable("causeway", stops, changes)?;
+        if input.bool("backups") {
+            provide("causeway-backup@.service", BACKUP, changes)?;
+            provide("causeway-backup@.timer", BACKUP_TIMER, changes)?;
+            self.enable(
+                &format!("causeway-backup@{}.timer", target.datacenter),
+                false,
+                changes,
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Stops a client that the packaged unit runs, if it has never met another member. It may have
+    /// been started before it had its files. Returns whether there was one.
+    fn stop_lone_client(&self, changes: &mut Changes) -> Result<bool, String> {
+        if self.directory() != Some(Path::new(CONFIG_ROOT)) || !is_active("causeway") {
+            return Ok(false);
+        }
+        let running = Occupant::read(Path::new(CONFIG_ROOT))?;
+        if running.is_member
+            || running
+                .settings
+                .bool(&causeway_config::options::table::SERVER)
+        {
+            return Ok(false);
+        }
+        let what = "stop the running agent, which has never met another member";
+        changes.make(what, || systemctl(&["stop", "causeway"]))?;
+        Ok(true)
+    }
+
+    /// `was_stopped` tells a dry run that an active unit would not be so now.
+    fn enable(&self, unit: &str, was_stopped: bool, changes: &mut Changes) -> Result<(), String> {
+        if systemctl(&["is-enabled", unit]).is_err() {
+            changes.make(&format!("start {unit} at each boot"), || {
+                systemctl(&["enable", unit])
+            })?;
+        }
+        if is_active(unit) && !was_stopped {
+            return Ok(());
+        }
+        changes.make(&format!("start {unit}"), || {
+            systemctl(&["daemon-reload"])?;
+            systemctl(&["start", unit])
+                .map_err(|_| io::Error::other(format!("it has failed.{}", log_tail(unit))))
+        })
+    }
+
+    /// The end of the agent's log, for the message of a failure.
+    pub(super) fn log_tail(&self) -> String {
+        if self.has_systemd {
+            log_tail("causeway")
+        } else {
+            String::new()
+        }
+    }
+
+    /// The instructions for a machine without systemd.
+    pub(super) fn start_by_hand(target: &Target) -> String {
+        format!(
+            "The files are installed. This machine does not run systemd, so let its service manager run:\n\n  \
+             setpriv --reuid {USER} --regid {USER} --init-groups --inh-caps +net_bind_service \
+             --ambient-caps +net_bind_service causeway agent -config-dir {}",
+            target.directory.display()
+        )
+    }
+}
+
+fn log_tail(unit: &str) -> String {
+    let arguments = [
+        "--unit",
+        unit,
+        "--lines",
+        "10",
+        "--output",
+        "cat",
+        "--no-pager",
+    ];
+    let lines = run("journalctl", &arguments).unwrap_or_else(|error| error.to_string());
+    let lines = String::from_iter(lines.lines().map(|line| format!("\n  {}", printable(line))));
+    format!("\n`journalctl -u {unit}` ends with:{lines}")
+}
+
+/// Writes this release's unit. The one in the directory is not used, because the agent's user on
+/// another machine could have changed it, and systemd would run its commands as root.
+fn install_agent_unit(target: &Target, changes: &mut Changes) -> Result<(), String> {
+    if !target.is_generated() {
+        return provide(UNIT_FILE, AGENT, changes);
+    }
+    let file = target.directory.join(UNIT_FILE);
+    let brought = std::fs::read_to_string(&file).ok();
+    let [with_link, without_link] =
+        [true, false].map(|links_data| directory::unit(&target.directory, links_data));
+    let unit = if brought.as_ref() == Some(&without_link) {
+        without_link
+    } else {
+        with_link
+    };
+    if brought.is_some_and(|brought| brought != unit) {
+        eprintln!(
+            "Note: {} differs from this release's unit, and is not used. Add your own settings with \
+             `systemctl edit causeway`.",
+            file.display()
+        );
+    }
+    changes.write(&own_unit(UNIT_FILE), &unit)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_command_of_a_unit_names_its_directory() {
+        let generated = directory::unit(Path::new("/srv/dc1"), true);
+        let changed = format!(
+            "{AGENT}\nExecStart=\nExecStart=causeway agent \\\n -config-dir /etc/consul.d/ -ui"
+        );
+        for (unit, expected) in [
+            (AGENT, Some(CONFIG_ROOT)),
+            (&generated, Some("/srv/dc1")),
+            (&changed, Some("/etc/consul.d")),
+            ("", None),
+        ] {
+            assert_eq!(config_directory(unit), expected.map(PathBuf::from));
+        }
+    }
+}
