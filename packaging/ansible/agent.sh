@@ -11,9 +11,9 @@
 #                previous/  The files that they have replaced, until the agent is known to work.
 #                pending    This file exists while the agent needs a restart.
 #                unloaded   This file exists while a server needs a reload. A restart does as well.
-#                exported   The archive of another server in base64, until a new server has installed it.
+#                exported   The archive of the datacenter's files in base64, until a new server has installed it.
 #   SERVERS    On a server, the number of servers that the inventory has in its datacenter.
-#   TIMEOUT    On a server, the number of seconds to wait for a healthy datacenter.
+#   TIMEOUT    The number of seconds to wait for a healthy datacenter or member.
 set -euo pipefail
 shopt -s dotglob nullglob
 # The agent resolves relative paths from here.
@@ -185,6 +185,12 @@ stays_member() {
 
 join() {
   local output
+  if [[ ! -e $DIRECTORY/machine-key ]] && ! is_running; then
+    causeway setup -timeout "${TIMEOUT}s" "$DIRECTORY/join-token" || return
+    echo "Changed: the machine is set up."
+    finish
+    return
+  fi
   output=$(causeway federation join -out "$DIRECTORY" -join-token-file "$DIRECTORY/join-token") || return
   if [[ $output != *'Nothing has changed'* ]]; then
     touch "$STATE/pending"
@@ -204,12 +210,11 @@ case $1 in
     fi
     ;;
 
-  install-exported)
-    unpack() { base64 -d "$STATE/exported" | tar -x -C "$DIRECTORY" "$@" && chown -R causeway: "$DIRECTORY"; }
-    # The other server's own settings stay there. The last file marks this server as installed.
-    unpack --exclude settings.json --exclude server.json
-    unpack server.json
-    rm "$STATE/exported"
+  set-up-server)
+    trap 'rm "$STATE/exported"' EXIT
+    # `setup` validates this file with the others, and keeps it instead of the other server's.
+    install_file "$STATE/wanted/settings.json"
+    base64 -d "$STATE/exported" | causeway setup -new-address -other-files -timeout "${TIMEOUT}s" -
     ;;
 
   check)

@@ -114,36 +114,6 @@
       name: Make a place for files that are not yet in effect
       ansible.builtin.file: { path: /var/lib/causeway-playbook/wanted, state: directory, mode: "0700" }
 
-    # The generated files may be from before a rotation.
-    - name: Give a new server the current files of another one
-      when: not ansible_check_mode and peers | length > 0 and inventory_hostname not in peers
-      block:
-        - name: Export them
-          # Since 2.19, Ansible evaluates this even if it skips the task.
-          delegate_to: "{{ (peers + [inventory_hostname]) | first }}"
-          ansible.builtin.shell: { cmd: "set -o pipefail; causeway export-config {{ directory | quote }} - | base64", executable: /bin/bash }
-          register: exported
-          changed_when: false
-          failed_when: false
-          no_log: true
-
-        - name: Show why they were not exported
-          when: exported.rc != 0
-          ansible.builtin.fail: { msg: "{{ peers | first }}: {{ exported.stderr }}" }
-
-        - name: Store them
-          ansible.builtin.copy: { content: "{{ exported.stdout }}", dest: /var/lib/causeway-playbook/exported, mode: "0600" }
-          no_log: true
-
-        - name: Install them
-          ansible.builtin.script: { cmd: agent.sh install-exported, executable: /bin/bash }
-
-    # A server would ignore retired secrets, but other programs read these files too.
-    - name: Copy the generated files that are missing
-      when: has_source | bool
-      ansible.builtin.copy: { src: "{{ source }}/", dest: "{{ directory }}/", force: false, owner: causeway, group: causeway, mode: "0600" }
-      diff: false
-
     # Settings and services may have tokens, which --diff would print. agent.sh relies on the layout of to_nice_json.
     - name: Write the exports and your own settings
       ansible.builtin.copy:
@@ -152,6 +122,32 @@
         owner: causeway
         mode: "0600"
       diff: false
+
+    # The generated files may be from before a rotation, so those of a running server come first.
+    - name: Set up a new server
+      when: not ansible_check_mode and inventory_hostname not in peers
+      block:
+        - name: Export the files of its datacenter
+          delegate_to: "{{ (peers + ['localhost']) | first }}"
+          become: "{{ peers | length > 0 }}"
+          ansible.builtin.shell:
+            cmd: set -o pipefail; causeway export-config {{ (directory if peers else source) | quote }} - | base64
+            executable: /bin/bash
+          register: exported
+          changed_when: false
+          failed_when: false
+          no_log: true
+
+        - name: Show why they were not exported
+          when: exported.rc != 0
+          ansible.builtin.fail: { msg: "{{ (peers + ['localhost']) | first }}: {{ exported.stderr }}" }
+
+        - name: Store them
+          ansible.builtin.copy: { content: "{{ exported.stdout }}", dest: /var/lib/causeway-playbook/exported, mode: "0600" }
+          no_log: true
+
+        - name: Install them, and start the server
+          ansible.builtin.script: { cmd: agent.sh set-up-server, executable: /bin/bash }
 
     - name: Copy the unit
       ansible.builtin.copy:
@@ -252,6 +248,7 @@
   environment:
     DIRECTORY: /etc/causeway
     STATE: /var/lib/causeway-playbook
+    TIMEOUT: "{{ causeway_health_timeout | default(120) }}"
   tasks:
     - *make_state
 

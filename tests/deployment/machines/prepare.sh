@@ -3,7 +3,7 @@
 set -eu
 name=$1 namespace=$2 executable=$3 repository=$4
 
-mkdir -p etc/systemd/system lib/bin
+mkdir -p etc/systemd/system lib/bin run/systemd/system
 cp -a /etc/{passwd,group,nsswitch.conf,ld.so.cache,alternatives} etc/
 sed -i '/^causeway:/d' etc/passwd etc/group
 echo 'causeway:x:60123:60123::/var/lib/causeway:/usr/sbin/nologin' >>etc/passwd
@@ -20,6 +20,7 @@ cat >enter <<END
 #!/bin/sh
 exec nsenter --net=/run/netns/$namespace unshare --mount --uts sh -ec '
   hostname $name; mount --bind $PWD/etc /etc; mount --bind $PWD/lib /var/lib; mount --bind $executable /var/lib/bin/causeway
+  mount --rbind /var/lib/bin /usr/local/bin; mount --bind $PWD/run /run
   LOG=$PWD/log PATH=/var/lib/bin:/usr/sbin:/usr/bin:/sbin:/bin exec "\$@"' sh "\$@"
 END
 printf '#!/bin/sh\nexec %s/enter sh "$@"\n' "$PWD" >shell
