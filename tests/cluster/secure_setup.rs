@@ -307,7 +307,7 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
     );
 }
 
-/// Sets up a machine for services as docs/deploying.md describes: the agent's directory, a token
+/// Sets up a machine for services as docs/layouts.md describes: the agent's directory, a token
 /// for its node and service, and the service's file.
 pub(super) fn agent(
     bin: &Path,

@@ -3,6 +3,7 @@
 mod ansible;
 mod healing;
 mod lock_out;
+mod setup;
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -20,6 +21,8 @@ use serde_json::{Value, json};
 use crate::ageing::{advised, await_words};
 use crate::federation_state::{call, files};
 use crate::verdict::await_green;
+
+const WEB_1_TOKEN: &str = "causeway federation token create -node web-1 -service web";
 
 /// Starts the servers, and adds empty machines `web-1` and so on to the last datacenter.
 fn start(name: &str, servers: &[u8], machines: u32) -> Deployment {
@@ -131,7 +134,7 @@ fn a_machine_joins_a_lone_branch_and_returns_after_rotations() {
     let (machine, other) = (deployment.machine("web-1"), deployment.machine("web-2"));
     create(branch, "causeway federation token list");
     hub.kill();
-    let token = create(branch, &code_block("machine-token"));
+    let token = create(branch, WEB_1_TOKEN);
 
     // The first attempt fails after the servers have answered.
     assert_says(
@@ -345,12 +348,6 @@ fn fifty_machines_come_and_go_with_one_token() {
         &code_block("group-token")
             .replace("servers.dc1.example.com", &addresses.join(" -address ")),
     );
-    let user_data = code_block("cloud-init");
-    let first_boot = user_data
-        .lines()
-        .find(|line| line.contains("federation join"));
-    let first_boot = first_boot.unwrap().split('\'').nth(1).unwrap();
-    let first_boot = first_boot.replace("/etc/causeway", "dc1");
     let machines = Vec::from_iter(
         deployment
             .machines
@@ -372,8 +369,8 @@ fn fifty_machines_come_and_go_with_one_token() {
         all_at_once(wave, &|machine| {
             // The machines of a test share their host name.
             machine.write_config("name.json", &json!({"node_name": machine.name}));
-            fs::write(machine.config_dir.join("join-token"), &token).unwrap();
-            machine.shell(&first_boot).unwrap();
+            // The unit of the recipe for cloud-init repeats a failed attempt too.
+            wait("the join", TEST_TIMEOUT, || join(machine, &token, ""));
             boot(&deployment, machine);
         });
         all_at_once(running, &Machine::terminate);

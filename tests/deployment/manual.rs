@@ -1,4 +1,4 @@
-//! Runs every row of "Which command" in `docs/deploying.md`, with the commands taken from the page,
+//! Runs every row of "Which command" in `docs/layouts.md`, with the commands taken from the page,
 //! in a network like the one that the row describes. The shared deployment gets the same checks.
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 /// The situation and the instruction of each row.
 fn rows() -> Vec<(String, String)> {
-    let table = section("deploying.md", "## Which command");
+    let table = section("layouts.md", "## Which command");
     let lines = table
         .lines()
         .skip_while(|line| !line.starts_with("|---"))
@@ -364,8 +364,11 @@ fn a_datacenter_behind_an_http_proxy() {
     deployment.namespaces().require_proxy("dc3", address);
 
     let join = format!(
-        "causeway {}",
-        command(PROXY_ONLY).replace("//proxy:", &format!("//{address}:"))
+        "causeway federation join{}",
+        // `setup` has the same flags, and needs a machine of its own.
+        command(PROXY_ONLY)
+            .replace("setup", "")
+            .replace("//proxy:", &format!("//{address}:"))
     );
     deployment.join("dc3", &join, &Options::default());
     deployment.start_agents(&Options::default());

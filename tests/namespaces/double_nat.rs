@@ -761,7 +761,7 @@ const SHARING: [(&str, &str); 3] = [
     ("dc1-third", "10.9.0.3"),
 ];
 
-/// Configures the load balancer of docs/deploying.md with these gateways, as its health checks
+/// Configures the load balancer of docs/layouts.md with these gateways, as its health checks
 /// would, and flushes its connections.
 fn balance(world: &World, to: &[&str]) {
     let rules = code_block("balancer-nftables");

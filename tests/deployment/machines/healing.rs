@@ -10,7 +10,7 @@ use causeway_testkit::harness::{TEST_TIMEOUT, wait, wait_for_log};
 use causeway_testkit::manual::code_block;
 use serde_json::{Value, json};
 
-use super::{assert_says, await_instances, await_tokens, boot, create, join, start};
+use super::{WEB_1_TOKEN, assert_says, await_instances, await_tokens, boot, create, join, start};
 use crate::ageing::await_words;
 use crate::verdict::await_green;
 
@@ -88,6 +88,37 @@ fn an_agent_catches_up_with_rotations_and_with_servers_that_are_all_new() {
         "causeway health",
         "If all servers have new addresses",
     );
+}
+
+#[test]
+fn neither_an_earlier_start_nor_a_rotation_keeps_a_new_machine_out_at_any_port() {
+    let deployment = start("earlier-start", &[1, 1], 1);
+    let [server, machine] = ["dc2-server-1", "web-1"].map(|name| deployment.machine(name));
+    server.terminate();
+    server.write_config("zz.json", &json!({"ports": {"server": 8310}}));
+    server.start();
+
+    // With these settings alone, it runs under the host's name in dc1.
+    let defaults = json!({
+        "data_dir": machine.config_dir.join("data"),
+        "bind_addr": machine.address, "client_addr": machine.address,
+    });
+    machine.write_config("defaults.json", &defaults);
+    machine.start();
+    machine.terminate();
+    assert_says(
+        join(machine, &create(server, WEB_1_TOKEN), ""),
+        true,
+        "has joined",
+    );
+    create(server, "causeway federation rotate gossip -datacenter dc2");
+    boot(&deployment, machine);
+    await_instances(machine, 1);
+
+    // Now that its name is known, the data directory is bound to it, even after it has left.
+    machine.terminate();
+    let renamed = machine.shell("causeway agent -config-dir dc2 -node web-2");
+    assert_says(renamed, false, "belongs to node \"web-1\"");
 }
 
 #[test]
@@ -253,11 +284,7 @@ fn nothing_in_the_copy_of_a_live_machine_is_accepted_after_its_lock_out() {
     await_tokens(&deployment, "dc1", [0, 1]);
 
     // Automation gets it no way back in.
-    assert_says(
-        server.shell(&code_block("machine-token")),
-        false,
-        "web-1 is locked out",
-    );
+    assert_says(server.shell(WEB_1_TOKEN), false, "web-1 is locked out");
     let of_group = create(server, PATTERN);
     assert_says(join(machine, &of_group, ""), false, "web-1 is locked out");
 
