@@ -150,7 +150,8 @@ fn installed_plan(directory: &Path) -> Result<Plan, String> {
 fn set_up(input: &Input) -> Result<String, String> {
     let [operand] = input.operands.as_slice() else {
         return Err(
-            "name one source: a generated directory, an archive, a join token, or \"-\" for standard input"
+            "name one source: a generated directory, an archive, a join token, or \"-\" for standard input. \
+             On a machine that is set up, name its directory, such as /etc/causeway"
                 .to_owned(),
         );
     };
@@ -163,6 +164,8 @@ fn set_up(input: &Input) -> Result<String, String> {
         return Err("it installs a service, so run it as root, for example with sudo".to_owned());
     }
 
+    // The agent and the resolver must be able to enter new directories. Secrets have modes of their own.
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     let mut changes = Changes::new(input.bool("dry-run"));
     let _lock = (!changes.is_dry_run()).then(lock).transpose()?;
     let service = Service::find()?;
@@ -192,8 +195,8 @@ fn set_up(input: &Input) -> Result<String, String> {
             resolver.list(&mut changes);
         }
         let text = match changes.is_empty() {
-            true => "The source is valid, and nothing would change.",
-            false => "The source is valid. This was a dry run, so nothing has changed.",
+            true => "Nothing would change.",
+            false => "This was a dry run, so nothing has changed, and no other machine was asked.",
         };
         return Ok(text.to_owned());
     }
@@ -204,8 +207,11 @@ fn set_up(input: &Input) -> Result<String, String> {
     if !service.has_systemd && !is_running {
         return Ok(Service::start_by_hand(target));
     }
-    let state = wait::until_member(&plan, &target.directory, Duration::from_nanos(timeout))
-        .map_err(|reason| format!("{reason}{}", service.log_tail()))?;
+    let limit = Duration::from_nanos(timeout);
+    let state = wait::until_member(&plan, &target.directory, limit, || {
+        service.reload(&mut changes)
+    })
+    .map_err(|reason| format!("{reason}{}", service.log_tail()))?;
     if let Some(resolver) = resolver {
         resolver.forward(&plan, &mut changes)?;
     }

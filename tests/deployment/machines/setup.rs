@@ -247,7 +247,7 @@ fn a_machine_without_the_package_resumes_with_the_credentials_of_its_token() {
     company
         .run("on 10.1.0.1 federation token create -datacenter dc2 >token")
         .unwrap();
-    let setup = "ssh 10.2.0.1 /root/causeway setup -reach -backups - <token";
+    let setup = "ssh 10.2.0.1 'umask 077;' /root/causeway setup -reach -backups - <token";
     let dry_run = setup.replace("setup", "setup -dry-run");
     company.assert_leaves("dc2-server-1", &dry_run, true, "Would redeem the token");
     assert_says(company.run(setup), false, "dc2 has joined");
@@ -293,12 +293,47 @@ fn a_machine_without_the_package_resumes_with_the_credentials_of_its_token() {
         "till-1 is a healthy member of dc2",
     );
     company.assert_leaves("dc2-agent", client, true, UNCHANGED);
+    // It takes a further service while it runs, and its files again after it has lost them.
+    company
+        .machine("dc2-agent")
+        .must(r#"umask 077; echo '{"service": {"name": "till"}}' >/etc/causeway/till.json"#);
+    let further = "on 10.2.0.1 federation token create -node till-1 -service till | ssh 10.2.0.11 causeway setup -";
+    assert_says(company.run(further), true, "reload causeway");
+    let restore = "causeway export-config /etc/causeway /root/own.tar && systemctl kill --signal INT causeway && \
+        flock /var/lib/causeway/LOCK true && systemctl stop causeway && \
+        find /etc/causeway -type f ! -name causeway.hcl -delete && causeway setup /root/own.tar";
+    assert_says(
+        company.machine("dc2-agent").run(restore),
+        true,
+        "till-1 is a healthy member of dc2",
+    );
     for other in [
+        "on 10.2.0.1 federation token create -node till-2 | ssh 10.2.0.11 causeway setup -",
         "on 10.1.0.1 federation token create -node till-1 | ssh 10.2.0.11 causeway setup -",
         "tar -c dc1 | ssh 10.2.0.11 causeway setup -new-address -",
     ] {
         company.assert_leaves("dc2-agent", other, false, REFUSED);
     }
+}
+
+#[test]
+#[ignore = "on request: .ci/nightly setup"]
+fn a_server_waits_for_its_primary_and_one_with_flags_is_left_alone() {
+    let mut company = Company::new("order", &[3], 1);
+    for name in ["dc1-server-1", "dc2-server-1"] {
+        company.install(name);
+    }
+    let steps = "causeway federation create -public dc1=198.51.100.1 dc1=10.1.0.1,10.1.0.2,10.1.0.3 dc2=10.2.0.1
+        tar -c dc1 | ssh 10.1.0.1 causeway setup -
+        tar -c dc2 | ssh 10.2.0.1 causeway setup -";
+    assert_says(company.run(steps), true, "waits for the servers of dc1");
+
+    company.install("dc1-agent").must(
+        "sed 's|^ExecStart=.*|& -server -bootstrap -data-dir=/var/lib/causeway/own|' /lib/systemd/system/causeway.service \
+         >/etc/systemd/system/causeway.service; systemctl daemon-reload; systemctl start causeway",
+    );
+    let setup = "ssh 10.1.0.11 causeway setup /etc/causeway";
+    company.assert_leaves("dc1-agent", setup, false, "other flags");
 }
 
 #[test]
@@ -317,6 +352,7 @@ fn every_file_of_an_archive_is_placed_or_refused() {
         ("cat dc1.tar", "/etc/ssl/gateway.key. Add -other-files"),
         ("head -c 5120 dc1.tar", "incomplete"),
         ("true", "it is empty"),
+        ("tar -c dc1/agent", "no ACL token"),
         (
             "echo '{ \"log_levl\": 1 }' >dc1/a.json; tar -c dc1",
             "a.json",

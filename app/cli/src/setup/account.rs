@@ -93,18 +93,15 @@ impl Account {
         file.mode() & 0o004 != 0 || Some(file.gid()) == self.group && file.mode() & 0o040 != 0
     }
 
-    /// Gives the agent the files of a node that has yet to become a member. It gets all of a generated
-    /// directory. The packaged one may have other secrets, such as a join token, so there it gets
-    /// only the entries in `placed` and the configuration files that it could not read.
+    /// Gives the agent the configuration files that it could not read. A new node also gets all of a
+    /// generated directory. The packaged one may have other secrets, such as a join token, so there it
+    /// gets only the entries in `placed`.
     pub(super) fn hand_over(
         &self,
         target: &Target,
         placed: &[&Path],
         changes: &mut Changes,
     ) -> Result<(), String> {
-        if target.is_member {
-            return Ok(());
-        }
         let mut paths = Vec::new();
         for entry in fs::read_dir(&target.directory)
             .into_iter()
@@ -114,7 +111,8 @@ impl Account {
             let name = PathBuf::from(entry.file_name());
             let is_unreadable = entry.metadata().is_ok_and(|it| !self.can_read(&it));
             let is_placed = placed.iter().any(|path| path.starts_with(&name));
-            if target.is_generated() || is_placed || is_config(&name) && is_unreadable {
+            let is_new = !target.is_member && (target.is_generated() || is_placed);
+            if is_new || is_config(&name) && is_unreadable {
                 walk(entry.path(), &mut paths);
             }
         }

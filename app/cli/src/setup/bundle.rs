@@ -83,18 +83,20 @@ impl Bundle {
         let mut entries = Self::read_archive(bytes)
             .map_err(|error| format!("the archive cannot be read: {error}"))?;
 
-        // `tar -c dc1` puts the directory's name before each file.
-        let first = entries.keys().next().and_then(|name| name.iter().next());
-        let top = PathBuf::from(first.unwrap_or_default());
-        let has_top = entries
-            .keys()
-            .all(|name| name.starts_with(&top) && *name != top);
-        if has_top {
-            let strip = |(name, entry): (PathBuf, _)| (name.iter().skip(1).collect(), entry);
+        // `tar -c path/dc1` puts the directory's path before each file.
+        let first = entries.keys().next().cloned().unwrap_or_default();
+        let mut parents = first
+            .ancestors()
+            .skip(1)
+            .filter(|it| it.is_relative() && !it.starts_with(".."));
+        let top = parents.find(|top| entries.keys().all(|name| name.starts_with(top)));
+        let depth = top.map_or(0, |top| top.iter().count());
+        if depth > 0 {
+            let strip = |(name, entry): (PathBuf, _)| (name.iter().skip(depth).collect(), entry);
             entries = entries.into_iter().map(strip).collect();
         }
         Ok(Self {
-            is_export: !has_top,
+            is_export: depth == 0,
             ..Self::of_entries(entries)?
         })
     }
@@ -207,7 +209,12 @@ mod tests {
 
     #[test]
     fn each_way_to_archive_a_directory_gives_its_files_without_data() {
-        for (prefix, is_export) in [("", true), ("./", true), ("dc1/", false)] {
+        for (prefix, is_export) in [
+            ("", true),
+            ("./", true),
+            ("dc1/", false),
+            ("new/dc1/", false),
+        ] {
             let all = [
                 "server.json",
                 "._server.json",

@@ -20,9 +20,10 @@ use super::bundle::{Bundle, File, is_config};
 use super::changes::{Changes, at};
 use super::occupant::{self, CONFIG_ROOT, Occupant, Target, UNIT_FILE};
 use super::service::Service;
+use super::wait::lacks_token;
 use crate::args::Input;
 use crate::args::printable::printable;
-use crate::federation::join;
+use crate::federation::{directory, join};
 
 /// The package's `causeway.hcl`, which has no setting of the operator.
 pub(super) const PACKAGED_CONFIG: &str = include_str!("../../../../packaging/causeway.hcl");
@@ -116,7 +117,11 @@ fn relocate(bundle: &mut Bundle, directory: &Path) {
             _ => value,
         };
         if let Some(old) = old.filter(|old| old.starts_with('/') && *old != new) {
-            file.bytes = replace(&file.bytes, old, &new);
+            // The generated unit has further lines below /etc.
+            file.bytes = match text == directory::unit(Path::new(old), true) {
+                true => directory::unit(directory, true).into_bytes(),
+                false => replace(&file.bytes, old, &new),
+            };
             former = Some(old.to_owned());
         }
     }
@@ -146,9 +151,14 @@ fn foreign_servers(join: &[String], interfaces: &[Interface], is_export: bool) -
     (!listed.is_empty() && !listed.iter().any(fits)).then(|| join.join(", "))
 }
 
-fn check_address(plan: &Plan, is_export: bool) -> Result<(), String> {
+/// Refuses to make this machine a server if the datacenter has its servers at other addresses.
+pub(super) fn check_address(
+    datacenter: &str,
+    servers: &[String],
+    is_export: bool,
+) -> Result<(), String> {
     let interfaces = sockaddr::host(None);
-    let Some(listed) = foreign_servers(&plan.join, &interfaces, is_export) else {
+    let Some(listed) = foreign_servers(servers, &interfaces, is_export) else {
         return Ok(());
     };
     let own = interfaces.iter().map(|it| it.ip);
@@ -157,7 +167,6 @@ fn check_address(plan: &Plan, is_export: bool) -> Result<(), String> {
         "the source is for the servers of {datacenter} at {listed}, and this machine has {}. Use \
          the files of its own datacenter. If it is a new server of {datacenter}, add -new-address",
         Vec::from_iter(own.map(|ip| ip.to_string())).join(", "),
-        datacenter = plan.datacenter,
     ))
 }
 
@@ -279,7 +288,7 @@ impl Placement {
             CONFIG_ROOT.into()
         };
         let there = Occupant::read(&directory)?;
-        occupant::check_others(&there, service.directory())?;
+        occupant::check_others(&there, &datacenter, service.directory())?;
         check_same_node(&there, &settings, &datacenter)?;
         relocate(&mut bundle, &directory);
 
@@ -288,12 +297,12 @@ impl Placement {
                 directory,
                 datacenter,
                 is_server: there.settings.bool(&t::SERVER),
-                is_member: there.is_member,
+                is_member: there.is_complete(),
             },
             missing: BTreeMap::new(),
             names: Vec::new(),
         };
-        if !there.is_member {
+        if !placement.target.is_member {
             placement.plan_files(&mut bundle, input)?;
         }
         if bundle.origin != placement.target.directory.canonicalize().ok()
@@ -320,9 +329,16 @@ impl Placement {
         let mut plan = sources.read().map_err(|error| stage.explain(&error))?;
         check(&mut plan).map_err(|error| stage.explain(&error))?;
         self.target.is_server = plan.server;
+        if !plan.server && lacks_token(&plan) {
+            return Err(
+                "the agent would have no ACL token. Use a join token of `causeway federation \
+                        token create -node`, or set acl.tokens.agent"
+                    .to_owned(),
+            );
+        }
         // Only a generated directory is known to list all of its servers.
         if plan.server && self.target.is_generated() && !input.bool("new-address") {
-            check_address(&plan, bundle.is_export)?;
+            check_address(&plan.datacenter, &plan.join, bundle.is_export)?;
         }
 
         let mut others = take_other_files(bundle, &plan);
@@ -384,13 +400,19 @@ impl Placement {
             !self.missing.contains_key(&path) && !has_content(&path, file)
         });
         let differing = listed(differing.map(|(name, _)| name));
-        if !differing.is_empty() {
-            eprintln!(
-                "Note: {} keeps its own state of {differing}, which the source has differently. That is \
-                 normal after a rotation or a renewal. To change the node, edit the files there.",
-                directory.display()
-            );
+        if differing.is_empty() {
+            return;
         }
+        let advice = match self.target.is_member {
+            true => {
+                "Rotations and renewals change files. To change the node, edit its own, and reload it"
+            }
+            false => "To use the source's, delete those files, and run this command again",
+        };
+        eprintln!(
+            "Note: the source's {differing} will not be installed, because {} differs in them. {advice}.",
+            directory.display()
+        );
     }
 
     pub(super) fn apply(&self, account: &Account, changes: &mut Changes) -> Result<(), String> {

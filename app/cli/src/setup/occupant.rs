@@ -60,7 +60,21 @@ impl Occupant {
         self.directory.join(KEY_FILE).exists()
     }
 
+    /// Whether it is a member that has its configuration, which must then stay as it is. After the loss
+    /// of the files alone, the data is still that of a member.
+    pub(super) fn is_complete(&self) -> bool {
+        let is_root = self.directory == Path::new(CONFIG_ROOT);
+        let has_files = self.settings.is_set(&t::DATACENTER)
+            || self.settings.bool(&t::SERVER)
+            || is_root
+                && (self.settings.is_set(&t::RETRY_JOIN) || self.settings.is_set(&t::START_JOIN));
+        self.is_member && (has_files || self.is_running)
+    }
+
     pub(super) fn datacenter(&self) -> String {
+        if let Some(identity) = self.identity.as_ref().filter(|_| self.is_member) {
+            return identity.datacenter.clone();
+        }
         let name = self.settings.string_or_default(&t::DATACENTER);
         name.to_ascii_lowercase()
     }
@@ -82,18 +96,23 @@ impl Occupant {
 
     /// The steps that free the machine for another node.
     pub(super) fn removal(&self) -> String {
-        let mut steps =
-            "run `causeway leave` if it works, and `systemctl disable --now causeway`".to_owned();
-        let (directory, mut paths) = (self.directory.display(), Vec::new());
-        if self.directory == Path::new(CONFIG_ROOT) {
-            paths.push(format!("the files of {directory} except causeway.hcl"));
-        } else {
-            paths.push(format!("{directory}, /etc/systemd/system/{UNIT_FILE}"));
-        }
+        let directory = self.directory.display();
+        let mut paths = Vec::new();
         let data = self.data_dir.as_ref().and_then(|it| it.canonicalize().ok());
         paths.extend(data.map(|it| it.display().to_string()));
-        steps += &format!(". Then move away {}", paths.join(" and "));
-        format!("To replace it, {steps}")
+        if self.directory == Path::new(CONFIG_ROOT) {
+            paths.push(format!(
+                "this node's settings and credentials in {directory}"
+            ));
+        } else {
+            paths.push(format!("{directory} and /etc/systemd/system/{UNIT_FILE}"));
+        }
+        format!(
+            "To add a flag or a service to that node, use {directory} as the source, and put definitions \
+             there. Only if you mean to replace it, run `causeway leave` and `systemctl disable --now \
+             causeway`, and move away {}",
+            paths.join(", and ")
+        )
     }
 }
 
@@ -102,7 +121,7 @@ pub(super) struct Target {
     pub(super) directory: PathBuf,
     pub(super) datacenter: String,
     pub(super) is_server: bool,
-    /// Whether that directory's node is a member already, so that its files stay as they are.
+    /// Whether that directory has a member with its configuration, whose files stay as they are.
     pub(super) is_member: bool,
 }
 
@@ -115,7 +134,11 @@ impl Target {
 
 /// Refuses a machine that runs or has joined as a node with another directory. `of_unit` is the
 /// directory that the installed unit names.
-pub(super) fn check_others(own: &Occupant, of_unit: Option<&Path>) -> Result<(), String> {
+pub(super) fn check_others(
+    own: &Occupant,
+    datacenter: &str,
+    of_unit: Option<&Path>,
+) -> Result<(), String> {
     if own.is_member && of_unit == Some(&own.directory) {
         return Ok(());
     }
@@ -130,15 +153,14 @@ pub(super) fn check_others(own: &Occupant, of_unit: Option<&Path>) -> Result<(),
         let has_own_unit = of_unit == Some(&directory) && directory != root;
         if other.is_member || other.has_joined() || has_own_unit {
             return Err(format!(
-                "this machine is set up as {}, and the source is for {}. {}",
+                "this machine is set up as {}, and the source is for a further node, of {datacenter}. {}",
                 other.description(),
-                own.directory.display(),
                 other.removal()
             ));
         }
     }
     // The agent's user may write to the parent, and could lead root's changes anywhere.
-    if !own.is_member && own.directory != root && own.directory.is_symlink() {
+    if !own.is_complete() && own.directory != root && own.directory.is_symlink() {
         return Err(format!(
             "{} is a symbolic link. Remove it, or name the parent of its target with -dir",
             own.directory.display()

@@ -183,12 +183,14 @@ impl Resolver {
             })?;
         }
         std::fs::remove_file(pending).map_err(at(pending))?;
-        warn_if_unused();
+        warn_if_unused(self);
         restarted
     }
 }
 
-fn warn_if_unused() {
+fn warn_if_unused(resolver: Resolver) {
+    const RESOLVED_STUB: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 53);
+
     let text = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let mut servers = text
         .lines()
@@ -196,7 +198,9 @@ fn warn_if_unused() {
     let first = servers
         .next()
         .and_then(|it| it.trim().parse::<std::net::IpAddr>().ok());
-    if let Some(first) = first.filter(|it| !it.is_loopback()) {
+    if let Some(first) = first
+        .filter(|it| !it.is_loopback() || resolver == Resolver::Dnsmasq && *it == RESOLVED_STUB)
+    {
         eprintln!(
             "Warning: programs may not ask that resolver, because /etc/resolv.conf names {first}."
         );

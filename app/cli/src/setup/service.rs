@@ -40,16 +40,20 @@ fn own_unit(name: &str) -> PathBuf {
     Path::new(UNIT_DIRECTORIES[0]).join(name)
 }
 
-/// The last `-config-dir` that the text of a unit starts the agent with.
+/// The directory with which the text of a unit starts the agent. `None`: the agent has further flags,
+/// so the files alone do not show what it is.
 fn config_directory(unit: &str) -> Option<PathBuf> {
     let unit = unit.replace("\\\n", " ");
     let command = unit.lines().rfind(|line| line.starts_with("ExecStart="))?;
-    let (_, rest) = command.rsplit_once("-config-dir")?;
-    let path = rest
-        .trim_start_matches(['=', ' '])
-        .split_whitespace()
-        .next()?;
-    Some(Path::new(path.trim_matches('"')).components().collect())
+    let command = command
+        .replace(" -hcl=skip_leave_on_interrupt=true", "")
+        .replace("-config-dir=", "-config-dir ");
+    match Vec::from_iter(command.split_whitespace()).as_slice() {
+        [_, "agent", "-config-dir", path] => {
+            Some(Path::new(path.trim_matches('"')).components().collect())
+        }
+        _ => None,
+    }
 }
 
 pub(super) fn systemctl(arguments: &[&str]) -> io::Result<()> {
@@ -113,7 +117,8 @@ impl Service {
         }
         service.directory = Some(config_directory(&text).ok_or_else(|| {
             format!(
-                "{} is masked, or starts no agent with -config-dir. Correct or remove that unit",
+                "{} is masked, or gives the agent other flags than one -config-dir. Move those settings \
+                 into the configuration files, or keep managing this machine without this command",
                 unit.display()
             )
         })?);
@@ -211,7 +216,8 @@ impl Service {
             return Ok(false);
         }
         let running = Occupant::read(Path::new(CONFIG_ROOT))?;
-        if running.is_member
+        if !running.is_running
+            || running.is_member
             || running
                 .settings
                 .bool(&causeway_config::options::table::SERVER)
@@ -238,6 +244,14 @@ impl Service {
             systemctl(&["start", unit])
                 .map_err(|_| io::Error::other(format!("it has failed.{}", log_tail(unit))))
         })
+    }
+
+    /// Makes a running client read the definitions that were added since its start, and sync them.
+    pub(super) fn reload(&self, changes: &mut Changes) -> Result<(), String> {
+        if !self.has_systemd {
+            return Ok(());
+        }
+        changes.make("reload causeway", || systemctl(&["reload", "causeway"]))
     }
 
     /// The end of the agent's log, for the message of a failure.
@@ -308,12 +322,16 @@ mod tests {
     fn the_last_command_of_a_unit_names_its_directory() {
         let generated = directory::unit(Path::new("/srv/dc1"), true);
         let changed = format!(
-            "{AGENT}\nExecStart=\nExecStart=causeway agent \\\n -config-dir /etc/consul.d/ -ui"
+            "{AGENT}\nExecStart=\nExecStart=causeway agent \\\n -config-dir /etc/consul.d/"
         );
         for (unit, expected) in [
             (AGENT, Some(CONFIG_ROOT)),
             (&generated, Some("/srv/dc1")),
             (&changed, Some("/etc/consul.d")),
+            (
+                "ExecStart=causeway agent -config-dir=/etc/causeway -server",
+                None,
+            ),
             ("", None),
         ] {
             assert_eq!(config_directory(unit), expected.map(PathBuf::from));

@@ -62,7 +62,14 @@ impl Source {
             read.map_err(|error| error.to_string())
                 .and_then(|bytes| Self::parse(&bytes))
         };
-        source.map_err(|reason| format!("cannot use {operand:.80}: {reason}"))
+        // A token that has lost its beginning looks like the name of a file, and is still a secret.
+        let is_secret = !path.exists() && !operand.contains('/') && operand.len() > 64;
+        let name = if is_secret {
+            "the source as a token or as a file"
+        } else {
+            operand
+        };
+        source.map_err(|reason| format!("cannot use {name}: {reason}"))
     }
 
     fn parse(bytes: &[u8]) -> Result<Self, String> {
@@ -74,6 +81,12 @@ impl Source {
         if magic.starts_with(b"ustar") && bytes.contains(&0) {
             return Bundle::of_archive(bytes).map(Self::Files);
         }
+        // `tar` writes only zeros if it finds no file.
+        let bytes = if bytes.iter().all(|byte| *byte == 0) {
+            &[]
+        } else {
+            bytes
+        };
         let text = text::decode(bytes).map_err(|error| format!("it is no archive, and {error}"))?;
         Token::parse(text)
             .map(Self::Token)

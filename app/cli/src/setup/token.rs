@@ -6,12 +6,14 @@ use causeway_certs::in_force;
 use causeway_certs::succession::certificate;
 use causeway_certs::tls_config::join::fingerprint;
 use causeway_config::options::table as t;
+use causeway_config::plan::definitions;
 use causeway_node::datadir::history;
 use causeway_proto::join_token::{Purpose, Token};
+use causeway_proto::machines::is_pattern;
 
 use super::account::Account;
 use super::changes::{Changes, at};
-use super::files::PACKAGED_CONFIG;
+use super::files::{PACKAGED_CONFIG, check_address};
 use super::occupant::{self, CONFIG_ROOT, Occupant, Target};
 use super::service::Service;
 use crate::args::{Input, print_out};
@@ -47,11 +49,8 @@ impl Redemption {
         parent: Option<PathBuf>,
         service: &Service,
     ) -> Result<Self, String> {
-        if let Some(flag) = ["new-address", "other-files"]
-            .into_iter()
-            .find(|it| input.bool(it))
-        {
-            return Err(format!("-{flag} does not apply to a join token"));
+        if input.bool("other-files") {
+            return Err("-other-files does not apply to a join token".to_owned());
         }
         let name = input.value("datacenter").unwrap_or(&token.datacenter);
         let datacenter =
@@ -64,13 +63,13 @@ impl Redemption {
             (_, parent) => service.directory_of(&datacenter, parent),
         };
         let there = Occupant::read(&directory)?;
-        occupant::check_others(&there, service.directory())?;
+        occupant::check_others(&there, &datacenter, service.directory())?;
 
         let mut redemption = Self {
             target: Target {
                 is_server: token.purpose() == Purpose::Datacenter
                     || there.settings.bool(&t::SERVER),
-                is_member: there.is_member,
+                is_member: there.is_complete(),
                 directory,
                 datacenter,
             },
@@ -84,8 +83,26 @@ impl Redemption {
         } else {
             redemption.check_datacenter()?;
         }
-        if !redemption.is_done {
-            join::check(&redemption.flags, &redemption.token).map_err(|error| error.to_string())?;
+        if redemption.is_done {
+            if let Some(flag) = join::SHARED_FLAGS
+                .iter()
+                .find(|it| input.value(it).is_some())
+            {
+                eprintln!(
+                    "Note: -{flag} counts only when a token is redeemed. To change the node, edit its files."
+                );
+            }
+            return Ok(redemption);
+        }
+        join::check(&redemption.flags, &redemption.token).map_err(|error| error.to_string())?;
+        // The other settings can be checked only together with those of the join.
+        definitions::read(&redemption.there.settings).map_err(|error| error.to_string())?;
+        if let Some(servers) = input.value("servers")
+            && redemption.token.purpose() == Purpose::Datacenter
+            && !input.bool("new-address")
+        {
+            let servers = Vec::from_iter(servers.split(',').map(str::to_owned));
+            check_address(&redemption.target.datacenter, &servers, false)?;
         }
         Ok(redemption)
     }
@@ -105,19 +122,20 @@ impl Redemption {
         let Some(identity) = there.identity.as_ref().filter(|_| there.is_member) else {
             return Ok(());
         };
-        // Without `node_name`, the join would take the name in the token.
-        match self.flags.value("node") {
-            Some(node) if node != identity.node_name => Err(format!(
-                "this machine is the member {}, so -node cannot name it {node}. {}",
+        let of_token = Some(self.token.node.as_str()).filter(|node| !is_pattern(node));
+        let named = self.flags.value("node").or(of_token);
+        if let Some(node) = named.filter(|node| !node.eq_ignore_ascii_case(&identity.node_name)) {
+            return Err(format!(
+                "this machine is the member {}, and cannot join as {node}. {}",
                 identity.node_name,
                 there.removal()
-            )),
-            None if !there.settings.is_set(&t::NODE_NAME) => {
-                self.flags.push("node", identity.node_name.clone());
-                Ok(())
-            }
-            _ => Ok(()),
+            ));
         }
+        // Without `node_name`, the join would derive a name of its own.
+        if !there.settings.is_set(&t::NODE_NAME) {
+            self.flags.push("node", identity.node_name.clone());
+        }
+        Ok(())
     }
 
     fn receipt(&self) -> (PathBuf, String) {

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use causeway_api::definition::ServiceDefinition;
 use causeway_api::documents::catalog::{Check, NodeServices};
 use causeway_api::documents::operator::AutopilotState;
 use causeway_certs::in_force;
@@ -22,14 +23,18 @@ use crate::client::{Api, ApiError, escape};
 const INTERVAL: Duration = Duration::from_millis(250);
 /// The time that a link to a running primary may take, before the primary counts as not set up.
 const LINK_PATIENCE: Duration = Duration::from_secs(15);
+/// The time in which an agent that has just started registers its services.
+const RELOAD_PATIENCE: Duration = Duration::from_secs(2);
 /// A reason for waiting is printed once it has lasted this long.
 const QUIET_TIME: Duration = Duration::from_secs(3);
 
 enum State {
     /// The wait is over, with this result.
     Done(String),
-    /// It has a leader, and has never heard of the primary.
+    /// It has a leader, and reaches none in this primary.
     Unlinked(String),
+    /// The catalog lacks this service of the files.
+    Unregistered(String),
     Pending(String),
 }
 
@@ -69,6 +74,17 @@ fn connect(plan: &Plan) -> Result<Option<Api>, ApiError> {
     Api::with_tls(&address, token, &choose).map(Some)
 }
 
+/// Whether the catalog will refuse this agent, because it has no token and has not been given one to keep.
+pub(super) fn lacks_token(plan: &Plan) -> bool {
+    let settings = &plan.settings;
+    let has = |key| !settings.string(key).is_empty();
+    settings.bool(&t::ACL_ENABLED)
+        && settings.string_or_default(&t::ACL_DEFAULT_POLICY) == "deny"
+        && !has(&t::ACL_TOKENS_AGENT)
+        && !has(&t::ACL_TOKENS_DEFAULT)
+        && !settings.bool(&t::ACL_ENABLE_TOKEN_PERSISTENCE)
+}
+
 struct Observer<'a> {
     api: Api,
     plan: &'a Plan,
@@ -87,12 +103,25 @@ impl Observer<'_> {
         if self.plan.server && leader.as_ref().is_ok_and(String::is_empty) {
             return self.without_leader();
         }
+        if matches!(leader, Err(ApiError::Refused { code: 500, .. })) {
+            return Ok(State::Pending(format!(
+                "the agent reaches no server of {datacenter}. It needs their ports {} and {}, the latter for UDP and TCP",
+                self.plan.rpc_port,
+                self.plan.gossip_bind.port()
+            )));
+        }
         if leader?.is_empty() {
             return Ok(State::Pending(format!("{datacenter} has no leader")));
         }
+        if self.plan.server && lacks_token(self.plan) {
+            return Ok(State::Done(format!(
+                "{node} runs, and {datacenter} has a leader. It still needs acl.tokens.agent, after \
+                 `causeway acl bootstrap` if that has not been run."
+            )));
+        }
         match self.missing_from_catalog() {
             Ok(None) => {}
-            Ok(Some(reason)) => return Ok(State::Pending(reason)),
+            Ok(Some(state)) => return Ok(state),
             Err(error) => return self.unlinked()?.ok_or(error),
         }
         if !self.plan.server {
@@ -113,12 +142,21 @@ impl Observer<'_> {
         else {
             return Ok(None);
         };
-        let known: Vec<String> = self.api.read("/v1/catalog/datacenters")?;
-        Ok((!known.contains(primary)).then(|| State::Unlinked(primary.clone())))
+        let answer = self
+            .api
+            .get_as("", &format!("/v1/status/leader?dc={primary}"))?;
+        let is_missing = match answer.document::<String>() {
+            Ok(leader) => leader.is_empty(),
+            // Only a primary that answers can refuse the question.
+            Err(error) => !error.is_denied(),
+        };
+        let is_missing = is_missing && *primary != self.plan.datacenter;
+        Ok(is_missing.then(|| State::Unlinked(primary.clone())))
     }
 
     /// What the catalog lacks of this node, as the agent's own token sees it.
-    fn missing_from_catalog(&self) -> Result<Option<String>, ApiError> {
+    fn missing_from_catalog(&self) -> Result<Option<State>, ApiError> {
+        let pending = |reason: &str| Ok(Some(State::Pending(reason.to_owned())));
         let name = escape(&self.plan.node_name, false);
         let answer = self
             .api
@@ -126,34 +164,28 @@ impl Observer<'_> {
         let is_filtered = answer.is_filtered;
         let entry: NodeServices = answer.document()?;
         let Some(node) = entry.node else {
-            return Ok(Some(
-                "the catalog does not show this node to the agent's token".to_owned(),
-            ));
+            return pending("the catalog does not show this node to the agent's token");
         };
         if Some(&node.id) != history::node_id(self.data_dir).as_ref() {
-            return Ok(Some(format!(
+            return pending(&format!(
                 "the catalog has another machine under this name, at {}",
                 node.address
-            )));
+            ));
         }
         let checks: Vec<Check> = self.api.read(&format!("/v1/health/node/{name}"))?;
         if !checks
             .iter()
             .any(|it| it.check_id == "serfHealth" && it.status == "passing")
         {
-            return Ok(Some(
-                "the servers do not see this node alive in gossip".to_owned(),
-            ));
+            return pending("the servers do not see this node alive in gossip");
         }
-        let is_registered = |name: &str| entry.services.values().any(|it| it.service == name);
+        let is_registered = |own: &ServiceDefinition| {
+            let mut all = entry.services.values();
+            all.any(|it| it.service == own.name && (own.port == 0 || it.port == own.port))
+        };
         let mut defined = self.plan.definitions.services.iter();
-        let missing = defined.find(|it| !is_filtered && !is_registered(&it.name));
-        Ok(missing.map(|service| {
-            format!(
-                "the service {0} is not registered. A joined machine needs a join token with -service {0}",
-                service.name
-            )
-        }))
+        let missing = defined.find(|it| !is_filtered && !is_registered(it));
+        Ok(missing.map(|service| State::Unregistered(service.name.clone())))
     }
 
     fn as_voter(&self) -> Result<State, ApiError> {
@@ -237,7 +269,8 @@ fn judge(plan: &Plan, others: &BTreeMap<IpAddr, OtherServer>, needed: usize) -> 
     let mut text = format!("{node} runs, and waits for other servers of {datacenter}.");
     if !silent.is_empty() {
         text += &format!(
-            " Set up {} next. If that is done, check that port {} is open.",
+            " Set up {} next, with the same directory or with `causeway export-config` of this server. If \
+             that is done, check that port {} is open.",
             silent.join(", "),
             plan.rpc_port
         );
@@ -245,11 +278,13 @@ fn judge(plan: &Plan, others: &BTreeMap<IpAddr, OtherServer>, needed: usize) -> 
     State::Done(text)
 }
 
-/// Returns the node's state as a sentence. The error says what was missing in the end.
+/// Returns the node's state as a sentence. The error says what was missing in the end. It calls `reload`
+/// if a service of a client stays unregistered. A server's reload could change its exports.
 pub(super) fn until_member(
     plan: &Plan,
     directory: &Path,
     limit: Duration,
+    reload: impl FnOnce() -> Result<(), String>,
 ) -> Result<String, String> {
     let (node, datacenter) = (&plan.node_name, &plan.datacenter);
     let api = connect(plan).map_err(|error| error.to_string())?;
@@ -267,11 +302,12 @@ pub(super) fn until_member(
     let start = Instant::now();
     let (mut current, mut since) = (String::new(), start);
     let mut printed = BTreeSet::new();
+    let mut reload = Some(reload).filter(|_| !plan.server);
     loop {
         let reason = match observer.state() {
             Ok(State::Done(text)) => return Ok(text),
             Ok(State::Unlinked(primary)) => {
-                let reason = format!("{datacenter} has no link to {primary}");
+                let reason = format!("{datacenter} reaches no leader of the primary {primary}");
                 if reason == current && since.elapsed() >= LINK_PATIENCE {
                     return Ok(format!(
                         "{node} runs, and {datacenter} has a leader. It waits for the servers of {primary}, so set \
@@ -280,13 +316,28 @@ pub(super) fn until_member(
                 }
                 reason
             }
+            Ok(State::Unregistered(service)) => {
+                let reason = format!(
+                    "the service {service} is not registered as its file says. A joined machine needs a join token \
+                     with -service {service}, and a server needs a token in the definition and a reload"
+                );
+                if let Some(reload) =
+                    reload.take_if(|_| reason == current && since.elapsed() >= RELOAD_PATIENCE)
+                {
+                    reload()?;
+                }
+                reason
+            }
             Ok(State::Pending(reason)) => reason,
+            Err(ApiError::Refused { code: 403, body }) => {
+                format!("{datacenter} does not accept the agent's token yet ({body})")
+            }
             Err(error) => error.to_string(),
         };
         let reason = printable(&reason).into_owned();
         if start.elapsed() >= limit {
             return Err(format!(
-                "{node} is installed, but is no healthy member of {datacenter} after {} s: {reason}.\nIts \
+                "{node} is installed, but is not a healthy member of {datacenter} after {} s: {reason}.\nIts \
                  agent keeps trying. Remove the cause, and run this command again.",
                 limit.as_secs()
             ));

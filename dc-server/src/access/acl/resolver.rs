@@ -231,6 +231,8 @@ impl Acls {
         let initial = settings.initial_tokens.load();
         let initial = initial
             .iter()
+            // That secret is public, so no rotation or restore concerns it.
+            .filter(|token| token.secret.0 != causeway_proto::access::ANONYMOUS_SECRET)
             .map(|token| named(&token.name, &token.secret.0));
         let own = [
             (TokenKind::Agent, "servers"),

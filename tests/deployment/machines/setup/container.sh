@@ -30,11 +30,12 @@ mkdir "${groups[@]}"
 ) </dev/null >>console 2>&1 &
 supervisor=$!
 
-cat >enter <<END
+cat >enter.part <<END
 #!/bin/sh
 exec nsenter --all --target "\$(pgrep --parent $supervisor --exact systemd)" env -i PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin sh -c "\$*"
 END
-chmod +x enter
+# An empty script would look like a machine that has booted.
+mv enter.part enter
 
 read -r _ || true
 kill "$supervisor"

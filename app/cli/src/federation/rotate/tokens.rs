@@ -322,13 +322,15 @@ fn replace(
         names.push(FIRST.to_owned());
     }
 
-    if datacenter != primary {
-        check_replica(api, datacenter, primary)?;
-    }
-
     let own = api.token().unwrap_or_default();
     let tokens = api.get("/v1/acl/tokens?dc=")?;
     let tokens = tokens.as_array().map_or(&[][..], Vec::as_slice);
+    let has_tokens = names
+        .iter()
+        .any(|name| matching(tokens, name) != Matches::default());
+    if has_tokens && datacenter != primary {
+        check_replica(api, datacenter, primary)?;
+    }
     let found = successors(api, own, tokens, &names)?;
     if found.old.is_empty() {
         return Ok("has no token that `federation create` or `join` made".to_owned());
