@@ -211,8 +211,8 @@ fn a_datacenter_joins_a_federation_that_denies() {
         "{response}"
     );
 
-    // A gateway without the CA key removes a datacenter for itself only. Elsewhere dc2 is still a
-    // member and needs its tokens.
+    // A gateway without the CA key removes a datacenter for itself only, and only on request.
+    // Elsewhere dc2 is still a member and needs its tokens.
     let gateway = federation.node_mut("dc1-gateway");
     gateway.kill();
     gateway.edit_config(|config| {
@@ -224,8 +224,9 @@ fn a_datacenter_joins_a_federation_that_denies() {
     gateway.start();
     let gateway = federation.node("dc1-gateway");
     gateway.wait_until_serving(root);
-    for (flags, code) in [(&[] as &[&str], 2), (&["-undo"], 0)] {
-        let response = change(gateway, flags, code);
+    assert!(change(gateway, &[], 1).contains("add -local"));
+    for flag in ["-local", "-undo"] {
+        let response = change(gateway, &[flag], 0);
         assert!(
             response.contains("at this gateway alone") && made(gateway, "dc2-") == 3,
             "{response}"
