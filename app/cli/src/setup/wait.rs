@@ -302,7 +302,7 @@ pub(super) fn until_member(
     let start = Instant::now();
     let (mut current, mut since) = (String::new(), start);
     let mut printed = BTreeSet::new();
-    let mut reload = Some(reload).filter(|_| !plan.server);
+    let mut reload = (!plan.server).then_some(reload);
     loop {
         let reason = match observer.state() {
             Ok(State::Done(text)) => return Ok(text),
