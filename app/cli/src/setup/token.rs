@@ -151,7 +151,7 @@ impl Redemption {
         let parent = directory.parent().unwrap_or(directory);
         self.flags.push("out", parent.display().to_string());
         let has = |file: &str| directory.join(file).exists();
-        let is_installed = has("server.json") || has("gateway.json");
+        let is_installed = self.target.is_member || has("server.json") || has("gateway.json");
         let (file, receipt) = self.receipt();
         self.is_done = is_installed && std::fs::read_to_string(file).is_ok_and(|it| it == receipt);
         if self.is_done {
