@@ -52,9 +52,10 @@ export function may(question) {
 
 /**
  * Whether the token may write something; false until that is known.
+ * @param {string} dc the datacenter in which it would be written
  * @param {string} resource `service`, `node`, `key`, `operator`, `acl` @param {string} [segment] its name
  */
-export function useMayWrite(resource, segment = '') {
+export function useMayWrite(dc, resource, segment = '') {
   const [allowed, set] = useState(false);
   useEffect(() => {
     let here = true;
@@ -63,6 +64,6 @@ export function useMayWrite(resource, segment = '') {
     return () => {
       here = false;
     };
-  }, [resource, segment, token()]);
+  }, [dc, resource, segment, token()]);
   return allowed;
 }

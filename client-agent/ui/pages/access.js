@@ -36,7 +36,7 @@ const sources = (item) => [
 export function Access({ dc, kind, name }) {
   const query = `?${inDc(dc)}`;
   const answer = useRead(`/v1/acl/${kind}${query}`, { every: 10_000, version: useWrites() });
-  const Create = useMayWrite('acl') && CREATE[kind];
+  const Create = useMayWrite(dc, 'acl') && CREATE[kind];
   const [creating, create] = useState(false);
   const own = useOwnToken();
   const off = answer?.status === 401;

@@ -27,7 +27,7 @@ export function Datacenter({ dc: name }) {
   const { all: linked, answer } = useFederation();
   const { all, drains } = useImpact(linked, { everywhere: true });
   const [steering, steer] = useState(/** @type {Drain | 'start' | undefined} */ (undefined));
-  const writes = useMayWrite('operator');
+  const writes = useMayWrite(config.datacenter, 'operator');
   const [removing, remove] = useState(false);
   const query = `?${inDc(name)}`;
   const servers = useRead(`/v1/operator/autopilot/state${query}`, { every: 3000 });

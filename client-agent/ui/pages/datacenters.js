@@ -89,7 +89,7 @@ export function Datacenters() {
     { name: 'Round trip', class: 'wide plot', cell: (/** @type {Datacenter} */ dc) => !dc.local && html`<${Trips} dc=${dc} />` },
     { name: 'Last hour', class: 'wide plot', cell: (/** @type {Datacenter} */ dc) => !dc.local && html`<${Timeline} dc=${dc} history=${history} skew=${answer?.skew} />` },
   ];
-  const admits = [useMayWrite('operator'), useMayWrite('acl')].every(Boolean);
+  const admits = [useMayWrite(config.datacenter, 'operator'), useMayWrite(config.datacenter, 'acl')].every(Boolean);
   const [adding, add] = useState(false);
   const gateway = from ? '' : answer?.data?.Gateway;
   const rows = [...all].sort((a, b) => byTone(tone(a), tone(b)));

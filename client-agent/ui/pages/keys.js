@@ -39,7 +39,7 @@ export function Keys({ dc, path = '', make }) {
   const [from, end] = useSeen(list, rows.length, ROW);
   const isKey = path !== '' && !path.endsWith('/');
   const folder = isKey ? path.slice(0, path.lastIndexOf('/') + 1) : path;
-  const writes = useMayWrite('key', folder);
+  const writes = useMayWrite(dc, 'key', folder);
   const toggle = (/** @type {string} */ name) => setToggled(new Map(toggled).set(name, !isOpen(name)));
   const row = (/** @type {import('../model/keys.js').Row} */ { key, name, depth, folder, open, count }) => html`<li key=${key} style=${{ paddingLeft: `${depth * 16}px` }}>
     ${folder
@@ -69,7 +69,7 @@ function Value({ dc, name }) {
   const lost = isUnreachable(name);
   const path = `/v1/kv/${escape(name)}?${inDc(dc)}`;
   const answer = useRead(lost ? '' : path);
-  const writes = useMayWrite('key', name);
+  const writes = useMayWrite(dc, 'key', name);
   const [state, set] = useState(/** @type {'' | 'edit' | 'delete' | 'move'} */ (''));
   const panel = useRef(/** @type {HTMLElement | null} */ (null));
   const edited = () => {

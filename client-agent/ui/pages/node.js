@@ -32,7 +32,7 @@ export function Node({ dc, name }) {
     { path: `/v1/coordinate/nodes${query}`, version: '' },
   ]);
   const node = answer?.data;
-  const writes = useMayWrite('node', name);
+  const writes = useMayWrite(dc, 'node', name);
   const [removing, remove] = useState(false);
   if (!node) {
     const gone = answer?.status === 404;

@@ -124,7 +124,7 @@ function Instance({ of: { Node: node, Service: service, Checks: checks, tone }, 
   const failing = checks.filter((/** @type {any} */ check) => toneOf(check) === tone);
   const times = failing.map(changedAt).filter((/** @type {any} */ at) => at !== undefined);
   const [doing, set] = useState(/** @type {'' | 'remove' | 'maintain'} */ (''));
-  const writes = useMayWrite('service', service.Service);
+  const writes = useMayWrite(dc, 'service', service.Service);
   const close = () => set('');
   const off = checks.find((/** @type {any} */ check) => check.CheckID === `_service_maintenance:${service.ID}`);
   return html`<li>
