@@ -34,6 +34,8 @@ pub struct History {
     revision: u64,
     /// Whether nothing was recorded since the restart.
     resumed: bool,
+    /// The last time at which the previous run saved its history, in Unix milliseconds; 0: unknown.
+    stopped_ms: u64,
     last_seen: BTreeMap<String, LastSeen>,
     /// Every datacenter that was ever listed, with the Unix time in milliseconds at which it was
     /// lost; 0: it is linked. Unlike its records, an entry never expires.
@@ -46,7 +48,7 @@ pub struct History {
 
 impl History {
     /// Restores the result of [`History::changes`] after a restart.
-    pub fn resume(changes: Vec<PathChange>, since: u64) -> Self {
+    pub fn resume(changes: Vec<PathChange>, since: u64, stopped_ms: u64) -> Self {
         let entry = |change: &PathChange| {
             let seen = LastSeen {
                 state: change.state(),
@@ -63,6 +65,7 @@ impl History {
             .unwrap_or_default();
         Self {
             resumed: !changes.is_empty(),
+            stopped_ms,
             last_seen,
             changes: changes.into(),
             since,
@@ -186,10 +189,16 @@ impl History {
         }
 
         let restarted = self.resumed && reason.is_empty() && state == GatewayState::Unreachable;
+        // There was no link while the gateway did not run.
+        let time_ms = if restarted && self.stopped_ms > 0 {
+            self.stopped_ms.min(unix_ms)
+        } else {
+            unix_ms
+        };
         self.revision += 1;
         self.changes.push_back(PathChange {
             datacenter: record.datacenter.clone(),
-            time_ms: unix_ms,
+            time_ms,
             was: before
                 .map_or(GatewayState::Unspecified, |before| before.state)
                 .into(),
@@ -406,7 +415,7 @@ mod tests {
             &[status(GatewayState::Linked, "tcp", "no answer to probes")],
         );
         let (before, since) = history.changes(usize::MAX);
-        let resume = || History::resume(before.clone(), since);
+        let resume = || History::resume(before.clone(), since, 2500);
 
         let mut same = resume();
         same.record(
@@ -423,6 +432,7 @@ mod tests {
         history.record(4000, &[status(GatewayState::Linked, "quic", "")]);
         let (changes, since) = history.changes(usize::MAX);
         assert_eq!((changes.len(), since), (4, 1000));
+        assert_eq!([changes[2].time_ms, changes[3].time_ms], [2500, 4000]);
         assert_eq!(
             (changes[2].was(), &*changes[2].was_path, &*changes[2].reason),
             (GatewayState::Linked, "tcp", RESTART_REASON)

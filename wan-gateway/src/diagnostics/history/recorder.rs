@@ -23,6 +23,8 @@ use super::History;
 const FILE_NAME: &str = "wan-history.pb";
 /// Shortest interval between saves. A new member is saved at once, because a crash would lose it.
 const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between saves without a change. A restart dates the loss of the links by the last one.
+const MAX_SAVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Records changes until `stop`.
 pub(crate) async fn follow(
@@ -58,7 +60,7 @@ pub(crate) fn load(dir: &Path) -> History {
     match read {
         Ok(stored) => History {
             members: stored.lost_at_ms,
-            ..History::resume(stored.changes, stored.changes_since_ms)
+            ..History::resume(stored.changes, stored.changes_since_ms, stored.saved_ms)
         },
         Err(error) => {
             tracing::warn!(path = %path.display(), %error, "cannot read the history of links; a new one begins");
@@ -82,6 +84,7 @@ pub(crate) async fn save(
         is_ending = tokio::select! {
             () = stop.cancelled() => true,
             changed = history.wait_for(|history| history.revision() != saved) => changed.is_err(),
+            () = tokio::time::sleep(MAX_SAVE_INTERVAL) => false,
         };
 
         let (revision, (changes, changes_since_ms), lost_at_ms) = {
@@ -92,7 +95,8 @@ pub(crate) async fn save(
                 history.members.clone(),
             )
         };
-        if revision == saved {
+        // Until it has recorded something, the time of the last run is still needed.
+        if revision == 0 {
             continue;
         }
         let path = dir.join(FILE_NAME);
@@ -103,6 +107,7 @@ pub(crate) async fn save(
                 changes,
                 changes_since_ms,
                 lost_at_ms,
+                saved_ms: unix_ms(SystemTime::now()),
                 ..DirectoryReply::default()
             };
             files::replace(&path, stored.encode_to_vec(), files::PRIVATE)

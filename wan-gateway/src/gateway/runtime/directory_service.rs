@@ -331,6 +331,7 @@ impl Directory for DirectoryService {
             index,
             DirectoryReply {
                 lost_at_ms,
+                saved_ms: 0,
                 findings,
                 flows: request.get_ref().flows.then(|| self.tunnel.open_flows()),
                 certificate_notice: notice.unwrap_or_default(),
