@@ -40,6 +40,7 @@ use causeway_proto::verdict::{
 use causeway_util::clock::unix_ms;
 use causeway_util::duration;
 use futures::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
@@ -66,12 +67,13 @@ const UPKEEP_INTERVAL: Duration = Duration::from_secs(30);
 const MAX_CLOCK_SKEW_MS: u64 = 60_000;
 
 type LaterFindings = BoxFuture<'static, Vec<Finding>>;
+type LaterReport = BoxFuture<'static, ReportReply>;
 
 /// The process in which the server runs.
 pub struct Process {
     pub findings: Box<dyn Fn() -> LaterFindings + Send + Sync>,
-    /// Adds to the leader's findings what the agent's resolver knows of failovers.
-    pub failovers: Box<dyn Fn(Vec<Finding>, ReportRequest) -> LaterFindings + Send + Sync>,
+    /// Adds to the leader's report what the agent's resolver knows of failovers.
+    pub failovers: Box<dyn Fn(ReportReply, ReportRequest) -> LaterReport + Send + Sync>,
     /// Whether it is a gateway with the key of the CA.
     pub has_ca_key: bool,
     /// Its `bootstrap_expect` as of the last reload.
@@ -135,6 +137,8 @@ pub struct Inspector {
     lookups: Lookups,
     comparison: Comparison,
     process: OnceLock<Process>,
+    /// Their names, as a gateway has last told them.
+    other_datacenters: Mutex<Vec<String>>,
     seen_in_upkeep: FirstSeen,
     seen_in_part: FirstSeen,
     seen_in_report: FirstSeen,
@@ -160,6 +164,7 @@ impl Inspector {
             lookups: Lookups::new(node, data_dir),
             comparison: Comparison::default(),
             process: OnceLock::new(),
+            other_datacenters: Mutex::default(),
             seen_in_upkeep: FirstSeen::default(),
             seen_in_part: FirstSeen::default(),
             seen_in_report: FirstSeen::default(),
@@ -194,6 +199,8 @@ impl Inspector {
     async fn date_findings(&self) {
         let parts = &self.primary.parts;
         let mut all = self.own_findings().await;
+        let (of_links, _) = links::findings(&self.primary, &self.other_datacenters).await;
+        all.extend(of_links);
         let members = parts.gateways.members.borrow().clone();
         all.extend(members::reports(&members, |_| true));
         all.extend(members::dead_gateways(&members));
@@ -244,7 +251,7 @@ impl Inspector {
             let (mut report, others, (links, datacenters), pending) = tokio::join!(
                 Box::pin(self.part(request)),
                 others,
-                Box::pin(links::findings(&self.primary)),
+                Box::pin(links::findings(&self.primary, &self.other_datacenters)),
                 Box::pin(self.agreement.pending())
             );
             report.findings.extend(exports::differing_files(&pending));
@@ -269,6 +276,7 @@ impl Inspector {
                         report.findings.extend(part.findings);
                         report.checks.extend(part.checks);
                         report.has_leader |= part.has_leader;
+                        report.outlook = report.outlook.or(part.outlook);
                     }
                     // It may not know the question, and has a finding for its release.
                     Err(_) if members::old_release_of(&members, &name).is_some() => {}
@@ -412,15 +420,16 @@ impl Inspector {
         findings.extend(policies::findings(&state));
         let (of_services, checks) = services::findings(parts, &state).await;
         findings.extend(of_services);
-        if let Some(process) = self.process.get() {
-            findings = (process.failovers)(findings, request).await;
-        }
-        Some(ReportReply {
+        let report = ReportReply {
             findings,
             checks,
             has_leader: true,
             ..ReportReply::default()
-        })
+        };
+        match self.process.get() {
+            Some(process) => Some((process.failovers)(report, request).await),
+            None => Some(report),
+        }
     }
 
     /// The permissions of a token, which are none if it is refused; `None`: access control is off.

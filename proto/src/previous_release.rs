@@ -5,6 +5,8 @@
 use http::HeaderName;
 
 use crate::federation::{GossipFrame, Notice};
+use crate::findings::Kind;
+use crate::verdict::{Finding, Severity};
 
 /// The release of the gateway that sent a greeting. Release 0.7.0 names none, and neither do
 /// earlier ones.
@@ -54,4 +56,16 @@ pub const GETS_SECRETS: HeaderName = HeaderName::from_static("causeway-gets-secr
 /// notices are also stored, so they need a new signature before this function can go.
 pub fn may_be_signed_in_part(notice: &Notice) -> bool {
     notice.issued_after == 0 && notice.issued_after_before == 0
+}
+
+/// The note by which a leader says that its findings on failovers are complete. Commands of 0.7.0
+/// look for it, and leaders of 0.7.0 send it in place of an outlook.
+pub fn end_of_failovers(datacenter: &str) -> Finding {
+    let summary = format!("the failovers of {datacenter} are known");
+    Finding::new(Kind::Failover, Severity::Note, datacenter, summary)
+}
+
+/// Whether a finding is that note.
+pub fn is_end_of_failovers(finding: &Finding, datacenter: &str) -> bool {
+    *finding == end_of_failovers(datacenter).since(finding.since_ms)
 }

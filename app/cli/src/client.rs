@@ -24,6 +24,9 @@ use serde_json::Value;
 use super::args::printable::printable;
 use super::args::{Failure, Input, Outcome, fail, report};
 
+/// The endpoints that read all datacenters.
+const FORECASTS: [&str; 2] = ["/v1/internal/what-if/", "/v1/internal/rehearsal/"];
+
 #[derive(Debug, thiserror::Error)]
 pub enum ApiError {
     /// Invalid flags or environment variables.
@@ -372,7 +375,11 @@ impl Api {
         }
         // The agent ends a read of another datacenter that makes no progress.
         let mut parameters = request.uri().query().unwrap_or_default().split('&');
-        if request.method() == http::Method::GET && parameters.any(|one| one.starts_with("dc=")) {
+        let is_remote = parameters.any(|one| one.starts_with("dc="))
+            || FORECASTS
+                .iter()
+                .any(|start| request.uri().path().starts_with(start));
+        if request.method() == http::Method::GET && is_remote {
             limit += causeway_rpc::transfer::MAX_TRANSFER_TIME;
         }
         let answer = async {

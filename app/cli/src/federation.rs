@@ -12,7 +12,6 @@ mod machine_tokens;
 pub(crate) mod primary;
 pub(crate) mod quorum;
 pub(crate) mod rotate;
-mod topology;
 pub(crate) mod what_if;
 
 use std::collections::BTreeSet;

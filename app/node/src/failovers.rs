@@ -19,9 +19,12 @@ use causeway_proto::findings::Kind;
 use causeway_proto::findings::trouble::{Blocked, Failing, Outcome};
 use causeway_proto::member::{Member, Members, lan_addresses};
 use causeway_proto::meta::{Consistency, Meta};
+use causeway_proto::previous_release;
 use causeway_proto::rejection::Reason;
 use causeway_proto::verdict::verdicts_client::VerdictsClient;
-use causeway_proto::verdict::{Finding, ReadinessReply, ReadinessRequest, ReportRequest, Severity};
+use causeway_proto::verdict::{
+    Finding, Outlook, ReadinessReply, ReadinessRequest, ReportReply, ReportRequest, Severity,
+};
 use causeway_rpc::transfer::Transfer;
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -174,12 +177,12 @@ impl Failovers {
         })
     }
 
-    /// Adds the findings on failovers to the leader's others.
+    /// Adds the findings on failovers to the leader's report, and the outlook if it is requested.
     pub(super) async fn amend(
         self: Arc<Self>,
-        mut findings: Vec<Finding>,
+        mut report: ReportReply,
         request: ReportRequest,
-    ) -> Vec<Finding> {
+    ) -> ReportReply {
         let deadline = Instant::now() + REPORT_TIMEOUT;
         let members = self.members.borrow().clone();
         let mut survey = Survey {
@@ -192,23 +195,28 @@ impl Failovers {
             failing: members.iter().flat_map(Failing::of).collect(),
         };
         if self.resolver.awaits_rules() {
-            return findings;
+            return report;
         }
         let mut notes = Vec::new();
         if survey.rules.may_lead_elsewhere() {
             // Without this list, the gateways have a finding of their own.
             let Some(known) = self.resolver.known_datacenters() else {
-                return findings;
+                return report;
             };
             survey.datacenters = known;
-            notes = Box::pin(self.fill(&mut survey, &findings, request, deadline)).await;
+            notes = Box::pin(self.fill(&mut survey, &report.findings, request, deadline)).await;
         }
-        // A forecast must tell this silence from that of an earlier release.
-        notes.extend(request.failovers.then(|| {
-            let summary = format!("the failovers of {} are known", survey.own);
-            Finding::new(Kind::Failover, Severity::Note, &survey.own, summary)
-        }));
-        for finding in findings.iter_mut().filter(|it| is_down(it)) {
+        if request.failovers {
+            let mut outlook = Outlook::default();
+            for known in &survey.datacenters {
+                if let Some(rtt_us) = known.rtt_us {
+                    outlook.rtts_us.insert(known.datacenter.to_string(), rtt_us);
+                }
+            }
+            report.outlook = Some(outlook);
+            notes.push(previous_release::end_of_failovers(&survey.own));
+        }
+        for finding in report.findings.iter_mut().filter(|it| is_down(it)) {
             add_substitute(finding, &survey);
         }
         let found = survey.findings(request.failovers);
@@ -220,8 +228,8 @@ impl Failovers {
                 .has_finding
                 .store(found.iter().any(is_fault), Ordering::Relaxed);
         }
-        findings.extend(found.into_iter().chain(notes));
-        findings
+        report.findings.extend(found.into_iter().chain(notes));
+        report
     }
 
     /// Adds the catalogs, and the targets of the services that are down. Returns notes on what is missing.

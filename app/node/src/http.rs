@@ -182,6 +182,8 @@ pub(super) async fn start(shared: &Shared, parts: Parts) -> Result<Api, StartErr
         monitor: Some(follow_log(parts.tap)),
         response_cache: ResponseCache::default(),
         histories: Default::default(),
+        last_answers: Default::default(),
+        noticed: Default::default(),
         body_limits: BodyLimits {
             kv_max_value_size: body_size(plan, &t::LIMITS_KV_MAX_VALUE_SIZE),
             // A transaction may hold a value of the maximum size.

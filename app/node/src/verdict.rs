@@ -36,12 +36,12 @@ pub(super) fn start(
     // The same holds for its channel.
     let weak_failovers = Arc::downgrade(&failovers);
     let process = Process {
-        failovers: Box::new(move |findings, request| {
+        failovers: Box::new(move |report, request| {
             let failovers = weak_failovers.upgrade();
             Box::pin(async move {
                 match failovers {
-                    Some(failovers) => failovers.amend(findings, request).await,
-                    None => findings,
+                    Some(failovers) => failovers.amend(report, request).await,
+                    None => report,
                 }
             })
         }),

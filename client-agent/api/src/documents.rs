@@ -23,6 +23,7 @@ pub mod changes;
 pub mod coordinate;
 pub mod exports;
 pub mod federation;
+pub mod forecast;
 pub mod kv;
 pub mod operator;
 pub mod resolve;

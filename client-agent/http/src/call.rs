@@ -22,6 +22,7 @@ use causeway_proto::trace::Trace;
 use causeway_rpc::transfer::Transfer;
 use causeway_tunnel::Origin;
 use causeway_tunnel::{Asker, Family};
+use causeway_util::percent;
 use futures::future::BoxFuture;
 use http::{HeaderMap, Method, StatusCode};
 use serde::Serialize;
@@ -273,6 +274,24 @@ impl Call<'_> {
                 left,
             };
             handler.run(&call).await
+        }
+    }
+
+    /// A read by the same client with other parameters, for a handler that needs several.
+    pub(crate) fn with_query(&self, query: &str) -> Call<'_> {
+        let mut query = query.to_owned();
+        if self.params.has("token") {
+            query += &format!(
+                "&token={}",
+                percent::encode(self.params.get("token"), false)
+            );
+        }
+        Call {
+            params: Params::parse(&query),
+            rest: String::new(),
+            body: Bytes::new(),
+            identity: self.identity.clone(),
+            ..*self
         }
     }
 

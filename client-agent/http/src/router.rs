@@ -7,7 +7,7 @@ pub(super) mod coalesce;
 mod dispatch;
 pub(super) mod endpoints;
 mod large_reads;
-mod last_answers;
+pub(super) mod last_answers;
 pub mod reference;
 mod request_body;
 mod response;

@@ -932,6 +932,8 @@ pub(crate) fn context(servers: &Servers) -> (Context, Arc<FakeRegistry>) {
         monitor: None,
         response_cache: ResponseCache::default(),
         histories: Default::default(),
+        last_answers: Default::default(),
+        noticed: Default::default(),
         body_limits: BodyLimits::default(),
         large_reads: None,
         web_ui: None,

@@ -23,3 +23,4 @@ pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod txn;
 pub(crate) mod verdict;
+pub(crate) mod what_if;

@@ -40,4 +40,5 @@ pub mod tasks;
 mod testing;
 pub mod text;
 pub mod time;
+pub mod topology;
 pub mod uuid;

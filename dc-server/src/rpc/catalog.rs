@@ -215,13 +215,17 @@ impl<L: Log> Catalog for Service<L> {
         &self,
         request: Request<InventoryRequest>,
     ) -> Result<Response<InventoryReply>, Status> {
-        let InventoryRequest { node: name, counts } = request.get_ref();
+        let InventoryRequest {
+            node: name,
+            counts,
+            brief,
+        } = request.get_ref();
         self.read(
             &request,
             &[Topic::Nodes, Topic::Services, Topic::Checks],
             |state| {
                 if *counts && name.is_empty() {
-                    let (counts, index) = state.service_counts();
+                    let (counts, index) = state.service_counts(*brief);
                     return (
                         InventoryReply {
                             nodes: Vec::new(),

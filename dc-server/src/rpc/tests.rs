@@ -360,6 +360,7 @@ async fn catalog_and_health() {
             .inventory(InventoryRequest {
                 node: name.into(),
                 counts: false,
+                brief: false,
             })
             .await
             .unwrap();

@@ -75,13 +75,21 @@ impl ServiceRow {
 }
 
 impl State {
-    /// The counts of all services by name, and the index of nodes, services and checks.
-    pub fn service_counts(&self) -> (ServiceCounts, u64) {
-        let mut services: Vec<_> = self
-            .services
-            .values()
-            .flat_map(|row| row.counts().iter().cloned())
-            .collect();
+    /// The counts of all services by name, and the index of nodes, services and checks. With
+    /// `is_brief`, they have only the name and the tally, so their size does not grow with the nodes.
+    pub fn service_counts(&self, is_brief: bool) -> (ServiceCounts, u64) {
+        let copy = |count: &ServiceCount| {
+            if !is_brief {
+                return count.clone();
+            }
+            ServiceCount {
+                name: count.name.clone(),
+                tally: count.tally.clone(),
+                ..ServiceCount::default()
+            }
+        };
+        let counts = self.services.values().flat_map(|row| row.counts().iter());
+        let mut services = Vec::from_iter(counts.map(copy));
         services.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         (
             ServiceCounts { services },
@@ -173,8 +181,8 @@ mod tests {
                         .take();
                 }
                 assert_eq!(
-                    state.service_counts(),
-                    anew.service_counts(),
+                    state.service_counts(false),
+                    anew.service_counts(false),
                     "seed {seed}, index {index}"
                 );
             }

@@ -5,16 +5,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use causeway_proto::channel::MAX_MESSAGE_BYTES;
 use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{DirectoryRequest, GatewayState};
-use causeway_proto::findings::Kind;
+use causeway_proto::findings::{Kind, some_of};
+use causeway_proto::member::{Member, MemberStatus};
 use causeway_proto::verdict::{Finding, Severity};
 use futures::future::join_all;
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::{QUESTION_TIMEOUT, now_ms, skewed_clock};
 use crate::primary::Primary;
 
-/// Also returns the names of all other datacenters.
-pub(super) async fn findings(primary: &Primary) -> (Vec<Finding>, Vec<String>) {
+/// Also returns the names of all other datacenters. `last_known` keeps them for the time in which no
+/// gateway answers.
+pub(super) async fn findings(
+    primary: &Primary,
+    last_known: &Mutex<Vec<String>>,
+) -> (Vec<Finding>, Vec<String>) {
     let parts = &primary.parts;
     let own = &parts.datacenter;
     let ask = |channel| async move {
@@ -23,22 +29,12 @@ pub(super) async fn findings(primary: &Primary) -> (Vec<Finding>, Vec<String>) {
         Some(reply.ok()?.ok()?.into_inner())
     };
     let replies = join_all(parts.gateways.channels().into_iter().map(ask)).await;
-    let mut findings = Vec::new();
     if parts.gateways.exist() && replies.iter().all(Option::is_none) {
-        findings.push(
-            Finding::new(
-                Kind::Gateways,
-                Severity::Failure,
-                own,
-                format!("no gateway of {own} answers"),
-            )
-            .costs(
-                "It is cut off from all other datacenters, whose health is not known there",
-                "Start a gateway, and check that the servers reach its \"gateway.lan_port\"",
-            ),
-        );
+        let members = parts.gateways.members.borrow().clone();
+        return (vec![no_gateway(own, &members)], last_known.lock().clone());
     }
 
+    let mut findings = Vec::new();
     let mut linked = BTreeSet::new();
     // The earliest time at which a gateway lost each of the others.
     let mut lost: BTreeMap<String, u64> = BTreeMap::new();
@@ -123,10 +119,25 @@ pub(super) async fn findings(primary: &Primary) -> (Vec<Finding>, Vec<String>) {
             .insert_str(0, first.as_deref().unwrap_or_default());
         finding.since(*at).because(error).rooted_in(&common)
     }));
-    (
-        findings,
-        linked.into_iter().chain(lost.into_keys()).collect(),
-    )
+    let names = Vec::from_iter(linked.into_iter().chain(lost.into_keys()));
+    last_known.lock().clone_from(&names);
+    (findings, names)
+}
+
+fn no_gateway(own: &str, members: &[Member]) -> Finding {
+    let mut names = Vec::new();
+    for member in members {
+        if member.status != MemberStatus::Left && member.gateway_addr().is_some() {
+            names.push(member.name.clone());
+        }
+    }
+    let summary = format!("no gateway of {own} answers");
+    Finding::new(Kind::Gateways, Severity::Failure, own, summary)
+        .because(format!("the servers have tried {}", some_of(&names)))
+        .costs(
+            "It is cut off from all other datacenters, whose health is not known there",
+            "Start a gateway, and check that the servers reach its \"gateway.lan_port\"",
+        )
 }
 
 fn lost_link(own: &str, name: &str) -> Finding {

@@ -100,6 +100,11 @@ impl Finding {
         self.hides_applications || self.kind().is_some_and(Kind::is_application)
     }
 
+    /// Whether something is wrong or could not be checked, for another reason than permissions.
+    pub fn is_fault(&self) -> bool {
+        self.severity().rank() <= Severity::Unknown.rank() && !self.is(Kind::Hidden)
+    }
+
     /// Its kind; `None`: only a later release knows it.
     pub fn kind(&self) -> Option<Kind> {
         Kind::named(&self.name)
@@ -139,6 +144,7 @@ impl Finding {
             Some(Kind::Link) => outage.is(Kind::Link),
             Some(Kind::Failover) => outage.is(Kind::Link) && !self.source.is_empty(),
             Some(Kind::Agent) => self.severity() == Severity::Failure,
+            Some(Kind::Gateways) => self.severity() == Severity::Unknown,
             Some(Kind::Server) => outage.is(Kind::Servers),
             Some(
                 Kind::AclReplication

@@ -8,7 +8,7 @@ use causeway_api::documents::operator::Drain;
 use causeway_proto::drain::MAX_DURATION;
 use causeway_util::{duration, percent};
 use futures::StreamExt;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::args::printable::cell;
 use crate::args::{Command, Input, Outcome, Rest, columns, fail, flag, print_out};
@@ -18,8 +18,6 @@ const PATH: &str = "/v1/operator/drain";
 const DEFAULT_DURATION_NS: i64 = 3600 * 1_000_000_000;
 /// Maximum number of datacenters that are asked at the same time.
 const MAX_PARALLEL: usize = 64;
-/// Maximum number of staying services that are named.
-const MAX_WARNINGS: usize = 10;
 
 pub static DRAIN: Command = Command {
     name: "federation drain",
@@ -157,25 +155,6 @@ fn ask_all(
     }
 }
 
-/// The drain is written all the same: a rule may follow, and prepared queries need none.
-fn warn_without_rule(api: &Api, service: &str) {
-    let entries = match api.read::<Vec<Value>>("/v1/config/service-resolver?stale") {
-        Ok(entries) => entries,
-        Err(error) => {
-            return eprintln!(
-                "Warning: cannot check whether {service:?} has a failover rule: {error}"
-            );
-        }
-    };
-    let mut names = entries.iter().filter_map(|entry| entry["Name"].as_str());
-    if !names.any(|name| name == "*" || name.eq_ignore_ascii_case(service)) {
-        eprintln!(
-            "Warning: the token sees no service-resolver for {service:?}; without a failover \
-             rule, the drain does not move its name"
-        );
-    }
-}
-
 /// Each drain has its own end, so the operator may have ended less than intended.
 fn warn_of_other_drains(api: &Api, drained: &str) {
     let drains = match api.read::<Vec<Drain>>(PATH) {
@@ -193,44 +172,12 @@ fn warn_of_other_drains(api: &Api, drained: &str) {
     }
 }
 
-fn note_unlisted(drained: &str, mut names: Vec<String>) {
-    if names.len() > MAX_WARNINGS {
-        let more = names.drain(MAX_WARNINGS..).count();
-        names.push(format!("and {more} more"));
-    }
-    if !names.is_empty() {
-        eprintln!(
-            "Note: a clean stop in {drained} removes these services from its list, and so from load \
-             balancers such as Traefik, unless their service-resolver has Listed = true: {}",
-            cell(&names.join(", "))
-        );
-    }
-}
-
-fn warn_of_consequences(api: &Api, drained: &str, only: Option<&str>) {
-    match super::what_if::of_drain(api, drained) {
+/// The drain holds all the same: a rule may follow, and prepared queries need none.
+fn warn_of_consequences(api: &Api, drained: &str, service: &str) {
+    match super::what_if::forecast(api, drained, service) {
         Ok(forecast) => {
-            let (mut held, mut unlisted) = (forecast.held, forecast.unlisted);
-            let is_drained =
-                |name: &String| only.is_none_or(|only| only.eq_ignore_ascii_case(name));
-            held.retain(|name, _| is_drained(name));
-            unlisted.retain(is_drained);
-            note_unlisted(drained, unlisted);
-            let faults = forecast.broken.values();
-            let faults =
-                faults.filter(|it| it.services.is_empty() || it.services.iter().any(is_drained));
-            for finding in faults.take(MAX_WARNINGS) {
-                eprintln!("Warning: {}", cell(&super::what_if::advised(finding)));
-            }
-            for (name, reason) in held.iter().take(MAX_WARNINGS) {
-                eprintln!("Warning: {} stays in {drained}: {reason}", cell(name));
-            }
-            if held.len() > MAX_WARNINGS {
-                eprintln!(
-                    "Warning: {} more services stay; `causeway federation what-if -all {drained}` \
-                     lists them",
-                    held.len() - MAX_WARNINGS
-                );
+            for warning in &forecast.warnings {
+                eprintln!("Warning: {}", cell(warning));
             }
         }
         Err(error) => eprintln!("Warning: cannot tell which services stay in {drained}: {error}"),
@@ -355,10 +302,6 @@ fn run(input: &Input) -> Outcome {
             ));
         }
 
-        if let Some(service) = input.value("service").filter(|_| !input.bool("undo")) {
-            warn_without_rule(api, service);
-        }
-
         let request = (order.method, order.params.as_str(), order.body.as_str());
         let code = ask_all(api, &datacenters, request, |datacenter, answer| {
             if answer.code == 202 {
@@ -376,11 +319,11 @@ fn run(input: &Input) -> Outcome {
             print_out(&format!("{}\n", cell(&format!("{datacenter}: {result}"))));
             Ok(())
         });
-        // A datacenter that has failed would hold the command up again.
         if code == ExitCode::SUCCESS && input.bool("undo") {
             warn_of_other_drains(api, &drained.to_lowercase());
-        } else if code == ExitCode::SUCCESS {
-            warn_of_consequences(api, &drained.to_lowercase(), input.value("service"));
+        } else if code != ExitCode::FAILURE && !input.bool("undo") {
+            let service = input.value("service").unwrap_or_default();
+            warn_of_consequences(api, &drained.to_lowercase(), service);
         }
         Ok(code)
     })

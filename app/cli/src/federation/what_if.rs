@@ -1,25 +1,20 @@
 //! `federation what-if`: prints what the loss of one datacenter would break, or rehearses it.
 
-mod forecast;
 mod rehearsal;
-#[cfg(test)]
-mod simulation;
-mod state;
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use causeway_api::documents::acl::PrimaryStatus;
 use causeway_api::documents::federation::DoctorRow;
+use causeway_api::documents::forecast::{Forecast, Trials};
 use causeway_api::documents::verdict::Finding;
-use causeway_proto::previous_release::too_old;
+use causeway_util::percent;
 
-use self::forecast::{Federation, Forecast, Trials};
 use self::rehearsal::Results;
-use self::state::{Gaps, collect, members};
 use crate::args::printable::cell;
 use crate::args::{Command, Input, Outcome, Rest, fail, flag, is_terminal, print_out};
-use crate::client::{self, Api, ApiError};
+use crate::client::{self, Api, ApiError, Document};
 
 /// Number of findings that fit on one screen.
 const MAX_LINES: usize = 24;
@@ -52,19 +47,30 @@ pub static WHAT_IF: Command = Command {
     run,
 };
 
-pub(super) fn of_drain(api: &Api, drained: &str) -> Result<Forecast, ApiError> {
-    let (federation, gaps) = collect(api, &members(api)?, Some(drained))?;
-    if let Some(error) = gaps.unknown.get(drained).or(gaps.unchecked.get(drained)) {
-        eprintln!(
-            "Warning: more services may stay in {drained}: {}",
-            cell(error)
-        );
+/// Asks the agent, which asks every datacenter.
+fn ask<T: Document>(api: &Api, path: &str) -> Result<T, ApiError> {
+    match api.read(path) {
+        Err(ApiError::Refused { code: 404, .. }) => Err(ApiError::Settings(
+            "the agent makes no forecasts, because it runs Consul or a release before 0.8.0. Ask \
+             an upgraded agent, or use the agent's own executable"
+                .to_owned(),
+        )),
+        result => result,
     }
-    Ok(federation.without(drained))
 }
 
-pub(super) fn advised(finding: &Finding) -> String {
-    format!("{}. {}", finding.text(), finding.advice)
+/// The forecast for a datacenter, and for one service of it unless `service` is empty.
+pub(super) fn forecast(api: &Api, lost: &str, service: &str) -> Result<Forecast, ApiError> {
+    let lost = percent::encode(lost, false);
+    let service = percent::encode(service, false);
+    ask(
+        api,
+        &format!("/v1/internal/what-if/{lost}?service={service}"),
+    )
+}
+
+fn advised(findings: &[Finding]) -> Vec<String> {
+    findings.iter().map(Finding::with_advice).collect()
 }
 
 /// The duties that only this datacenter has.
@@ -134,19 +140,11 @@ fn lines(reasons: &BTreeMap<String, String>) -> Vec<String> {
 }
 
 /// Returns the text of a forecast, and whether nothing would be lost.
-fn describe(
-    api: &Api,
-    lost: &str,
-    federation: &Federation,
-    gaps: &Gaps,
-    is_whole: bool,
-) -> (String, bool) {
-    let forecast = federation.without(lost);
-    let standby_faults = federation.standby_faults.get(lost).into_iter().flatten();
-    let promotions = Vec::from_iter(standby_faults.map(advised));
-    let unknown = lines(&gaps.unknown);
-    let broken = Vec::from_iter(forecast.broken.values().map(|it| advised(it)));
-    let unmoved = [forecast.unmoved, lines(&forecast.held)].concat();
+fn describe(api: &Api, lost: &str, forecast: &Forecast, is_whole: bool) -> (String, bool) {
+    let promotions = advised(&forecast.promotions);
+    let unknown = lines(&forecast.unknown);
+    let broken = advised(&forecast.broken);
+    let unmoved = [lines(&forecast.unmoved), lines(&forecast.held)].concat();
     let losses = [
         (UNKNOWN, &unknown),
         ("Names that would have no answer", &forecast.unanswered),
@@ -158,15 +156,15 @@ fn describe(
     let others = [
         ("Roles that would be lost", &roles(api, lost)),
         ("Services that a drain would not move", &unmoved),
-        (DOUBTS, &Vec::from_iter(forecast.doubts)),
-        ("Load that would move", &forecast.moved),
+        (DOUBTS, &forecast.doubts),
+        ("Load that would move", &lines(&forecast.moved)),
         (
             "Services without Listed, whose routes a clean stop would remove",
             &forecast.unlisted,
         ),
         (
             "Failovers whose exports and tokens were not checked",
-            &lines(&gaps.unchecked),
+            &lines(&forecast.unchecked),
         ),
     ];
     let keeps_names = losses.iter().all(|(_, lines)| lines.is_empty());
@@ -189,23 +187,17 @@ fn describe(
 struct Rehearsed<'a> {
     /// The datacenter whose loss was rehearsed; `None`: each one that serves the callers.
     lost: Option<&'a str>,
-    /// The datacenter of the callers.
-    own: &'a str,
     trials: Trials,
     results: Results,
-    /// See [`Forecast::untried`].
-    untried: Vec<String>,
 }
 
 impl Rehearsed<'_> {
     /// The first reason why it has failed. `unknown`: the needed datacenters that are not known.
     fn failure(&self, unknown: &[String]) -> Option<String> {
         let Self {
-            own,
-            trials,
-            results,
-            ..
+            trials, results, ..
         } = self;
+        let own = &trials.datacenter;
         let count = trials.targets.len();
         if let Some(line) = unknown.first() {
             return Some(line.clone());
@@ -216,7 +208,7 @@ impl Rehearsed<'_> {
                 results.failed.len()
             ));
         }
-        if let Some(finding) = trials.broken.values().next() {
+        if let Some(finding) = trials.broken.first() {
             return Some(finding.summary.clone());
         }
         if let Some(name) = trials.without_standby.first() {
@@ -238,41 +230,33 @@ impl Rehearsed<'_> {
     }
 
     /// Returns its text, and whether it has passed.
-    fn describe(&self, gaps: &Gaps, is_whole: bool) -> (String, bool) {
+    fn describe(&self, is_whole: bool) -> (String, bool) {
         let Self {
-            own,
-            trials,
-            results,
-            ..
+            trials, results, ..
         } = self;
-        let mut needed = gaps.unknown.clone();
-        let others = needed.extract_if(.., |name, _| !trials.needed.contains(name));
-        let unneeded = lines(&others.collect());
-        let unknown = lines(&needed);
+        let own = &trials.datacenter;
+        let unknown = lines(&trials.unknown);
         let sections = [
             (UNKNOWN, &unknown),
             ("Connections that failed", &results.failed),
-            (
-                BROKEN,
-                &Vec::from_iter(trials.broken.values().map(|it| advised(it))),
-            ),
+            (BROKEN, &advised(&trials.broken)),
             (
                 "Services whose other targets have no healthy instance, are drained, or would be cut off",
                 &Vec::from_iter(trials.without_standby.iter().cloned()),
             ),
             ("Connections that prove less", &results.doubtful),
-            (DOUBTS, &Vec::from_iter(trials.doubts.iter().cloned())),
+            (DOUBTS, &trials.doubts),
             (
                 "Rules whose name has no known instance",
                 &trials.unused_rules,
             ),
             (
                 "Moves that only the callers' own datacenter can try",
-                &self.untried,
+                &trials.untried,
             ),
             (
                 "Not known in full, and not needed for these failovers",
-                &unneeded,
+                &lines(&trials.unneeded),
             ),
         ];
 
@@ -295,21 +279,14 @@ impl Rehearsed<'_> {
     }
 }
 
-fn rehearse<'a>(
-    api: &Api,
-    federation: &'a Federation,
-    lost: Option<&'a str>,
-) -> Result<Rehearsed<'a>, String> {
-    let trials = federation.trials(lost);
-    let Some(results) = rehearsal::run(api, &trials.targets) else {
-        return Err(format!("Cannot rehearse: {}", too_old("this agent")));
-    };
+fn rehearse<'a>(api: &Api, lost: Option<&'a str>) -> Result<Rehearsed<'a>, ApiError> {
+    let name = percent::encode(lost.unwrap_or_default(), false);
+    let trials: Trials = ask(api, &format!("/v1/internal/rehearsal/{name}"))?;
+    let results = rehearsal::run(api, &trials.targets);
     Ok(Rehearsed {
         lost,
-        own: &federation.own,
         trials,
         results,
-        untried: lost.map_or_else(Vec::new, |lost| federation.without(lost).untried),
     })
 }
 
@@ -323,26 +300,13 @@ fn run(input: &Input) -> Outcome {
         return fail("-datacenter has no meaning here: the command asks every datacenter");
     }
     client::run(input, "Error reading the federation", |api| {
-        let datacenters = members(api)?;
-        if let Some(lost) = &lost
-            && datacenters.iter().all(|one| one.datacenter != *lost)
-        {
-            return fail(&format!(
-                "There is no datacenter {lost:?}; `causeway federation list` shows them"
-            ));
-        }
-
-        let (federation, gaps) = collect(api, &datacenters, lost.as_deref())?;
         // A program gets everything.
         let is_whole = input.bool("all") || !is_terminal();
         let (text, is_safe) = match lost.as_deref() {
             Some(lost) if !input.bool("connect") => {
-                describe(api, lost, &federation, &gaps, is_whole)
+                describe(api, lost, &forecast(api, lost, "")?, is_whole)
             }
-            lost => match rehearse(api, &federation, lost) {
-                Ok(rehearsed) => rehearsed.describe(&gaps, is_whole),
-                Err(error) => return fail(&error),
-            },
+            lost => rehearse(api, lost)?.describe(is_whole),
         };
         print_out(&text);
         Ok(ExitCode::from(if is_safe { 0 } else { 2 }))

@@ -249,7 +249,7 @@ options! {
     DISCARD_CHECK_OUTPUT = "discard_check_output", Flag, "false", None, Reloadable, "Discard the output of checks, and keep their status.";
     HTTP_BLOCK_ENDPOINTS = "http_config.block_endpoints", List, "", None, Used, "Path prefixes that are rejected with 403.";
     HTTP_ALLOW_WRITE_FROM = "http_config.allow_write_http_from", List, "", Some("allow-write-http-from"), Used, "Networks that may send write requests; empty: all.";
-    HTTP_ALLOWED_HOSTS = "http_config.allowed_hosts", List, "", None, Used, "Host names that web browsers may use for this agent, besides addresses, `localhost`, the node's name, names without a dot, and DNS names of this datacenter's nodes and of its service `consul`. Other clients may use any name.";
+    HTTP_ALLOWED_HOSTS = "http_config.allowed_hosts", List, "", None, Used, "Host names that web browsers may use for this agent, besides addresses, `localhost`, the node's name, names without a dot, and DNS names of this datacenter's nodes and of its service `consul`. Other clients may use any name. Also list the name or address of a reverse proxy that replaces `Host`.";
     HTTP_RESPONSE_HEADERS = "http_config.response_headers", Map, "", None, Used, "Headers added to every response. `Access-Control-Allow-Origin` also allows requests from pages of that origin, which are rejected otherwise.";
     HTTP_USE_CACHE = "http_config.use_cache", Flag, "true", None, Used, "Serve `?cached` from views; when false, `?cached` is ignored.";
     HTTP_MAX_HEADER_BYTES = "http_config.max_header_bytes", Number, "0", None, Used, "Maximum size of the request line and headers in bytes, plus 4 KiB as in Go; at least 8 KiB. Larger requests are rejected with 431. 0: 64 KiB.";

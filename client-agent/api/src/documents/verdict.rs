@@ -72,6 +72,11 @@ impl Finding {
             detail => format!("{}: {detail}", self.summary),
         }
     }
+
+    /// The summary with its evidence and the next step.
+    pub fn with_advice(&self) -> String {
+        format!("{}. {}", self.text(), self.advice)
+    }
 }
 
 /// A check that is not passing.

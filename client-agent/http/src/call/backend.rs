@@ -30,6 +30,8 @@ pub use super::epochs::Histories;
 use crate::cache::ResponseCache;
 use crate::message::access::Access;
 use crate::message::params::Reads;
+pub use crate::router::last_answers::store::LastAnswers;
+pub use crate::v1::verdict::dates::Noticed;
 use crate::web_ui::WebUi;
 
 /// Failure of another part of the agent. The text is for the user, in Consul's words where Consul
@@ -359,6 +361,10 @@ pub struct Context {
     pub response_cache: ResponseCache,
     /// What the agent remembers of its responses, to compute the index of the next ones.
     pub histories: Histories,
+    /// Responses that stand in for datacenters which are unreachable.
+    pub last_answers: Arc<LastAnswers>,
+    /// The dates of the findings that this agent adds to the verdict.
+    pub noticed: Arc<Noticed>,
     /// Size limits of request bodies.
     pub body_limits: BodyLimits,
     /// Runtime for large reads; `None`: the one of all other requests.

@@ -7,7 +7,9 @@
 
 use std::net::IpAddr;
 
-use http::header::{ACCEPT_ENCODING, ACCEPT_LANGUAGE, HOST, ORIGIN, REFERER, USER_AGENT};
+use http::header::{
+    ACCEPT_ENCODING, ACCEPT_LANGUAGE, CONTENT_TYPE, HOST, ORIGIN, REFERER, USER_AGENT,
+};
 use http::uri::Authority;
 use http::{HeaderMap, HeaderName, Method, StatusCode};
 
@@ -44,85 +46,112 @@ pub fn names_of_agents(domain: &str, datacenter: &str) -> Vec<String> {
 }
 
 impl Browsers {
-    /// Admits or refuses a request. Those of other clients are admitted.
-    pub(crate) fn admit(&self, method: &Method, headers: &HeaderMap) -> Result<(), Failure> {
+    /// Refuses a browser that knows this agent under a foreign name.
+    pub(crate) fn admit_host(&self, headers: &HeaderMap) -> Result<(), Failure> {
+        let host = text(headers, HOST);
+        if !has_marks(headers) || !is_browser(headers) || self.is_ours(host) {
+            return Ok(());
+        }
+        Err(Failure::new(
+            StatusCode::FORBIDDEN,
+            format!(
+                "Browsers may not ask for the host {host:?}; use an address, or name it in \
+                 http_config.allowed_hosts"
+            ),
+        ))
+    }
+
+    /// Refuses a request that a page of another origin has made.
+    pub(crate) fn admit_origin(&self, method: &Method, headers: &HeaderMap) -> Result<(), Failure> {
         if !has_marks(headers) {
             return Ok(());
         }
-
-        let text = |name| {
-            headers
-                .get(name)
-                .and_then(|value| value.to_str().ok())
-                .unwrap_or_default()
-        };
-        let host = text(HOST);
-        let origin = text(ORIGIN);
+        let origin = text(headers, ORIGIN);
         let allowed = self
             .origin
             .as_deref()
             .is_some_and(|allowed| allowed == "*" || allowed == origin);
-
-        let foreign = match origin {
-            // The browser's own statement comes first: a proxy may have changed `Host`.
-            _ if text(FETCH_SITE) == "same-origin" => false,
-            "" => {
-                // If a user follows a link, the user sees the response and the page does not.
-                let followed = *method == Method::GET && text(FETCH_MODE) == "navigate";
-                text(FETCH_SITE) == "cross-site" && !followed
-            }
-            origin => !origin
-                .split_once("://")
-                .is_some_and(|(_, authority)| authority.eq_ignore_ascii_case(host)),
+        if allowed || !self.is_foreign(method, headers) {
+            return Ok(());
+        }
+        let from = if origin.is_empty() {
+            "another origin"
+        } else {
+            origin
         };
-        if foreign && !allowed {
-            let from = if origin.is_empty() {
-                "another origin"
-            } else {
-                origin
-            };
-            return Err(Failure::new(
-                StatusCode::FORBIDDEN,
-                format!(
-                    "Requests by web pages of {from:?} are refused; http_config.response_headers \
-                     with Access-Control-Allow-Origin admits them"
-                ),
-            ));
-        }
+        Err(Failure::new(
+            StatusCode::FORBIDDEN,
+            format!(
+                "Requests by web pages of {from:?} are refused; http_config.response_headers \
+                 with Access-Control-Allow-Origin admits them. If that is a proxy before this \
+                 agent, name its host in http_config.allowed_hosts"
+            ),
+        ))
+    }
 
-        if is_browser(headers) && !self.is_ours(host) {
-            return Err(Failure::new(
-                StatusCode::FORBIDDEN,
-                format!(
-                    "Browsers may not ask for the host {host:?}; use an address, or name it in \
-                     http_config.allowed_hosts"
-                ),
-            ));
+    fn is_foreign(&self, method: &Method, headers: &HeaderMap) -> bool {
+        let (origin, site) = (text(headers, ORIGIN), text(headers, FETCH_SITE));
+        // The browser's own statement comes first: a proxy may have changed `Host`.
+        if site == "same-origin" {
+            return false;
         }
-        Ok(())
+        if origin.is_empty() {
+            // If a user follows a link, the user sees the response and the page does not.
+            let followed = *method == Method::GET && text(headers, FETCH_MODE) == "navigate";
+            return site == "cross-site" && !followed;
+        }
+        let Some((_, authority)) = origin.split_once("://") else {
+            return true;
+        };
+        if authority.eq_ignore_ascii_case(text(headers, HOST)) {
+            return false;
+        }
+        // Over plain HTTP a browser makes no statement. The name alone would also admit other
+        // sites on that host, but those cannot pass a preflight.
+        let is_named = host_name(authority).is_some_and(|name| self.is_named(&name));
+        !(site.is_empty() && is_named && needs_preflight(method, headers))
+    }
+
+    fn is_named(&self, name: &str) -> bool {
+        self.hosts.iter().any(|own| is_below(name, own))
     }
 
     fn is_ours(&self, host: &str) -> bool {
-        let Ok(authority) = host.parse::<Authority>() else {
+        let Some(name) = host_name(host) else {
             return host.is_empty();
         };
-        let name = authority.host().trim_end_matches('.').to_ascii_lowercase();
-        let address = name
-            .trim_start_matches('[')
-            .trim_end_matches(']')
-            .parse::<IpAddr>()
-            .is_ok();
-        let below = |own: &str| {
-            name == own
-                || name
-                    .strip_suffix(own)
-                    .is_some_and(|rest| rest.ends_with('.'))
-        };
         // A public name without a dot belongs to no attacker.
-        address
+        name.parse::<IpAddr>().is_ok()
             || !name.contains('.')
-            || below("localhost")
-            || self.hosts.iter().any(|own| below(own))
+            || is_below(&name, "localhost")
+            || self.is_named(&name)
+    }
+}
+
+fn text(headers: &HeaderMap, name: HeaderName) -> &str {
+    let value = headers.get(name).and_then(|value| value.to_str().ok());
+    value.unwrap_or_default()
+}
+
+/// The name or the address in `HOST:PORT`, in lower case.
+fn host_name(authority: &str) -> Option<String> {
+    let authority = authority.parse::<Authority>().ok()?;
+    let name = authority.host().trim_end_matches('.');
+    Some(name.trim_matches(['[', ']']).to_ascii_lowercase())
+}
+
+fn is_below(name: &str, domain: &str) -> bool {
+    let rest = name.strip_suffix(domain);
+    rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+}
+
+/// Whether a browser asks with OPTIONS before it sends this request to another origin. The agent
+/// refuses that question, so a request that arrives all the same is from a page of its own origin.
+fn needs_preflight(method: &Method, headers: &HeaderMap) -> bool {
+    match *method {
+        Method::PUT | Method::DELETE => true,
+        Method::POST => text(headers, CONTENT_TYPE) == "application/json",
+        _ => false,
     }
 }
 
@@ -138,15 +167,9 @@ fn has_marks(headers: &HeaderMap) -> bool {
 /// Whether a browser sent the request. Pages can replace `User-Agent` (in Firefox and Safari) and
 /// `Accept-Language`, but every browser sends the latter. PowerShell also claims to be a browser.
 fn is_browser(headers: &HeaderMap) -> bool {
-    let text = |name| {
-        headers
-            .get(name)
-            .and_then(|value| value.to_str().ok())
-            .unwrap_or_default()
-    };
-    let agent = text(USER_AGENT);
+    let agent = text(headers, USER_AGENT);
     let named = agent.starts_with("Mozilla/") && !agent.contains("PowerShell");
-    let any_language = matches!(text(ACCEPT_LANGUAGE), "" | "*");
+    let any_language = matches!(text(headers, ACCEPT_LANGUAGE), "" | "*");
     named
         || headers.contains_key(ACCEPT_LANGUAGE)
             && !(any_language && is_fetch_of_a_program(headers))
@@ -179,7 +202,8 @@ mod tests {
             .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
             .collect();
         browsers
-            .admit(&method, &headers)
+            .admit_host(&headers)
+            .and_then(|()| browsers.admit_origin(&method, &headers))
             .err()
             .map(|failure| failure.code.as_u16())
     }
@@ -253,6 +277,34 @@ mod tests {
                 admitted,
                 "{allowed}"
             );
+        }
+    }
+
+    #[test]
+    fn a_named_proxy_is_admitted_and_other_sites_on_its_host_are_not() {
+        let own = Browsers {
+            hosts: vec!["ui.example".into(), "10.0.0.9".into()],
+            ..Browsers::default()
+        };
+        let ask = |method, origin, more: &[(&'static str, &str)]| {
+            let headers = [&[("host", "127.0.0.1:8500"), ("origin", origin)], more].concat();
+            code(&own, method, &headers)
+        };
+        let json = ("content-type", "application/json");
+        for origin in ["http://ui.example", "http://10.0.0.9:8080"] {
+            assert_eq!(ask(Method::PUT, origin, &[]), None);
+            assert_eq!(ask(Method::DELETE, origin, &[]), None);
+            assert_eq!(ask(Method::POST, origin, &[json]), None);
+            // These are all that a page of another origin can send.
+            for method in [Method::GET, Method::POST, Method::OPTIONS] {
+                let form = ("content-type", "text/plain");
+                assert_eq!(ask(method, origin, &[form]), Some(403));
+            }
+            let statement = ("sec-fetch-site", "same-site");
+            assert_eq!(ask(Method::PUT, origin, &[statement]), Some(403));
+        }
+        for origin in ["http://evil.example", "http://10.0.0.8", "null"] {
+            assert_eq!(ask(Method::PUT, origin, &[]), Some(403));
         }
     }
 

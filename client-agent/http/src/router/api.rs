@@ -23,7 +23,6 @@ use super::coalesce::in_flight::Coalescer;
 use super::dispatch::{self, Head, Shared};
 use super::endpoints::{self, TABLE};
 use super::large_reads::LargeReads;
-use super::last_answers::store::LastAnswers;
 use super::request_body::RequestBody;
 use super::response;
 use crate::call::backend::Context;
@@ -56,7 +55,6 @@ impl Api {
         let shared = Shared {
             large: LargeReads::new(context.large_reads.clone()),
             context: Arc::new(context),
-            last: LastAnswers::default(),
             coalescer: Coalescer::default(),
             peers: Default::default(),
             archives: Arc::default(),

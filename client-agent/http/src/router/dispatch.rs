@@ -21,7 +21,6 @@ use super::coalesce::QueryKey;
 use super::coalesce::in_flight::{Coalescer, Next};
 use super::endpoints::{BodyLimit, Endpoint, EndpointMatch, Right};
 use super::large_reads::LargeReads;
-use super::last_answers::store::LastAnswers;
 use super::request_body::{self, RequestBody};
 use crate::call::backend::Context;
 use crate::call::{Call, acl_failure, headed, timed_out};
@@ -38,7 +37,6 @@ pub(super) struct Shared {
     pub(super) context: Arc<Context>,
     pub(super) coalescer: Coalescer,
     pub(super) large: LargeReads,
-    pub(super) last: LastAnswers,
     /// Datacenters, in lower case, that have answered a request with `?peer=`.
     pub(super) peers: Mutex<BTreeSet<String>>,
     /// Archives in flight, by client address.
@@ -78,15 +76,17 @@ pub(super) async fn answer<B: RequestBody>(
     let blocked =
         |failure: &Failure| audit::blocked(ctx, method, found.map(|it| it.endpoint), from, failure);
     ctx.access.admit(method, path, from).inspect_err(blocked)?;
-    ctx.access
-        .browsers
-        .admit(method, headers)
-        .inspect_err(blocked)?;
+    let browsers = &ctx.access.browsers;
+    browsers.admit_host(headers).inspect_err(blocked)?;
+    // The files of the web interface are public, so it can load and show why the API refuses it.
     if let Some(ui) = &ctx.web_ui
         && let Some(reply) = ui.answer(method, path, headers).await
     {
         return reply;
     }
+    browsers
+        .admit_origin(method, headers)
+        .inspect_err(blocked)?;
 
     let Some(found) = found else {
         return Err(no_endpoint(path));
@@ -294,7 +294,11 @@ async fn read(
         respond(call, endpoint).await
     };
     shared.large.learn(path, &answer);
-    let answer = shared.last.or_last(call, endpoint.path, answer).await;
+    let answer = call
+        .ctx
+        .last_answers
+        .or_last(call, endpoint.path, answer)
+        .await;
     if !call.discovery || !call.params.is_of_peer() {
         return answer;
     }

@@ -15,7 +15,7 @@ use crate::v1::internal::{connect, link_status, reach, resolve, ui};
 use crate::v1::operator::{autopilot, drain, keyring, moving, rotate};
 use crate::v1::{
     acl, agent, catalog, changes, config, coordinate, event, federation, health, internal, kv,
-    mesh, operator, primary, query, session, snapshot, status, txn, verdict,
+    mesh, operator, primary, query, session, snapshot, status, txn, verdict, what_if,
 };
 
 /// Support of an endpoint for blocking queries.
@@ -398,7 +398,7 @@ pub(crate) const TABLE: &[Endpoint] = &[
     row("/v1/health/state/", GET, Right::Servers, later!(health::state), "Checks in a state; `any` for all.").params(&["dc", "near", "node-meta", "filter"]).spaced().read().large(),
     row("/v1/health/verdict", GET, Right::Servers, later!(verdict::answer), "The state and the findings of every datacenter, or of `dc`. `checks` adds the checks that are not passing. `failovers` adds notes on the obstacles to failovers that seem intended.").params(&["checks", "dc", "failovers"]),
     row("/v1/imported-services", GET, Right::Known, later!(mesh::nothing), "Service mesh: no imported services.").params(&["dc"]).reads(),
-    row("/v1/internal/acl/authorize", POST, Right::Known, Handler::Now(acl::authorize), "Rights of the token: a list of `Resource`, `Access` and `Segment`, each answered with `Allow`.").codes(&[401]),
+    row("/v1/internal/acl/authorize", POST, Right::Known, later!(acl::authorize), "Rights of the token here or in `dc`: a list of `Resource`, `Access` and `Segment`, each answered with `Allow`.").params(&["dc"]).codes(&[401]),
     row("/v1/internal/connect/", POST, Right::Known, later!(connect::rehearse), "Opens and closes one connection from this machine to a service in `dc`, as `causeway federation what-if -connect` does. Needs `operator:read`, and the right to read the service and its nodes.").params(&["dc", "subset"]),
     row("/v1/internal/elsewhere", GET, Right::Known, later!(internal::elsewhere), "Services that another datacenter answers for now: those of config entries of kind `service-resolver`, and those that this agent was asked for lately. Of those that nobody asked for, 32 at most are looked for at other datacenters; the header `X-Causeway-Unasked` counts the others."),
     row("/v1/internal/exports", GET, Right::Operator, later!(internal::exports), "Rights of other datacenters in this one. `pending` adds the changes that only some servers have in their files.").params(&["pending"]),
@@ -408,6 +408,7 @@ pub(crate) const TABLE: &[Endpoint] = &[
     row("/v1/internal/federation-states/mesh-gateways", GET, Right::Operator, Handler::Now(ui::mesh_gateways), "Consul's mesh gateways: none."),
     row("/v1/internal/reach", GET, Right::Operator, Handler::Now(reach::list), "Services of other datacenters that programs of this machine connect to."),
     row("/v1/internal/readers/", GET, Right::Operator, later!(internal::readers), "Other datacenters that read a service, now or in the last 10 minutes.").params(&["dc"]),
+    row("/v1/internal/rehearsal/", GET, Right::Operator, later!(what_if::rehearsal), "The connections that `causeway federation what-if -connect` tries for the loss of a datacenter, or without a name for all failovers of this one."),
     row("/v1/internal/replication", GET, Right::Servers, later!(internal::replication), "Key prefixes replicated from other datacenters, with their lag."),
     row("/v1/internal/resolve/", GET, Right::Operator, later!(resolve::explain), "The rules, targets and instances behind the name of a service, as `causeway resolve` prints them.").params(&["dc", "subset", "tag", "node-meta", "passing", "filter"]),
     row("/v1/internal/service-virtual-ip", PUT, Right::Known, later!(mesh::refuse), "Service mesh: refused."),
@@ -418,6 +419,7 @@ pub(crate) const TABLE: &[Endpoint] = &[
     row("/v1/internal/ui/nodes", GET, Right::Servers, later!(ui::nodes), "All nodes with services and checks, for a UI.").params(&["dc", "filter"]).spaced().read().large(),
     row("/v1/internal/ui/service-topology/", GET, Right::Known, later!(mesh::topology), "Service mesh: no upstreams or downstreams.").params(&["dc", "kind"]).spaced().read(),
     row("/v1/internal/ui/services", GET, Right::Servers, later!(ui::services), "Services with counts by health, for a UI.").params(&["dc", "filter"]).spaced().read().large(),
+    row("/v1/internal/what-if/", GET, Right::Operator, later!(what_if::forecast), "The consequences of the loss or the drain of a datacenter, as `causeway federation what-if` prints them, and the warnings of `causeway federation drain`. `service` limits the moves and the warnings to one service.").params(&["service"]),
     row("/v1/kv/", GET_PUT_DELETE, Right::Servers, later!(kv::entry), "A key; with `recurse` or `keys` those below it. PUT writes, DELETE removes; the answer is `true` if that was done.").params(&["dc", "recurse", "keys", "separator", "raw", "flags", "cas", "acquire", "release"]).spaced().reads().codes(&[404, 413]).body(BodyLimit::Kv),
     row("/v1/operator/autopilot/configuration", GET_PUT, Right::Servers, later!(autopilot::configuration), "Configuration of autopilot; PUT changes it.").params(&["dc", "cas"]).reads(),
     row("/v1/operator/autopilot/health", GET, Right::Servers, later!(autopilot::health), "Health of each server; 429 where one is unhealthy.").params(&["dc"]).codes(&[429]),

@@ -9,6 +9,7 @@ pub(crate) mod path;
 pub(crate) mod templates;
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use causeway_api::decode;
 use causeway_api::decode::{DecodeError, Fields};
@@ -29,7 +30,7 @@ use serde_json::Value;
 use self::json::{TokenDetail, policy_document, role_document, token_document};
 use self::login::{method_document, rule_document};
 use self::path::AclRequest;
-use crate::call::{Call, call_once, read};
+use crate::call::{Call, acl_failure, call_once, read};
 use crate::message::access;
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
@@ -605,10 +606,23 @@ fn allowed(authorizer: &Authorizer, resource: &str, segment: &str, access: Acces
 /// Maximum number of questions in one request, as in Consul.
 const MAX_AUTHORIZE_REQUESTS: usize = 64;
 
-/// Answers which permissions the client's token has.
-pub(crate) fn authorize(call: &Call<'_>) -> Result<Reply, Failure> {
-    let Some(identity) = &call.identity else {
+/// Answers which permissions the client's token has in the requested datacenter.
+pub(crate) async fn authorize(call: &Call<'_>) -> Result<Reply, Failure> {
+    let (Some(acls), Some(identity)) = (&call.ctx.acls, &call.identity) else {
         return Err(Failure::new(StatusCode::UNAUTHORIZED, DISABLED));
+    };
+    let meta = call.meta()?;
+    let elsewhere;
+    let authorizer = match &meta.datacenter {
+        None => &identity.authorizer,
+        Some(datacenter) => {
+            let permissions = acls.permissions(meta.token.as_deref(), Duration::MAX);
+            let permissions = permissions.await.map_err(acl_failure)?;
+            elsewhere = permissions
+                .authorizer(&call.ctx.info.datacenter, &datacenter.to_lowercase())
+                .map_err(|error| Failure::internal(error.to_string()))?;
+            &elsewhere
+        }
     };
 
     let bad = |e: DecodeError| Failure::bad(format!("Failed to decode request body: {e}"));
@@ -637,8 +651,7 @@ pub(crate) fn authorize(call: &Call<'_>) -> Result<Reply, Failure> {
             "write" => Some(Access::Write),
             _ => None,
         };
-        let allow =
-            level.and_then(|level| allowed(&identity.authorizer, &resource, &segment, level));
+        let allow = level.and_then(|level| allowed(authorizer, &resource, &segment, level));
         let allow = allow.ok_or_else(|| {
             Failure::internal(format!(
                 "Invalid access level or resource: {access:?} of {resource:?}"

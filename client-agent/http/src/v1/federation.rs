@@ -85,7 +85,7 @@ pub(crate) fn status_document(status: &GatewayStatus) -> Option<DatacenterStatus
 }
 
 /// Asks the gateway in this process, else one of this datacenter.
-async fn query_datacenters(call: &Call<'_>) -> Result<DirectoryReply, Failure> {
+pub(super) async fn query_datacenters(call: &Call<'_>) -> Result<DirectoryReply, Failure> {
     if let Some(port) = &call.ctx.federation {
         return Ok(port.list_gateways());
     }

@@ -6,7 +6,7 @@ pub(crate) mod link_status;
 pub(crate) mod reach;
 pub(crate) mod resolve;
 mod sight;
-mod tallies;
+pub(super) mod tallies;
 pub(crate) mod ui;
 
 use std::time::Duration;

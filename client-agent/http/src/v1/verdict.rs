@@ -3,9 +3,10 @@
 
 mod causes;
 mod checks_only;
+pub(crate) mod dates;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use causeway_agent::acl::AclError;
 use causeway_api::documents::verdict::{self as document, FailingCheck, UNLISTED, Verdict};
@@ -16,7 +17,7 @@ use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
 use causeway_proto::verdict::verdicts_client::VerdictsClient;
 use causeway_proto::verdict::{Finding, ReportReply, ReportRequest, Severity};
-use causeway_util::time;
+use causeway_util::{clock, time};
 use futures::StreamExt as _;
 use http::StatusCode;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -43,6 +44,15 @@ pub(super) struct Report {
     is_denied: bool,
 }
 
+impl Report {
+    /// The report on a datacenter that gives none itself.
+    fn of(finding: &Finding) -> Self {
+        let mut report = Self::default();
+        report.reply.findings.push(finding.clone());
+        report
+    }
+}
+
 pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
     let request = ReportRequest {
         checks: call.params.flag("checks")?,
@@ -50,7 +60,7 @@ pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
     };
     let answers = match call.params.get("dc").to_lowercase() {
         name if name.is_empty() => Box::pin(of_all(call, request)).await,
-        name => BTreeMap::from([(name.clone(), Box::pin(ask(call, &name, request)).await)]),
+        name => Box::pin(of_one(call, name, request)).await,
     };
     // A caller who may see nothing anywhere is refused, as at other endpoints.
     if answers.values().all(Result::is_err)
@@ -70,6 +80,11 @@ pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
         (name, report)
     }));
     note_scope(&call.ctx.info.datacenter, &denied, &mut reports);
+    #[allow(clippy::disallowed_methods, reason = "findings have dates")]
+    let now_ms = clock::unix_ms(SystemTime::now());
+    for (name, report) in &mut reports {
+        call.ctx.noticed.date(name, &mut report.findings, now_ms);
+    }
     let outages = Outages::of(&reports);
     let mut verdicts = Vec::from_iter(
         reports
@@ -221,10 +236,76 @@ async fn of_this_agent(call: &Call<'_>) -> Option<Finding> {
     })
 }
 
+/// Whether a datacenter has given no answer, not even a refusal.
+fn is_silent(answer: &Answer) -> bool {
+    matches!(answer, Err(failure) if failure.code != StatusCode::FORBIDDEN)
+}
+
+/// The fault of the agent's own datacenter that can keep every other one from answering.
+fn own_outage(own: &str, here: &Answer) -> Option<Finding> {
+    let Ok(report) = here else {
+        return is_silent(here).then(|| Finding::no_leader(own));
+    };
+    let is_outage = |finding: &&Finding| {
+        finding.severity() == Severity::Failure
+            && (finding.is(Kind::Gateways) || finding.is(Kind::Servers))
+    };
+    report.reply.findings.iter().find(is_outage).cloned()
+}
+
+/// The answer that stands for a datacenter which cannot be asked, through no fault of its own.
+fn not_known(name: &str, own: &str, outage: &Finding) -> Report {
+    let (subject, summary) = match name {
+        UNLISTED => ("", "the other datacenters are not known".to_owned()),
+        name => (name, format!("the state of {name} is not known")),
+    };
+    let finding = Finding::new(Kind::Gateways, Severity::Unknown, subject, summary)
+        .because(&outage.summary)
+        .rooted_in(own)
+        .since(outage.since_ms)
+        .costs(
+            "Failures there go unnoticed here",
+            format!("Repair {own}, or ask in another datacenter"),
+        );
+    Report::of(&finding)
+}
+
+/// Replaces the silence of other datacenters by its cause, if the report of this one has it.
+fn explain_silence(own: &str, here: &Answer, others: &mut BTreeMap<String, Answer>) {
+    let outage = own_outage(own, here);
+    for (name, answer) in others {
+        if !is_silent(answer) {
+            continue;
+        }
+        if let Some(link) = lost_links(here).find(|link| link.subject == *name) {
+            *answer = Ok(Report::of(link));
+        } else if let Some(outage) = &outage {
+            *answer = Ok(not_known(name, own, outage));
+        }
+    }
+}
+
+fn lost_links(here: &Answer) -> impl Iterator<Item = &Finding> {
+    let findings = here.iter().flat_map(|report| &report.reply.findings);
+    findings.filter(|finding| finding.is(Kind::Link))
+}
+
+async fn of_one(call: &Call<'_>, name: String, request: ReportRequest) -> BTreeMap<String, Answer> {
+    let own = &call.ctx.info.datacenter;
+    let answer = Box::pin(ask(call, &name, request)).await;
+    let needs_cause = name != *own && is_silent(&answer);
+    let mut answers = BTreeMap::from([(name, answer)]);
+    if needs_cause {
+        let here = Box::pin(ask(call, own, ReportRequest::default())).await;
+        explain_silence(own, &here, &mut answers);
+    }
+    answers
+}
+
 async fn of_all(call: &Call<'_>, request: ReportRequest) -> BTreeMap<String, Answer> {
     let own = &call.ctx.info.datacenter;
     let deadline = Instant::from_std(call.now) + TOTAL_TIMEOUT;
-    let here = Box::pin(ask(call, own, request)).await;
+    let mut here = Box::pin(ask(call, own, request)).await;
     let mut answers = BTreeMap::new();
     let mut names = here
         .as_ref()
@@ -245,23 +326,17 @@ async fn of_all(call: &Call<'_>, request: ReportRequest) -> BTreeMap<String, Ans
         };
         answers.extend(doubt.map(|failure| (UNLISTED.to_owned(), Err(failure))));
     }
-    for link in here
-        .iter()
-        .flat_map(|it| &it.reply.findings)
-        .filter(|it| it.is(Kind::Link))
-    {
-        let mut report = Report::default();
-        report.reply.findings.push(link.clone());
-        answers.insert(link.subject.clone(), Ok(report));
+    for link in lost_links(&here) {
+        answers.insert(link.subject.clone(), Ok(Report::of(link)));
     }
-    let (unreachable, names): (Vec<_>, Vec<_>) = names
-        .into_iter()
-        .partition(|name| answers.contains_key(name));
-    let primary = here
-        .as_ref()
-        .map(|it| it.reply.primary.clone())
-        .unwrap_or_default();
-    answers.insert(own.clone(), here);
+    let outage = own_outage(own, &here);
+    if let Some(outage) = outage.as_ref().filter(|it| it.is(Kind::Gateways)) {
+        // Each question would only wait for the same gateways.
+        for name in &names {
+            answers.insert(name.clone(), Ok(not_known(name, own, outage)));
+        }
+    }
+    names.retain(|name| !answers.contains_key(name));
 
     let mut others = futures::stream::iter(names)
         .map(|name| async move {
@@ -275,6 +350,20 @@ async fn of_all(call: &Call<'_>, request: ReportRequest) -> BTreeMap<String, Ans
     while let Some((name, answer)) = others.next().await {
         answers.insert(name, answer);
     }
+    // A gateway or a link may have failed since this datacenter has reported.
+    if outage.is_none()
+        && answers.values().any(is_silent)
+        && let Ok(Ok(again)) = timeout_at(deadline, Box::pin(ask(call, own, request))).await
+    {
+        here = Ok(again);
+    }
+    explain_silence(own, &here, &mut answers);
+    let unreachable = Vec::from_iter(lost_links(&here).map(|link| link.subject.clone()));
+    let primary = here
+        .as_ref()
+        .map(|it| it.reply.primary.clone())
+        .unwrap_or_default();
+    answers.insert(own.clone(), here);
 
     // Only a standby knows that it is the one to promote.
     let of_standbys = answers
@@ -347,7 +436,7 @@ pub(super) fn or_finding(name: &str, answer: Answer) -> ReportReply {
                 Kind::Gateways,
                 Severity::Unknown,
                 "",
-                "the other datacenters are not known",
+                "the list of datacenters could not be read",
             )
             .because(failure.text)
             .costs(
@@ -371,6 +460,15 @@ pub(super) fn or_finding(name: &str, answer: Answer) -> ReportReply {
     })
 }
 
+/// The worst of the reasons why a report may lack findings.
+pub(super) fn why_incomplete(report: &ReportReply) -> Option<String> {
+    let gaps = report.findings.iter().filter(|it| {
+        !report.has_leader || it.severity() == Severity::Unknown || it.is(Kind::Hidden)
+    });
+    let worst = gaps.min_by_key(|it| it.severity().rank())?;
+    Some(finding(worst.clone()).text())
+}
+
 fn verdict(name: String, mut report: ReportReply, outages: &Outages) -> Verdict {
     report.findings.retain(|it| it.severity() != Severity::Pass);
     report.findings.sort_by_key(|it| it.severity().rank());
@@ -387,10 +485,6 @@ fn verdict(name: String, mut report: ReportReply, outages: &Outages) -> Verdict 
         _ if report.findings.iter().any(|it| it.is(Kind::Hidden)) => "hidden",
         _ => "healthy",
     };
-    let gap = report
-        .findings
-        .iter()
-        .find(|it| !report.has_leader || it.severity() == Severity::Unknown || it.is(Kind::Hidden));
     let explained = |it| document::Finding {
         cause: outages.cause(&name, &it),
         ..finding(it)
@@ -399,7 +493,7 @@ fn verdict(name: String, mut report: ReportReply, outages: &Outages) -> Verdict 
         datacenter: name.clone(),
         state: state.to_owned(),
         primary: report.primary.clone(),
-        incomplete: gap.map(|it| finding(it.clone()).text()),
+        incomplete: why_incomplete(&report),
         findings: report.findings.into_iter().map(explained).collect(),
         checks: report.checks.into_iter().map(check).collect(),
     }

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use causeway_api::documents::federation::DatacenterStatus;
 
-use crate::federation::topology::{self, Links};
+use causeway_util::topology::{self, Links};
 
 /// The numbers of members that a quorum may have.
 const MEMBERS: RangeInclusive<usize> = 3..=7;

@@ -1,9 +1,8 @@
 //! `what-if -connect`: has the agent open and close one connection to each target that would take load.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use causeway_agent::resolver::TargetId;
+use causeway_api::documents::forecast::TrialTarget;
 use causeway_api::documents::resolve::Rehearsal;
 use causeway_util::percent;
 use futures::StreamExt;
@@ -27,43 +26,42 @@ pub(super) struct Results {
     pub(super) untried: usize,
 }
 
-async fn connect(api: &Api, id: &TargetId) -> Result<Rehearsal, ApiError> {
+async fn connect(api: &Api, target: &TrialTarget) -> Result<Rehearsal, ApiError> {
     let path = format!(
         "/v1/internal/connect/{}?dc={}&subset={}",
-        percent::encode(&id.service, true),
-        percent::encode(&id.datacenter, false),
-        percent::encode(&id.subset, false)
+        percent::encode(&target.service, true),
+        percent::encode(&target.datacenter, false),
+        percent::encode(&target.subset, false)
     );
     let answer = api.request_async("POST", &path, "").await;
     answer.and_then(Answer::document)
 }
 
-/// `None`: the agent cannot rehearse.
-pub(super) fn run(api: &Api, targets: &BTreeSet<TargetId>) -> Option<Results> {
+pub(super) fn run(api: &Api, targets: &[TrialTarget]) -> Results {
     let mut all = Results::default();
     api.block_on(async {
         let mut pace = interval(PACE);
         pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let ticks = futures::stream::poll_fn(|context| pace.poll_tick(context).map(Some));
         let paced = futures::stream::iter(targets).zip(ticks);
-        let attempts = paced.map(|(id, _)| async move { (id, connect(api, id).await) });
+        let attempts =
+            paced.map(|(target, _)| async move { (&target.name, connect(api, target).await) });
         let mut results = attempts
             .buffer_unordered(MAX_PARALLEL)
             .zip(futures::stream::iter(1..));
 
         let mut reported_at = Instant::now();
-        while let Some(((id, result), count)) = results.next().await {
+        while let Some(((name, result), count)) = results.next().await {
             match result {
                 Ok(Rehearsal { error, .. }) if !error.is_empty() => {
-                    all.failed.push(format!("{id}: {error}"))
+                    all.failed.push(format!("{name}: {error}"))
                 }
                 Ok(Rehearsal { doubt, untried, .. }) if !doubt.is_empty() => {
-                    all.doubtful.push(format!("{id}: {doubt}"));
+                    all.doubtful.push(format!("{name}: {doubt}"));
                     all.untried += usize::from(untried);
                 }
                 Ok(_) => {}
-                Err(ApiError::Refused { code: 404, .. }) => return None,
-                Err(error) => all.failed.push(format!("{id}: {error}")),
+                Err(error) => all.failed.push(format!("{name}: {error}")),
             }
             if reported_at.elapsed() >= PROGRESS_INTERVAL {
                 reported_at = Instant::now();
@@ -74,9 +72,8 @@ pub(super) fn run(api: &Api, targets: &BTreeSet<TargetId>) -> Option<Results> {
                 );
             }
         }
-        Some(())
-    })?;
+    });
     all.failed.sort();
     all.doubtful.sort();
-    Some(all)
+    all
 }

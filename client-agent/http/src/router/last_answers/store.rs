@@ -16,8 +16,9 @@ use crate::router::coalesce::QueryKey;
 /// The endpoints whose last known instances are in views. Only release 0.5.0 saved their responses.
 const WITH_VIEWS: [&str; 2] = ["/v1/health/service/", "/v1/catalog/service/"];
 
+/// The last responses of other datacenters.
 #[derive(Default)]
-pub(crate) struct LastAnswers(Mutex<Answers>);
+pub struct LastAnswers(Mutex<Answers>);
 
 impl LastAnswers {
     /// Returns the response unchanged, or the last one if the datacenter is unreachable and the

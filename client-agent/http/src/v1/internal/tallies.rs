@@ -34,7 +34,7 @@ fn tallies(reply: InventoryReply) -> BTreeMap<String, Tally> {
     all
 }
 
-pub(super) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
+pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
     if options.filter.is_some() {
         return Err(Failure::bad(
@@ -51,6 +51,7 @@ pub(super) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
     };
     let request = InventoryRequest {
         counts: true,
+        brief: true,
         ..InventoryRequest::default()
     };
     let (reply, answer) = read!(call, &mut options, CatalogClient<_>, inventory, request)?;

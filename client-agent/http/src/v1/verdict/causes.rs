@@ -1,18 +1,28 @@
 //! Finds the outages that explain other findings, across datacenters. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use causeway_api::documents::verdict::Cause;
 use causeway_proto::findings::Kind;
-use causeway_proto::verdict::{Finding, ReportReply};
+use causeway_proto::verdict::{Finding, ReportReply, Severity};
 
-/// The most basic outage, by the datacenter at fault and the one that lists it.
-pub(super) struct Outages(BTreeMap<[String; 2], Finding>);
+pub(super) struct Outages {
+    /// The most basic outage, by the datacenter at fault and the one that lists it.
+    basic: BTreeMap<[String; 2], Finding>,
+    /// The datacenters that have lost all their gateways.
+    cut_off: BTreeSet<String>,
+}
 
 impl Outages {
     pub(super) fn of(reports: &BTreeMap<String, ReportReply>) -> Self {
         let mut outages = BTreeMap::new();
+        let mut cut_off = BTreeSet::new();
         for (name, report) in reports {
+            let has_no_gateway =
+                |it: &Finding| it.is(Kind::Gateways) && it.severity() == Severity::Failure;
+            if report.findings.iter().any(has_no_gateway) {
+                cut_off.insert(name.clone());
+            }
             let mut all = Vec::from_iter(
                 report
                     .findings
@@ -32,20 +42,41 @@ impl Outages {
                 }
             }
         }
-        Self(outages)
+        Self {
+            basic: outages,
+            cut_off,
+        }
+    }
+
+    /// The datacenter whose lost gateways explain a finding that `reporter` lists.
+    fn without_gateways(&self, reporter: &str, finding: &Finding) -> Option<&String> {
+        let origin = finding.origin(reporter);
+        match finding.kind() {
+            Some(Kind::Gateways) if origin != reporter => self.cut_off.get(origin),
+            // Only the finding on a gateway names a node.
+            Some(Kind::Redundancy) if !finding.node.is_empty() => self.cut_off.get(reporter),
+            _ if origin != reporter => self.cut_off.get(reporter),
+            _ => None,
+        }
     }
 
     /// The cause of a finding that `reporter` lists. A link that a third datacenter misses explains nothing.
     pub(super) fn cause(&self, reporter: &str, finding: &Finding) -> Option<Cause> {
+        if let Some(datacenter) = self.without_gateways(reporter, finding) {
+            return Some(Cause {
+                datacenter: datacenter.clone(),
+                name: Kind::Gateways.name().to_owned(),
+            });
+        }
         let origin = finding.origin(reporter);
         let mut known = [origin, reporter]
             .into_iter()
-            .filter_map(|lister| self.0.get(&[origin, lister].map(str::to_owned)));
+            .filter_map(|lister| self.basic.get(&[origin, lister].map(str::to_owned)));
         let outage = known.find(|outage| finding.follows_from(outage))?;
         // The outage may itself have a cause in a third datacenter.
         let basic = outage.origin(origin);
         let outage = self
-            .0
+            .basic
             .get(&[basic, basic].map(str::to_owned))
             .filter(|it| outage.is(Kind::Link) && it.is(Kind::Link))
             .unwrap_or(outage);
@@ -58,8 +89,9 @@ impl Outages {
 
 #[cfg(test)]
 mod tests {
-    use causeway_proto::findings::Kind::{AclReplication, Link, Server, Servers, Service};
-    use causeway_proto::verdict::Severity;
+    use causeway_proto::findings::Kind::{
+        AclReplication, Agent, Gateways, Link, Server, Servers, Service,
+    };
 
     use super::*;
 
@@ -98,5 +130,11 @@ mod tests {
             ("c", AclReplication, "a"),
         ];
         assert_eq!(causes(&one_link), ["", "link", ""]);
+        let cut_off = [
+            ("b", Gateways, "b"),
+            ("b", AclReplication, "a"),
+            ("b", Agent, "n1"),
+        ];
+        assert_eq!(causes(&cut_off), ["", "gateways", ""]);
     }
 }

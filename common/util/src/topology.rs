@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Each datacenter, with those that it has a direct link to.
-pub(super) type Links = BTreeMap<String, Vec<String>>;
+pub type Links = BTreeMap<String, Vec<String>>;
 
 /// The groups of datacenters that reach each other, directly or through relays.
-pub(super) fn groups<'a>(links: &'a Links, without: Option<&str>) -> Vec<BTreeSet<&'a str>> {
+pub fn groups<'a>(links: &'a Links, without: Option<&str>) -> Vec<BTreeSet<&'a str>> {
     let mut groups: Vec<BTreeSet<&str>> = Vec::new();
     let is_left = |name: &&String| Some(name.as_str()) != without && links.contains_key(*name);
     for (name, neighbours) in links.iter().filter(|(name, _)| is_left(name)) {

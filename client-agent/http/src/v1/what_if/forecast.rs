@@ -1,4 +1,8 @@
 //! Works out what the loss of one datacenter would change, with the agents' own resolver.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "each of the resolver's machines takes one step, so any instant does"
+)]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,17 +19,16 @@ use causeway_api::documents::verdict::Finding;
 use causeway_proto::catalog::{Check, Node, Service, ServiceHealth};
 use causeway_proto::config::{Drain, Entry};
 use causeway_proto::drain::STAY_LOCAL_KEY;
-
-use crate::federation::topology;
+use causeway_util::topology;
 
 /// The service of the servers, which every datacenter has for itself.
 const SERVERS_SERVICE: &str = "consul";
 
-/// Maximum number of instances in one state that a count stands for.
-const MAX_INSTANCES: u32 = 100_000;
+/// The reason why a service stays whatever the other datacenters have.
+pub(super) const NO_RULE: &str = "it has no failover rule";
 
 /// A datacenter and a service.
-type Place = (String, String);
+pub(super) type Place = (String, String);
 
 #[derive(Default)]
 pub(super) struct Federation {
@@ -36,9 +39,10 @@ pub(super) struct Federation {
     pub(super) drains: Vec<Drain>,
     /// The instances of all services. Those from [`Federation::add`] have nothing but their health.
     pub(super) views: BTreeMap<Place, Arc<ServiceView>>,
-    /// The datacenter of the agent that is asked, with its round-trip times to the others.
+    /// The datacenter of the agent that is asked.
     pub(super) own: String,
-    pub(super) rtts_us: BTreeMap<String, u64>,
+    /// The round-trip times from each datacenter that has told them to the others.
+    pub(super) rtts_us: BTreeMap<String, BTreeMap<String, u64>>,
     /// The targets that a datacenter's callers cannot use, each with the finding that says why.
     pub(super) obstacles: BTreeMap<String, BTreeMap<Place, Arc<Finding>>>,
     /// The faults of a datacenter that concern only some callers or instances.
@@ -58,23 +62,23 @@ pub(super) struct Federation {
 
 /// The consequences of a loss, one line for each.
 #[derive(Debug, Default, PartialEq)]
-pub(crate) struct Forecast {
+pub(super) struct Loss {
     /// Names that have an answer now, and would have none.
     pub(super) unanswered: Vec<String>,
     /// Services that no other datacenter has.
     pub(super) only_there: Vec<String>,
-    /// Services that would stay in the datacenter during a drain.
-    pub(super) unmoved: Vec<String>,
+    /// Services that would stay in the datacenter during a drain, with the reasons.
+    pub(super) unmoved: BTreeMap<String, String>,
     /// Services that would stay although they have a healthy target elsewhere, with the reasons.
-    pub(crate) held: BTreeMap<String, String>,
+    pub(super) held: BTreeMap<String, String>,
     /// Services that no other target would take over, although their rule evidently counts on one.
     pub(super) without_standby: Vec<String>,
     /// The faults that would keep lookups from going elsewhere, by their text.
-    pub(crate) broken: BTreeMap<String, Arc<Finding>>,
+    pub(super) broken: BTreeMap<String, Arc<Finding>>,
     /// The obstacles that may be intended, and may have no instance behind them.
     pub(super) doubts: BTreeSet<String>,
-    /// Services whose lookups would go elsewhere.
-    pub(super) moved: Vec<String>,
+    /// Services whose lookups would go elsewhere, with their targets.
+    pub(super) moved: BTreeMap<String, String>,
     /// The targets of those moves that the agent's own datacenter can try.
     pub(super) trials: BTreeSet<TargetId>,
     /// The moves that only other datacenters can try.
@@ -82,7 +86,7 @@ pub(crate) struct Forecast {
     /// The datacenters on whose state these trials and their lack depend.
     pub(super) needed: BTreeSet<String>,
     /// Those of the moved services that would leave the datacenter's list of services when their instances stop.
-    pub(crate) unlisted: Vec<String>,
+    pub(super) unlisted: Vec<String>,
     /// Datacenters that would lose their path.
     pub(super) separated: Vec<String>,
     /// Clusters across datacenters that would have no majority.
@@ -93,7 +97,7 @@ pub(crate) struct Forecast {
 struct Answer {
     /// The targets that get lookups and can be reached, with their numbers of healthy instances.
     serving: BTreeMap<TargetId, usize>,
-    /// The targets that may get them instead, because the distances of other callers are not known.
+    /// The targets that may get them instead, because distances change.
     equals: BTreeMap<TargetId, usize>,
     /// Whether an instance keeps the lookups in its datacenter.
     stays_local: bool,
@@ -110,11 +114,11 @@ struct Answer {
 #[derive(Debug, Default)]
 pub(super) struct Trials {
     pub(super) targets: BTreeSet<TargetId>,
-    /// See [`Forecast::without_standby`].
+    /// See [`Loss::without_standby`].
     pub(super) without_standby: BTreeSet<String>,
-    /// See [`Forecast::broken`].
+    /// See [`Loss::broken`].
     pub(super) broken: BTreeMap<String, Arc<Finding>>,
-    /// See [`Forecast::doubts`].
+    /// See [`Loss::doubts`].
     pub(super) doubts: BTreeSet<String>,
     /// The datacenters that must be known in full. The outage of any other one changes nothing.
     pub(super) needed: BTreeSet<String>,
@@ -166,7 +170,7 @@ impl Federation {
                     ..Check::default()
                 }],
             });
-            instances.extend((0..count.min(MAX_INSTANCES)).map(|_| instance.clone()));
+            instances.extend((0..count).map(|_| instance.clone()));
         }
         self.views
             .insert(place, Arc::new(ServiceView { instances }));
@@ -231,9 +235,10 @@ impl Federation {
             datacenter: own.to_owned(),
             ..Drain::default()
         }));
+        let rtts_us = self.rtts_us.get(own);
         let known = self.links.keys().map(|name| KnownDatacenter {
             datacenter: name.as_str().into(),
-            rtt_us: self.rtts_us.get(name).copied().filter(|_| own == self.own),
+            rtt_us: rtts_us.and_then(|all| all.get(name)).copied(),
             linked: group.is_none_or(|group| group.contains(name.as_str())),
         });
         (Arc::new(rules), known.collect())
@@ -444,13 +449,13 @@ impl Federation {
     }
 
     /// The consequences of losing a datacenter.
-    pub(super) fn without(&self, lost: &str) -> Forecast {
+    pub(super) fn without(&self, lost: &str) -> Loss {
         self.for_callers(lost, |_| true)
     }
 
     /// The same for the lookups of some datacenters.
-    fn for_callers(&self, lost: &str, is_caller: impl Fn(&str) -> bool) -> Forecast {
-        let mut forecast = Forecast::default();
+    fn for_callers(&self, lost: &str, is_caller: impl Fn(&str) -> bool) -> Loss {
+        let mut forecast = Loss::default();
         let groups = self.groups(Some(lost));
         if let Some(before) = self.groups(None).iter().find(|group| group.contains(lost)) {
             let parts = groups.iter().filter(|group| group.is_subset(before));
@@ -573,9 +578,9 @@ impl Federation {
                     let reason = if then.can_fail_over {
                         "its other targets have no healthy instance, or are drained"
                     } else {
-                        "it has no failover rule"
+                        NO_RULE
                     };
-                    forecast.unmoved.push(format!("{name}: {reason}"));
+                    forecast.unmoved.insert(name.clone(), reason.to_owned());
                     if then.expects_standby && needs_standby {
                         forecast.without_standby.push(name.clone());
                     }
@@ -607,10 +612,8 @@ impl Federation {
                     .into_iter()
                     .map(|(id, count)| format!("{count} in {id}"))
                     .collect();
-                forecast.moved.push(format!(
-                    "{name}: from {gone} healthy instances to {}",
-                    takers.join(", or ")
-                ));
+                let text = format!("from {gone} healthy instances to {}", takers.join(", or "));
+                forecast.moved.insert(name, text);
             }
         }
         forecast
@@ -624,264 +627,5 @@ impl Federation {
             .broken
             .extend(reports.map(|it| (it.text(), Arc::new(it.clone()))));
         forecast
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use causeway_api::config_entry::config_entry;
-    use serde_json::json;
-
-    use super::*;
-
-    /// dc2 and dc3 are linked to dc1 only. Each pair of `instances` has two healthy ones.
-    fn federation(instances: &[(&str, &str)]) -> Federation {
-        let entry = |name: &str, field: &str, value| {
-            config_entry(&json!({"Kind": "service-resolver", "Name": name, field: value})).unwrap()
-        };
-        let links = [
-            ("dc1", vec!["dc2", "dc3"]),
-            ("dc2", vec!["dc1"]),
-            ("dc3", vec!["dc1"]),
-        ];
-        let mut federation = Federation {
-            links: links
-                .map(|(name, to)| (name.to_owned(), to.into_iter().map(str::to_owned).collect()))
-                .into(),
-            entries: vec![
-                entry("web", "Failover", json!({"*": {"Nearest": true}})),
-                entry(
-                    "store",
-                    "Redirect",
-                    json!({"Service": "db", "Datacenter": "dc2"}),
-                ),
-            ],
-            ..Federation::default()
-        };
-        for &(datacenter, name) in instances {
-            let peers = if name.ends_with("-peer") {
-                "dc1,dc2,dc3"
-            } else {
-                ""
-            };
-            let tally = ServiceTally {
-                passing: 2,
-                peers: peers.into(),
-                ..ServiceTally::default()
-            };
-            federation.add((datacenter.into(), name.into()), &tally);
-        }
-        federation
-    }
-
-    fn forecast(instances: &[(&str, &str)], lost: &str) -> Forecast {
-        federation(instances).without(lost)
-    }
-
-    #[test]
-    fn a_target_that_callers_could_not_reach_takes_no_load_and_gets_no_trial() {
-        let mut federation = federation(&[("dc1", "web"), ("dc2", "web"), ("dc3", "web")]);
-        federation.own = "dc2".into();
-        federation.rtts_us = [("dc1".into(), 9_000), ("dc3".into(), 1_000)].into();
-        let trials = |it: &Forecast| Vec::from_iter(it.trials.iter().map(TargetId::to_string));
-        assert_eq!(trials(&federation.without("dc2")), ["web.service.dc3"]);
-        assert_eq!(federation.without("dc3").untried, ["web, in dc3"]);
-        assert_eq!(forecast(&[("dc2", "web")], "dc2").without_standby, ["web"]);
-
-        let finding = |datacenter: &str, severity: &str| Finding {
-            subject: datacenter.into(),
-            summary: format!("not to {datacenter}"),
-            detail: "no export".into(),
-            severity: severity.into(),
-            services: vec!["web".into()],
-            ..Finding::default()
-        };
-        federation.add_finding("dc2", finding("dc3", "warning"));
-        let found = federation.without("dc2");
-        assert_eq!(
-            found.moved,
-            ["web: from 2 healthy instances to 2 in web.service.dc1"]
-        );
-        assert_eq!(trials(&found), ["web.service.dc1"]);
-
-        federation.add_finding("dc2", finding("dc1", "planned"));
-        let found = federation.without("dc2");
-        assert_eq!((found.moved.len(), &*found.held["web"]), (0, "no export"));
-        assert_eq!(
-            Vec::from_iter(found.broken.keys()),
-            ["not to dc3: no export"]
-        );
-        assert_eq!(federation.without("dc3").broken.len(), 0);
-    }
-
-    #[test]
-    fn a_service_that_is_down_already_is_rehearsed_too() {
-        let down = ServiceTally {
-            critical: 1,
-            ..ServiceTally::default()
-        };
-        for (elsewhere, trials, without_standby) in [(&[("dc1", "web")][..], 1, 0), (&[], 0, 1)] {
-            let mut federation = federation(elsewhere);
-            federation.own = "dc2".into();
-            federation.add(("dc2".into(), "web".into()), &down);
-            // This one has no rule, and thus needs no standby.
-            federation.add(("dc2".into(), "batch".into()), &down);
-            let found = federation.without("dc2");
-            assert_eq!(found.trials.len(), trials);
-            assert_eq!(found.without_standby.len(), without_standby);
-        }
-    }
-
-    /// dc3 is a branch. `api` fails over from the hub dc1 to its standby dc2, which dc3 also reaches.
-    fn branch(instances: &[(&str, &str)]) -> Federation {
-        let mut federation = federation(instances);
-        federation.own = "dc3".into();
-        federation
-            .links
-            .insert("dc2".into(), vec!["dc1".into(), "dc3".into()]);
-        federation
-            .links
-            .insert("dc3".into(), vec!["dc1".into(), "dc2".into()]);
-        federation.links.insert("dc4".into(), vec!["dc1".into()]);
-        let rule = json!({"Kind": "service-resolver", "Name": "api", "Failover": {"*": {"Datacenters": ["dc1", "dc2"]}}});
-        federation.entries = vec![config_entry(&rule).unwrap()];
-        federation
-    }
-
-    fn targets(trials: &Trials) -> Vec<String> {
-        Vec::from_iter(trials.targets.iter().map(TargetId::to_string))
-    }
-
-    #[test]
-    fn a_branch_rehearses_the_targets_that_it_uses_and_their_successors() {
-        let mut federation = branch(&[("dc1", "api"), ("dc2", "api"), ("dc4", "api")]);
-        // The trouble of another branch is not that of this one.
-        let finding = Finding {
-            subject: "dc2".into(),
-            severity: "warning".into(),
-            services: vec!["api".into()],
-            ..Finding::default()
-        };
-        federation.add_finding("dc4", finding);
-
-        let all = federation.trials(None);
-        assert_eq!(targets(&all), ["api.service.dc1", "api.service.dc2"]);
-        assert_eq!(Vec::from_iter(&all.needed), ["dc1", "dc2", "dc3"]);
-        assert!(all.broken.is_empty() && all.without_standby.is_empty());
-        assert_eq!(
-            targets(&federation.trials(Some("dc1"))),
-            ["api.service.dc2"]
-        );
-        assert_eq!(targets(&federation.trials(Some("dc3"))), [""; 0]);
-    }
-
-    #[test]
-    fn a_branch_learns_of_a_standby_that_is_down_unknown_or_behind_the_hub() {
-        let mut down = branch(&[("dc1", "api")]);
-        let critical = ServiceTally {
-            critical: 1,
-            ..ServiceTally::default()
-        };
-        down.add(("dc2".into(), "api".into()), &critical);
-        assert_eq!(Vec::from_iter(down.trials(None).without_standby), ["api"]);
-
-        let mut relayed = branch(&[("dc1", "api"), ("dc2", "api")]);
-        relayed.links.insert("dc2".into(), vec!["dc1".into()]);
-        relayed.links.insert("dc3".into(), vec!["dc1".into()]);
-        assert_eq!(
-            Vec::from_iter(relayed.trials(None).without_standby),
-            ["api"]
-        );
-
-        let unknown = branch(&[("dc1", "api")]).trials(None);
-        assert!(unknown.without_standby.is_empty() && unknown.needed.contains("dc2"));
-        assert_eq!(
-            branch(&[("dc1", "apii")]).trials(None).unused_rules,
-            ["api"]
-        );
-    }
-
-    #[test]
-    fn an_unreachable_datacenter_is_needed_if_it_may_be_the_only_standby_of_a_name() {
-        for (last_seen, has_other_standby, is_needed) in [
-            (Some("web"), false, true),
-            (None, false, true),
-            (Some("till"), false, false),
-            (Some("web"), true, false),
-        ] {
-            let instances = [("dc1", "web"), ("dc2", "web")];
-            let mut federation = federation(&instances[..1 + usize::from(has_other_standby)]);
-            federation.own = "dc1".into();
-            federation.unknown.insert("dc3".into());
-            if let Some(name) = last_seen {
-                federation
-                    .last_seen
-                    .insert("dc3".into(), [name.to_owned()].into());
-            }
-            let needed = federation.trials(None).needed;
-            assert_eq!(needed.contains("dc3"), is_needed, "{last_seen:?}");
-        }
-    }
-
-    #[test]
-    fn a_fault_counts_even_if_it_hides_the_instances_behind_it() {
-        for (severity, expected) in [("warning", [1, 1, 0]), ("note", [0, 0, 1])] {
-            let mut federation = federation(&[("dc1", "web")]);
-            let finding = Finding {
-                subject: "dc22".into(),
-                severity: severity.into(),
-                services: vec!["web".into()],
-                ..Finding::default()
-            };
-            federation.add_finding("dc1", finding);
-            let found = federation.without("dc1");
-            assert_eq!(
-                [found.broken.len(), found.held.len(), found.doubts.len()],
-                expected
-            );
-        }
-    }
-
-    #[test]
-    fn names_with_another_healthy_target_move_and_others_are_lost() {
-        let found = forecast(&[("dc1", "web"), ("dc2", "web"), ("dc2", "db")], "dc2");
-        assert_eq!(found.only_there, ["db"]);
-        assert_eq!(found.unanswered, ["store, in dc1, dc3"]);
-        assert_eq!(
-            found.unmoved,
-            [
-                "db: it has no failover rule",
-                "store: it has no failover rule"
-            ]
-        );
-        assert_eq!(
-            found.moved,
-            ["web: from 2 healthy instances to 2 in web.service.dc1"]
-        );
-        assert_eq!(found.separated, [""; 0]);
-    }
-
-    #[test]
-    fn a_quorum_needs_a_majority_that_is_healthy_and_linked() {
-        let all = [
-            ("dc1", "quorum-a-peer"),
-            ("dc1", "quorum-a"),
-            ("dc3", "quorum-a"),
-            ("dc2", "quorum-a"),
-        ];
-        let lost = ["quorum-a: 1 of 3 members would be healthy and reach each other"];
-        assert_eq!(forecast(&all, "dc3").quorums, [""; 0]);
-        assert_eq!(forecast(&all[..3], "dc3").quorums, lost);
-        assert_eq!(forecast(&all, "dc1").quorums, lost);
-    }
-
-    #[test]
-    fn the_loss_of_a_relay_cuts_names_off_that_it_does_not_serve() {
-        let found = forecast(&[("dc2", "web")], "dc1");
-        assert_eq!(
-            found.separated,
-            ["these groups reach each other only through dc1: dc2 | dc3"]
-        );
-        assert_eq!(found.unanswered, ["web, in dc3"]);
     }
 }

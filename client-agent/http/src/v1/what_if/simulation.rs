@@ -139,7 +139,7 @@ fn view(catalog: &Catalog, id: &TargetId) -> ServiceView {
     }
 }
 
-/// The state as the command collects it at the first datacenter.
+/// The state as an agent collects it at the first datacenter.
 fn collect(world: &World, entries: &[Entry], catalog: &Catalog) -> Federation {
     let records = world.gateways[0].directory().all_records().into_iter();
     let mut federation = Federation {
@@ -249,12 +249,8 @@ fn groups(paths: &[Vec<KnownDatacenter>], lost: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// The services that lines of a forecast are about.
-fn subjects(lines: &[String]) -> BTreeSet<&str> {
-    lines
-        .iter()
-        .filter_map(|line| line.split(':').next())
-        .collect()
+fn subjects(texts: &BTreeMap<String, String>) -> BTreeSet<&str> {
+    texts.keys().map(String::as_str).collect()
 }
 
 /// Cuts one datacenter off, and compares the forecasts for many rules and catalogs. Returns how
