@@ -1,12 +1,24 @@
 /** The browser's address: all of what a page shows is in it. */
 
 import { config } from './config.js';
+import { mayLeave } from './data/drafts.js';
 import { useEffect, useState } from './ui.js';
 
 /** @type {Set<() => void>} */
 const readers = new Set();
-const changed = () => readers.forEach((reader) => reader());
-addEventListener('popstate', changed);
+/** The address that the page shows, and the result of the work that led there. */
+let shown = { path: location.pathname, query: location.search, notice: '' };
+
+/** @param {string} [notice] */
+function changed(notice = '') {
+  shown = { path: location.pathname, query: location.search, notice };
+  readers.forEach((reader) => reader());
+}
+
+// The browser has already gone back, so staying means to go forward again.
+addEventListener('popstate', () => (location.pathname === shown.path || mayLeave() ? changed() : history.pushState(null, '', shown.path + shown.query)));
+
+export const notice = () => shown.notice;
 
 // Consul's first web interface had its pages behind a #.
 if (location.hash.startsWith('#/')) history.replaceState(null, '', config.root + location.hash.slice(2));
@@ -43,20 +55,31 @@ export function useParameter(name) {
   return [value, set];
 }
 
-/** Opens another page. @param {string} address below the root @param {boolean} [stay] whether to stay where it is scrolled to */
+/** Opens another page, unless a draft keeps the user here. @param {string} address below the root @param {boolean} [stay] whether to stay where it is scrolled to */
 export function open(address, stay) {
-  history.pushState(null, '', config.root + address);
-  if (!stay) scrollTo(0, 0);
+  const isSamePage = new URL(config.root + address, location.href).pathname === location.pathname;
+  const leaves = isSamePage || mayLeave();
+  if (leaves) history.pushState(null, '', config.root + address);
+  if (leaves && !stay) scrollTo(0, 0);
+  // Drawing also resets a list in which another datacenter was chosen in vain.
   changed();
+  return leaves;
 }
 
-/**
- * Opens another page, and leads those who use the keyboard or hear the page to its heading.
- * @param {string} address below the root @param {boolean} [stay] whether to stay where it is scrolled to
- */
+/** Leads those who use the keyboard or hear the page to its heading. */
+export const focusHeading = () => /** @type {HTMLElement | null} */ (document.querySelector('h1') ?? document.querySelector('main'))?.focus({ preventScroll: true });
+
+/** The same as `open`, and focuses the new page. @param {string} address @param {boolean} [stay] */
 export function go(address, stay) {
-  open(address, stay);
-  requestAnimationFrame(() => /** @type {HTMLElement | null} */ (document.querySelector('h1') ?? document.querySelector('main'))?.focus({ preventScroll: true }));
+  if (open(address, stay)) requestAnimationFrame(focusHeading);
+}
+
+/** Opens the page that shows what was saved, which is no draft any more. @param {string} address @param {string} [result] in words */
+export function arrive(address, result) {
+  history.pushState(null, '', config.root + address);
+  scrollTo(0, 0);
+  changed(result);
+  requestAnimationFrame(focusHeading);
 }
 
 // Links between pages do not load anything again.

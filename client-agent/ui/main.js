@@ -1,6 +1,7 @@
 /** Draws the page that the address means. */
 
 import { usePath } from './address.js';
+import { useToken } from './data/token.js';
 import { Now } from './pages/now.js';
 import { Frame, LazySettings } from './parts/frame.js';
 import { Link } from './parts/words.js';
@@ -23,7 +24,7 @@ const OTHERS = {
 
 function App() {
   const route = parse(usePath());
-  const [, draw] = useState(0);
+  useToken();
   const { page, dc, name, kind, key: path, make, why } = route;
   useEffect(() => {
     const parts = [path, name, page === 'now' ? '' : page, dc];
@@ -33,7 +34,7 @@ function App() {
   return html`<${Frame} route=${route}>
       <${Guarded} key=${place} page=${page} props=${{ dc, name, kind, path, make, why }} />
     <//>
-    <${LazySettings} changed=${() => draw((n) => n + 1)} />`;
+    <${LazySettings} />`;
 }
 
 /** A fault of one page leaves the menu and the others. @param {{page: string, props: any}} props */

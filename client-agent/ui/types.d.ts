@@ -124,17 +124,62 @@ interface Cause {
   asOf?: number;
 }
 
+/** The state of a datacenter, as `model/state.js` derives it. */
+interface State {
+  tone: Tone;
+  word: string;
+  /** The cause, as a sentence without its full stop; may be empty. */
+  text: string;
+  /** When it began, or was last known, in milliseconds by this browser's clock. */
+  since?: number;
+  /** Whether what the datacenter answers is current. */
+  isCurrent: boolean;
+}
+
+type LinkState = {tone: Tone, text: string};
+
+/** What states are derived from. The first verdict is that of all datacenters, or of our own. */
+type Evidence = {links?: Answer, verdicts: (Answer | undefined)[], now: number};
+
+/** What every page gets from the frame. */
+interface States {
+  /** Our own first. */
+  all: Datacenter[];
+  /** The datacenter on the page. */
+  shown: string;
+  links?: Answer;
+  verdict?: Answer;
+  /** Whether asking all datacenters would open links. */
+  isLarge: boolean;
+  /** Asks them all the same; missing if they are asked. */
+  askAll?: () => void;
+}
+
+/** The response of `/v1/internal/what-if/`, as far as a drain needs it. */
+interface Forecast {
+  Moved: {[service: string]: string};
+  Unmoved: {[service: string]: string};
+  Held: {[service: string]: string};
+  Warnings: string[];
+  MovesNothing: boolean;
+}
+
+/** What long work gets from its button. */
+type Work = {report: (progress: string) => void, signal: AbortSignal};
+
 interface Datacenter {
   name: string;
-  /** Its outage, in a few words. */
-  outage?: string;
+  state: State;
+  link: LinkState;
+  /** Its part of the verdict. */
+  findings: Finding[];
   /** Whether it is the one that was asked. */
   local: boolean;
   /** Whether that is another than our own. */
   other?: boolean;
+  /** Whether a gateway tells how it is linked now. Otherwise the fields on its link are old or empty. */
+  isLinkKnown: boolean;
   reachable: boolean;
-  /** Whether the token may not see how it is, or no gateway tells. */
-  hidden?: boolean;
   /** It left the federation. */
   left: boolean;
   /** Milliseconds in this state. */
@@ -252,10 +297,10 @@ interface Column<T> {
 type Place = {x: number, y: number, label: 'left' | 'right' | 'above' | 'below', room: number};
 
 /** A key as the API has it. */
-type Entry = {Key: string, Value: string | null, Flags: number, ModifyIndex: number};
+type Entry = {Key: string, Value: string | null, Flags: number | bigint, ModifyIndex: number, ModifyTime?: string, Session?: string};
 
 /** Of a transaction. */
-type Operation = {KV: {Verb: string, Key: string, Value?: string | null, Flags?: number, Index?: number}};
+type Operation = {KV: {Verb: string, Key: string, Value?: string | null, Flags?: number | bigint, Index?: number}};
 
 /** A row of the Nodes page. */
 interface NodeRow {
@@ -276,9 +321,10 @@ interface NodeRow {
 interface Service {
   name: string;
   tone: Tone;
+  word: string;
   tags: string[];
   instances: number;
-  checks: { bad: number; warn: number; off: number; good: number };
+  checks: { bad: number; warn: number; off: number; good: number; none: number };
   nodes: string[];
   places: { dc: string; tone: Tone }[];
   /** The text that is searched. */
@@ -321,6 +367,7 @@ interface Decision {
 /** An entry of `/v1/health/verdict`. */
 interface Verdict {
   Datacenter: string;
+  State: 'healthy' | 'failing' | 'unavailable' | 'hidden';
   Findings: Finding[];
 }
 
@@ -336,4 +383,5 @@ interface Finding {
   Cause?: { Datacenter: string; Name: string } | null;
   Application?: boolean;
   Services?: string[];
+  ServedBy?: string;
 }

@@ -1,10 +1,10 @@
 /** What every page is written with: Preact by tagged templates. */
 
-import { Fragment, h, render } from './vendor/preact.js';
+import { createContext, Fragment, h, render } from './vendor/preact.js';
 import htm from './vendor/htm.js';
 
-export { useEffect, useErrorBoundary, useLayoutEffect, useMemo, useRef, useState } from './vendor/hooks.js';
-export { Fragment, render };
+export { useContext, useEffect, useErrorBoundary, useLayoutEffect, useMemo, useRef, useState } from './vendor/hooks.js';
+export { createContext, Fragment, render };
 
 /**
  * An element from a template. Every tag must be closed. What is put in is text, whatever it holds.

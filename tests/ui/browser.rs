@@ -1,6 +1,7 @@
 //! A browser without a window, driven by WebDriver (W3C): JSON over HTTP, which the harness speaks
 //! already.
 
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
@@ -12,6 +13,38 @@ use serde_json::{Value, json};
 /// What chromedriver calls an element.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 
+/// A name with a dot that the browser takes for this machine, without calling its origin secure.
+pub const PROXY_HOST: &str = "ui.example.test";
+
+/// The name of a browser's driver, and the capabilities that start it. `BROWSER=firefox` chooses
+/// Firefox, for the tests that need none of Chrome's developer tools.
+fn choice() -> (&'static str, Value) {
+    if std::env::var("BROWSER").is_ok_and(|name| name == "firefox") {
+        let prefs = json!({"network.dns.localDomains": PROXY_HOST, "network.proxy.type": 0});
+        let options = json!({"args": ["-headless", "-width=1280", "-height=800"], "prefs": prefs});
+        return (
+            "geckodriver",
+            json!({"browserName": "firefox", "moz:firefoxOptions": options}),
+        );
+    }
+    let args = [
+        "--headless=new",
+        "--disable-gpu",
+        "--window-size=1280,800",
+        // Root has no sandbox to put it in, and containers little shared memory.
+        "--no-sandbox",
+        "--disable-dev-shm-usage",
+        "--no-proxy-server",
+        &format!("--host-resolver-rules=MAP {PROXY_HOST} 127.0.0.1"),
+        // Parts of the browser that no page uses.
+        "--disable-component-extensions-with-background-pages",
+        "--disable-component-update",
+        "--disable-features=MediaRouter,OptimizationHints,Translate,WebUIOmniboxPopup,WebUIOmniboxAimPopup",
+    ];
+    let capabilities = json!({"browserName": "chrome", "goog:chromeOptions": {"args": args}, "goog:loggingPrefs": {"browser": "ALL"}});
+    ("chromedriver", capabilities)
+}
+
 pub struct Browser {
     driver: Child,
     port: u16,
@@ -21,7 +54,8 @@ pub struct Browser {
 impl Browser {
     pub fn start() -> Self {
         let port = free_port();
-        let driver = Command::new("chromedriver")
+        let (program, mut capabilities) = choice();
+        let driver = Command::new(program)
             .arg(format!("--port={port}"))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -34,22 +68,12 @@ impl Browser {
             port,
             session: String::new(),
         };
-        let args = [
-            "--headless=new",
-            "--disable-gpu",
-            "--window-size=1280,800",
-            // Root has no sandbox to put it in, and containers little shared memory.
-            "--no-sandbox",
-            "--disable-dev-shm-usage",
-            // Parts of the browser that no page uses.
-            "--disable-component-extensions-with-background-pages",
-            "--disable-component-update",
-            "--disable-features=MediaRouter,OptimizationHints,Translate,WebUIOmniboxPopup,WebUIOmniboxAimPopup",
-        ];
-        let capabilities = json!({"capabilities": {"alwaysMatch": {
-            "browserName": "chrome", "goog:chromeOptions": {"args": args}, "goog:loggingPrefs": {"browser": "ALL"},
-            "timeouts": {"script": TEST_TIMEOUT.as_millis(), "pageLoad": TEST_TIMEOUT.as_millis()},
-        }}});
+        capabilities["timeouts"] =
+            json!({"script": TEST_TIMEOUT.as_millis(), "pageLoad": TEST_TIMEOUT.as_millis()});
+        let capabilities = json!({"capabilities": {"alwaysMatch": capabilities}});
+        wait("the driver to listen", TEST_TIMEOUT, || {
+            TcpStream::connect(("127.0.0.1", port)).map_err(|error| error.to_string())
+        });
         let session = wait("a session of the browser", TEST_TIMEOUT, || {
             browser.request("POST", "/session", &capabilities)
         });
@@ -81,6 +105,45 @@ impl Browser {
 
     pub fn go(&self, address: &str) {
         self.call("POST", "/url", &json!({"url": address}));
+    }
+
+    /// Opens a page of the interface by a link, so that the tab keeps what it has read.
+    pub fn follow(&self, path: &str) {
+        self.see("document.querySelector('.who')");
+        self.run(&format!(
+            "const link = document.createElement('a'); link.href = '/ui/{path}'; document.body.append(link); link.click(); link.remove(); \
+             return new Promise(requestAnimationFrame)"
+        ));
+    }
+
+    /// Runs a script that makes the page ask a question, and answers it.
+    pub fn answer_question(&self, script: &str, agrees: bool) {
+        self.run(&format!(
+            "window.isAsked = false; window.confirm = () => {{ window.isAsked = true; return {agrees}; }}; {script}"
+        ));
+        self.see("window.isAsked");
+    }
+
+    /// Clicks with the pointer, which a browser demands before a page may use the clipboard.
+    pub fn click_by_hand(&self, selector: &str) {
+        self.call(
+            "POST",
+            &format!("{}/click", self.element(selector)),
+            &json!({}),
+        );
+    }
+
+    /// Presses Ctrl+V.
+    pub fn paste(&self) {
+        let steps = [
+            ("keyDown", '\u{e009}'),
+            ("keyDown", 'v'),
+            ("keyUp", 'v'),
+            ("keyUp", '\u{e009}'),
+        ];
+        let actions = steps.map(|(kind, key)| json!({"type": kind, "value": key}));
+        let keyboard = json!({"type": "key", "id": "keyboard", "actions": actions});
+        self.call("POST", "/actions", &json!({"actions": [keyboard]}));
     }
 
     /// What a function's body returns; a promise is waited for.
@@ -122,7 +185,7 @@ impl Browser {
     /// Waits for a button or link of this name that can be pressed, and presses it.
     pub fn press(&self, name: &str) {
         let found = format!(
-            "[...document.querySelectorAll('button, a, summary')].find(e => !e.disabled && e.innerText?.trim() === {})",
+            "[...document.querySelectorAll('button, a, summary')].find(e => !e.disabled && !e.ariaDisabled && e.innerText?.trim() === {})",
             json!(name)
         );
         self.click(&found);
@@ -220,14 +283,22 @@ impl Browser {
         )
     }
 
-    /// Saves the page as an image, if `SCREENSHOTS` names a directory.
+    /// Saves the page as a narrow and a wide image, if `SCREENSHOTS` names a directory.
     pub fn screenshot(&self, name: &str) {
         let Some(directory) = std::env::var_os("SCREENSHOTS") else {
             return;
         };
-        let image = self.devtools("Page.captureScreenshot", &json!({}));
-        let bytes = STANDARD.decode(image["data"].as_str().unwrap()).unwrap();
-        std::fs::write(Path::new(&directory).join(format!("{name}.png")), bytes).unwrap();
+        for (suffix, width) in [("-narrow", Some(390)), ("", None)] {
+            self.width(width);
+            self.run("return new Promise(done => requestAnimationFrame(() => requestAnimationFrame(done)))");
+            let image = self.devtools("Page.captureScreenshot", &json!({}));
+            let bytes = STANDARD.decode(image["data"].as_str().unwrap()).unwrap();
+            std::fs::write(
+                Path::new(&directory).join(format!("{name}{suffix}.png")),
+                bytes,
+            )
+            .unwrap();
+        }
     }
 
     /// What the browser complained of since the last look.

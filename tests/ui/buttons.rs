@@ -126,7 +126,13 @@ fn checks_run_and_maintenance_begins(browser: &Browser, agent: &Node) {
 
     browser.go(&address(agent, "dc1/nodes/dc1-agent"));
     browser.press("Maintenance");
+    browser.write("dialog input", "new fan");
+    assert_eq!(checks()["_node_maintenance"], Value::Null);
+    browser.press("Start maintenance");
+    browser.see("!document.querySelector('dialog')");
+    assert_eq!(checks()["_node_maintenance"]["Notes"], "new fan");
     browser.press("End maintenance");
+    browser.press("Return to service");
     browser
         .see("[...document.querySelectorAll('button')].some(e => e.innerText === 'Maintenance')");
     assert_eq!(checks()["_node_maintenance"], Value::Null);
@@ -143,6 +149,7 @@ fn the_doctor_is_asked(browser: &Browser, agent: &Node) {
         .as_str()
         .unwrap()
         .to_owned();
+    assert!(!shown.contains(": ·"), "a row has no value: {shown}");
     // The other end answers once a minute, and the health of servers and services may have changed.
     let mut findings = list(agent, "/v1/federation/doctor/dc2");
     findings.retain(|finding| {

@@ -3,6 +3,7 @@
 const files = document.querySelector('script[type=module]').src.replace('main.js', '');
 const { FederationMap } = await import(`${files}parts/map.js`);
 const { datacenters, memory } = await import(`${files}model/federation.js`);
+const { judge } = await import(`${files}model/state.js`);
 const { html, render } = await import(`${files}ui.js`);
 const hub = (i) => `hub-${i % 3}`;
 const name = (i) => (i < 3 ? hub(i) : i % 5 ? `site-${i}` : `somewhere-else-${i}`);
@@ -16,7 +17,7 @@ const box = document.createElement('div');
 document.body.append(box);
 const places = async (cut) => {
   const sites = Array.from({ length: 50 }, (_, i) => site(i, cut.includes(i)));
-  render(html`<${FederationMap} all=${datacenters(sites, known, Date.now())} height=${600} />`, box);
+  render(html`<${FederationMap} all=${judge(datacenters(sites, known, Date.now()), { links: { data: {} }, verdicts: [], now: Date.now() })} height=${600} />`, box);
   while (box.querySelectorAll('.spot').length < 50 || box.querySelectorAll('.away').length < cut.length) await new Promise(requestAnimationFrame);
   return new Map([...box.querySelectorAll('.spot')].map((spot) => [spot.getAttribute('aria-label').split(',')[0], spot]));
 };

@@ -6,8 +6,11 @@
 
 mod browser;
 mod buttons;
+mod drafts;
 mod figures;
 mod keyboard;
+mod outages;
+mod rights;
 mod states;
 
 use std::net::SocketAddr;
@@ -21,6 +24,7 @@ use serde_json::{Value, json};
 /// Keys without a character, as WebDriver writes them.
 const TAB: char = '\u{e004}';
 const ENTER: char = '\u{e007}';
+const ESCAPE: char = '\u{e00c}';
 
 /// Width of a small telephone in pixels.
 const PHONE_WIDTH: u32 = 360;
@@ -195,7 +199,7 @@ fn the_first_page_is_small_and_asks_nobody_else(browser: &Browser, agent: &Node)
         "return {files}.map(e => `${{e.encodedBodySize}} ${{new URL(e.name).pathname}}`)"
     ));
     assert!(
-        (10_000..60_000).contains(&bytes),
+        (10_000..72_000).contains(&bytes),
         "{bytes} bytes for the first page: {each}"
     );
 }
@@ -689,7 +693,7 @@ fn buttons_are_there_for_who_may_use_them() {
     );
     browser.keys(&ENTER.to_string());
     browser.read("The agent does not know this token");
-    browser.press("Use no token");
+    browser.press("Sign out");
     browser.see("document.activeElement.innerText === 'Enter a token'");
     let pages = [
         ("dc1/kv/app/config/edit", "colour"),
@@ -723,7 +727,7 @@ fn buttons_are_there_for_who_may_use_them() {
                 browser.see(&format!("{WRITE_BUTTONS}.length > 0"));
             } else {
                 // What the token may do was asked by now, and nothing came of it.
-                browser.see("performance.getEntriesByType('resource').some(e => e.name.endsWith('authorize') && e.responseEnd > 0)");
+                browser.see("performance.getEntriesByType('resource').some(e => e.name.includes('/authorize?') && e.responseEnd > 0)");
                 assert_eq!(
                     browser.run(&format!("return {WRITE_BUTTONS}")),
                     json!([]),
@@ -742,18 +746,19 @@ fn buttons_are_there_for_who_may_use_them() {
         browser.go(&address(server, "dc1/kv"));
         browser.read("app/");
         browser.run("document.querySelector('.who').click()");
-        browser.press("Use no token");
+        browser.press("Sign out");
     }
 }
 
 /// Two datacenters, and a network between them that can block UDP; the runtime carries it.
 fn behind_a_network(name: &str) -> (tokio::runtime::Runtime, Wan, Federation) {
-    behind_a_network_where(name, |_| {})
+    behind_a_network_where(name, &[1, 1], |_| {})
 }
 
-/// The same; `prepare` changes the network before anything is linked.
+/// The same with a number of servers for each; `prepare` changes the network before anything is linked.
 fn behind_a_network_where(
     name: &str,
+    servers: &[usize],
     prepare: impl FnOnce(&Wan),
 ) -> (tokio::runtime::Runtime, Wan, Federation) {
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -761,7 +766,7 @@ fn behind_a_network_where(
         .enable_all()
         .build()
         .unwrap();
-    let mut federation = Federation::prepare(name, 2, 1);
+    let mut federation = Federation::prepare_each(name, servers);
     let wan = runtime.block_on(Wan::to(SocketAddr::from((
         [127, 0, 0, 1],
         federation.node("dc1-gateway").wan,

@@ -87,7 +87,8 @@ pub fn red_is_for_outages(browser: &Browser, agent: &Node) {
 #[ignore = "needs a browser"]
 fn a_link_that_never_had_quic_is_no_warning() {
     let browser = Browser::start();
-    let (_runtime, _wan, federation) = behind_a_network_where("ui-tcp", |wan| wan.block_udp(true));
+    let (_runtime, _wan, federation) =
+        behind_a_network_where("ui-tcp", &[1, 1], |wan| wan.block_udp(true));
     let agent = federation.agent("dc2");
     wait("the gateway to report a fallback", TEST_TIMEOUT, || {
         let text = agent.get("/v1/internal/federation").text();
@@ -144,12 +145,6 @@ fn drains(federation: &Federation, dc: &str) -> Value {
         .collect()
 }
 
-fn select(browser: &Browser, name: &str, value: &str) {
-    browser.run(&format!(
-        "const list = document.querySelector('dialog [name={name}]'); list.value = '{value}'; list.dispatchEvent(new Event('change'))"
-    ));
-}
-
 #[test]
 #[ignore = "needs a browser"]
 fn a_drain_is_written_everywhere_and_shown_as_planned() {
@@ -159,6 +154,31 @@ fn a_drain_is_written_everywhere_and_shown_as_planned() {
     a_drain_begins(&browser, &federation);
     a_drain_ends_where_it_can(&browser, &mut federation);
     one_service_is_drained_in_part(&browser, &federation);
+    a_drain_that_moves_nothing_says_so(&browser, federation.agent("dc1"));
+}
+
+fn a_drain_that_moves_nothing_says_so(browser: &Browser, agent: &Node) {
+    browser.go(&address(agent, "~datacenters/dc1"));
+    browser.press("Drain");
+    for (service, reason) in [
+        ("wbe", "Check the name"),
+        ("web, batch", "Start one drain for each service"),
+        ("batch", "batch stays, because it has no failover rule"),
+    ] {
+        browser.write("dialog [name=service]", service);
+        browser.read(reason);
+    }
+    browser.press("Start the drain anyway");
+    browser.read("dc1 avoids batch in dc1");
+    browser.read("The drain moves nothing");
+    browser.go(&address(agent, ""));
+    browser.read("The drain of batch in dc1 moves nothing");
+
+    let (_, printed) = agent.cli_line("federation drain -service wbe dc1");
+    assert!(
+        printed.contains("Warning: the drain moves nothing"),
+        "{printed}"
+    );
 }
 
 fn single_points_of_failure_are_listed(browser: &Browser, agent: &Node) {
@@ -180,11 +200,28 @@ fn a_drain_begins(browser: &Browser, federation: &Federation) {
     }
     let rule = json!({"Kind": "service-resolver", "Name": "web", "Failover": {"*": {"Datacenters": ["dc2"]}}});
     put(agent, "/v1/config", &rule);
+    register(agent, &json!({"Name": "batch"}));
+    wait("a forecast with both services", TEST_TIMEOUT, || {
+        let (_, text) = agent.cli_line("federation what-if dc1");
+        let has_both = text.contains("web: from") && text.contains("batch: it");
+        has_both.then_some(()).ok_or(text)
+    });
 
     browser.go(&address(agent, "~datacenters/dc1"));
     browser.press("Drain");
     browser.write("dialog [name=reason]", "new <switches>");
-    select(browser, "duration", "2h");
+    browser.write("dialog [name=duration]", "2h");
+    // The dialog lists what the command does, although nobody has looked these names up.
+    let (_, printed) = agent.cli_line("federation what-if dc1");
+    for line in [
+        "web: from 1 healthy instances to 1 in web.service.dc2",
+        "batch: it has no failover rule",
+    ] {
+        browser.read(line);
+        assert!(printed.contains(line), "{printed}");
+    }
+    browser.read("A clean stop in dc1 removes these services");
+    browser.screenshot("drain");
     browser.press("Start the drain");
     browser.read("dc1 avoids dc1 for 2h");
     browser.read("dc2 avoids dc1 for 2h");
@@ -198,6 +235,9 @@ fn a_drain_begins(browser: &Browser, federation: &Federation) {
 
     browser.press("Close");
     browser.read("dc1 is drained, 1 h 5");
+    browser.read("Moved: 1 service\nweb: from 1 healthy instances");
+    browser.see("document.activeElement !== document.body");
+    browser.screenshot("moved");
     for (path, text) in [
         ("~datacenters", "drained, 1 h 5"),
         ("", "Nothing is failing. dc1 is drained as planned."),
@@ -207,13 +247,7 @@ fn a_drain_begins(browser: &Browser, federation: &Federation) {
     }
     browser.read("new <switches>");
     browser.read("In effect in dc1 and dc2. Not confirmed for dc3.");
-    // The agent lists a drained service once its name has been looked up.
-    wait("web to be answered by dc2", TEST_TIMEOUT, || {
-        agent.get("/v1/health/service/web?passing");
-        let text = agent.get("/v1/internal/elsewhere").text();
-        text.contains("dc2").then_some(()).ok_or(text)
-    });
-    browser.see("[...document.querySelectorAll('li')].some(e => e.innerText.includes('web is answered by dc2') && e.querySelector('.sign.off'))");
+    browser.read("Moved: 1 service");
     browser.read("Open connections through the gateways: ");
     browser.screenshot("drained");
 }
@@ -244,16 +278,38 @@ fn a_drain_ends_where_it_can(browser: &Browser, federation: &mut Federation) {
 }
 
 fn one_service_is_drained_in_part(browser: &Browser, federation: &Federation) {
-    browser.go(&address(federation.agent("dc1"), "~datacenters/dc2"));
+    let agent = federation.agent("dc1");
+    let rule = json!({"Kind": "service-resolver", "Name": "web", "Failover": {"*": {"Datacenters": ["dc1", "dc2"]}}});
+    put(agent, "/v1/config", &rule);
+    browser.go(&address(agent, "~datacenters/dc2"));
     browser.press("Drain");
     browser.write("dialog [name=service]", "web");
-    select(browser, "keep", "10");
+    browser.write("dialog [name=keep]", "10");
+    browser.write("dialog [name=reason]", "a trial");
+    browser.write("dialog [name=duration]", "soon");
+    browser.read("The duration must be between 1s and 72h");
+    browser.write("dialog [name=duration]", "5m");
+    browser.read("Will move: 1 service");
     browser.press("Start the drain");
     browser.read("1 of 3 datacenters failed");
-    assert_eq!(drains(federation, "dc1"), json!([["dc2", "web", "", 10]]));
+    assert_eq!(
+        drains(federation, "dc1"),
+        json!([["dc2", "web", "a trial", 10]])
+    );
 
     browser.press("Close");
     browser.read("keeps 10% of its lookups");
+    browser.read("Moved: 1 service");
+    // Whoever extends it changes nothing else.
+    browser.press("Drain");
+    browser.write("dialog [name=duration]", "1h30m");
+    browser.press("Change the drain");
+    browser.read("dc1 avoids web in dc2 for 1h30m");
+    assert_eq!(
+        drains(federation, "dc1"),
+        json!([["dc2", "web", "a trial", 10]])
+    );
+    browser.press("Close");
     browser.press("End drain");
     browser.press("End the drain");
     browser.read("dc1 uses web in dc2 again");
@@ -262,10 +318,9 @@ fn one_service_is_drained_in_part(browser: &Browser, federation: &Federation) {
 
 #[test]
 #[ignore = "needs a browser"]
-fn every_page_says_that_its_data_is_not_current_without_a_leader() {
-    const BANNER: &str = "The servers of dc1 have no leader. Its data is not current";
+fn findings_on_causeway_itself_come_first() {
     let browser = Browser::start();
-    let mut federation = Federation::prepare_each("ui-leaderless", &[3, 1]);
+    let mut federation = Federation::prepare("ui-findings", 2, 1);
     federation.nodes.iter_mut().for_each(Node::start);
     federation.settle();
     let check = json!({"Name": "alive", "TTL": "1h", "Status": "critical"});
@@ -277,28 +332,7 @@ fn every_page_says_that_its_data_is_not_current_without_a_leader() {
     browser.read("Causeway itself is healthy. api is down in dc1");
 
     federation.node_mut("dc1-gateway").kill();
-    browser.read("The gateway dc1-gateway is down");
+    browser.read("No gateway of dc1 answers: the servers have tried dc1-gateway");
     browser.see("[...document.querySelectorAll('h2')].slice(0, 2).map(it => it.textContent).join() === 'Causeway itself,Applications'");
     browser.screenshot("findings");
-
-    browser.go(&address(federation.agent("dc1"), "dc1/services"));
-    browser.read("api");
-    for name in ["dc1-server-2", "dc1-server-3"] {
-        federation.node_mut(name).kill();
-    }
-    browser.read(BANNER);
-    browser.screenshot("leaderless");
-    for path in [
-        "",
-        "~datacenters",
-        "dc1/services/api",
-        "dc1/nodes",
-        "dc1/kv",
-        "dc1/acls",
-    ] {
-        browser.go(&address(federation.agent("dc1"), path));
-        browser.read(BANNER);
-    }
-    federation.node_mut("dc1-server-2").start();
-    browser.see("!document.body.innerText.includes('Its data is not current')");
 }

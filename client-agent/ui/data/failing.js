@@ -1,14 +1,14 @@
 /** What fails in all datacenters. */
 
-import { FAILING, failingIn, seesAll } from '../model/federation.js';
+import { FAILING, failingIn, seesAll, versionOf } from '../model/federation.js';
 import { causes, worse } from '../model/health.js';
-import { checkKey, checksAfter, maintained, since } from '../model/journal.js';
+import { checkKey, checksAfter, incomplete, since } from '../model/journal.js';
 import { useEffect, useMemo, useState } from '../ui.js';
 import { inDc, toldBy, useJournal, useReads } from './live.js';
 
 /** Milliseconds after which our own lists are read again: while a check goes on failing, the journal does not tell what it says. */
 const WHOLE = 60_000;
-/** Nodes that are asked why something is in maintenance. */
+/** Nodes that are asked for what the journal leaves out. */
 const MOST = 40;
 
 /**
@@ -20,14 +20,15 @@ export function useFailing(all) {
   const own = useOwn();
   const reads = all.filter((dc) => !dc.local).flatMap((dc) =>
     failingIn(dc).map((status) => ({
-      dc: dc.name, path: `/v1/health/state/${status}?stale&${inDc(dc.name)}`, version: `${dc.catalog?.version} ${dc.reachable}`,
+      dc: dc.name, path: `/v1/health/state/${status}?stale&${inDc(dc.name)}`, version: versionOf(dc),
     })),
   );
   const others = useReads(reads.map(({ path, version }) => ({ path, version })));
   /** @type {Map<string, Check[]>} */
   const checks = new Map([[all[0].name, own.checks]]);
   reads.forEach(({ dc }, i) => checks.set(dc, [...(checks.get(dc) ?? []), ...(others[i]?.data ?? [])]));
-  const asOf = new Map(reads.flatMap(({ dc }, i) => (others[i]?.asOf === undefined ? [] : [[dc, others[i]?.asOf]])));
+  const asOf = new Map(all.filter(({ state }) => !state.isCurrent).map(({ name, state }) => [name, state.since ?? Date.now()]));
+  reads.forEach(({ dc }, i) => others[i]?.asOf !== undefined && asOf.set(dc, others[i].asOf));
   const silent = new Set(reads.filter((_, i) => others[i]?.status !== 403 && others[i]?.error && !others[i]?.data).map(({ dc }) => dc));
   return {
     own: own.answers,
@@ -55,16 +56,18 @@ function useOwn() {
   useEffect(() => {
     if (changes.includes(undefined)) renew(`${told?.Changes.at(-1)?.Index} ${ids}`);
   }, [changes]);
-  const nodes = [...maintained(changes.flatMap((some) => some ?? []))].slice(-MOST);
+  const nodes = [...incomplete(changes.flatMap((some) => some ?? []))].slice(-MOST);
   const looks = useReads(
-    nodes.map(([node, at]) => ({ path: `/v1/health/node/${encodeURIComponent(node)}?filter=${encodeURIComponent('Type == maintenance')}`, version: String(at) })),
+    nodes.map(([node, at]) => ({ path: `/v1/health/node/${encodeURIComponent(node)}?filter=${encodeURIComponent('Status != passing')}`, version: String(at) })),
   );
   const looked = looks.map((look) => look?.id).join();
   const checks = useMemo(() => {
     /** @type {Check[]} */
     const found = looks.flatMap((look) => look?.data ?? []);
     const notes = new Map(found.map((check) => [checkKey(check), check.Notes]));
-    return FAILING.flatMap((status, i) => checksAfter(answers[i]?.data ?? [], status, changes[i] ?? [], notes));
+    const outputs = new Map(found.map((check) => [checkKey(check), check.Output]));
+    const whole = (/** @type {Check} */ check) => (outputs.get(checkKey(check))?.startsWith(check.Output) ? { ...check, Output: outputs.get(checkKey(check)) ?? '' } : check);
+    return FAILING.flatMap((status, i) => checksAfter(answers[i]?.data ?? [], status, changes[i] ?? [], notes)).map(whole);
   }, [changes, looked]);
   return { answers, checks, version: `${journal?.id} ${ids}` };
 }

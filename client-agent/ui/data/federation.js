@@ -1,8 +1,8 @@
 /** Datacenters and links as a gateway sees them, which every page needs. */
 
 import { config } from '../config.js';
-import { aged, asUsual, datacenters, hasAges, memory } from '../model/federation.js';
-import { useEffect, useState } from '../ui.js';
+import { aged, asUsual, datacenters, hasAges, memory, unlinked } from '../model/federation.js';
+import { useEffect, useMemo, useState } from '../ui.js';
 import { LINKS } from './hub.js';
 import { inDc, useRead } from './live.js';
 
@@ -21,12 +21,7 @@ export const historyPath = (most, from) => `${LINKS}?changes=${most}${from && `&
 const seen = new Map();
 
 /** Where nobody tells of others, there is our own, and nothing says how it is. @type {Datacenter[]} */
-const ALONE = [
-  {
-    name: config.datacenter, local: true, reachable: true, left: false, since: 0, path: '', via: '', why: '', rtt: 0, fallback: '', loss: 0,
-    neighbours: [], error: '', hidden: true, raw: {},
-  },
-];
+const ALONE = [{ ...unlinked(config.datacenter), local: true }];
 
 /**
  * @param {string} [from] datacenter that is asked; our own if it is not said
@@ -45,16 +40,16 @@ export function useFederation(from = '') {
   // Only the history tells a link that fell back from one that never had QUIC.
   const fallen = last.all.filter((dc) => dc.worseFor !== undefined).map((dc) => `${dc.name} ${dc.path}`).join();
   const past = useRead(fallen && historyPath(RECENT, from), { version: fallen, every: 60_000 });
-  const known = fallen ? last.all.map((dc) => asUsual(dc, past && (past.data?.History ?? { Changes: [] }))) : last.all;
+  const known = useMemo(() => (fallen ? last.all.map((dc) => asUsual(dc, past && (past.data?.History ?? { Changes: [] }))) : last.all), [last.all, past]);
   // Times go on while nothing is told.
-  const [, draw] = useState(0);
+  const [tick, draw] = useState(0);
   const ages = hasAges(known);
   useEffect(() => {
     if (!ages) return;
     const timer = setInterval(() => draw((n) => n + 1), 1000);
     return () => clearInterval(timer);
   }, [ages]);
-  const all = ages ? aged(known, Date.now() - last.at) : known;
+  const all = useMemo(() => (ages ? aged(known, Date.now() - last.at) : known), [known, tick]);
   return { all: all.length ? all : ALONE, answer };
 }
 

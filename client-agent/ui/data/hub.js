@@ -6,6 +6,7 @@
  */
 
 import { grown } from '../model/journal.js';
+import { parse } from '../model/json.js';
 
 /** Reads under way at a time: one connection is left to load pages and to write. */
 const BUSY = 5;
@@ -14,6 +15,8 @@ const WAITING = 4;
 /** Seconds that a read waits where all have a connection, and where they take turns. */
 const ALONE = 55;
 const IN_TURN = 2;
+/** Seconds that any other read may take. The verdict waits up to 25 for a silent datacenter. */
+const SLOWEST = 30;
 /** Milliseconds between reads of one path at least, however fast it changes. */
 const REST = 100;
 /** Changes that a journal tells at first. */
@@ -138,7 +141,7 @@ export class Hub {
     const { version } = read.want;
     read.waits = wait > 0;
     read.due = Date.now() + wait * 1000;
-    const late = setTimeout(() => stop.abort('late'), (wait + 20) * 1000);
+    const late = setTimeout(() => stop.abort('late'), (wait ? wait + 20 : SLOWEST) * 1000);
     const { path, token, grows } = read.want;
     const ask = new URLSearchParams();
     if (wait) ask.set('index', `${read.index}`);
@@ -190,7 +193,7 @@ export class Hub {
     /** @type {Answer} */
     const answer = { id: 0, at: now, status, filtered, from, index, skew: date ? date - now : 0 };
     if (!response.ok) answer.error = text.trim() || `${status} ${response.statusText}`;
-    else answer.data = headers.get('Content-Type')?.includes('json') ? JSON.parse(text) : text;
+    else answer.data = headers.get('Content-Type')?.includes('json') ? parse(text) : text;
     const { grows } = read.want;
     if (grows && response.ok) {
       if (read.waits && !answer.data.Changes.length) return;

@@ -2,7 +2,7 @@
 
 import { useEffect, useState } from '../ui.js';
 import { Hub, keyOf } from './hub.js';
-import { token } from './token.js';
+import { useToken } from './token.js';
 
 /** Answers that are kept for pages to which somebody goes back. */
 const KEPT = 200;
@@ -93,7 +93,8 @@ addEventListener('pageshow', say);
  */
 export function useReads(follows) {
   const [, draw] = useState(0);
-  const wants = follows.map((follow) => ({ ...follow, token: token() }));
+  const token = useToken();
+  const wants = follows.map((follow) => ({ ...follow, token }));
   useEffect(() => {
     const reader = () => draw((n) => n + 1);
     for (const want of wants) {

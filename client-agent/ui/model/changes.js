@@ -1,6 +1,7 @@
 /** What the journal of a datacenter says, for people. Pure. */
 
 import { toneOf } from './health.js';
+import { mayBeCut } from './journal.js';
 
 /** @type {{[status: string]: Tone}} */
 const TONES = { passing: 'good', warning: 'warn', critical: 'bad' };
@@ -18,7 +19,7 @@ export function describe(change) {
     if (toneOf({ CheckID: change.CheckID ?? '', Status: status }) === 'off') {
       return { ...said, tone: status ? 'off' : 'good', text: status ? 'went into maintenance' : 'came out of maintenance' };
     }
-    const output = status === 'passing' ? '' : (change.Output ?? '').split('\n')[0];
+    const output = status === 'passing' ? '' : `${change.Output ?? ''}${mayBeCut(change) ? ' …' : ''}`.split('\n')[0];
     const was = change.Was ? `, was ${change.Was}` : '';
     return { ...said, output, tone: TONES[status] ?? 'none', text: `${status || 'check removed'}${was}` };
   }

@@ -1,6 +1,6 @@
 /** What a change of a text changes. Pure. */
 
-/** @typedef {{kind: 'same' | 'old' | 'new', text: string}} Line */
+/** @typedef {{kind: 'same' | 'old' | 'new' | 'gap', text: string}} Line */
 
 /** Lines whose differences are looked for; beyond, all between the first and the last change is shown as replaced. */
 const MAX_CELLS = 4_000_000;
@@ -57,3 +57,23 @@ function between(a, b) {
 
 /** @param {Line['kind']} kind @param {string} text @returns {Line} */
 const line = (kind, text) => ({ kind, text });
+
+/** Unchanged lines that are shown on each side of a change. */
+const CONTEXT = 3;
+
+/** Replaces each long run of unchanged lines by one line that counts them. @param {Line[]} lines @returns {Line[]} */
+export function near(lines) {
+  /** @type {Line[]} */
+  const shown = [];
+  let skipped = 0;
+  lines.forEach((one, i) => {
+    const isNear = lines.slice(Math.max(0, i - CONTEXT), i + CONTEXT + 1).some(({ kind }) => kind !== 'same');
+    if (!isNear) skipped += 1;
+    if (skipped && (isNear || i === lines.length - 1)) {
+      shown.push(line('gap', `… ${skipped} unchanged ${skipped === 1 ? 'line' : 'lines'}`));
+      skipped = 0;
+    }
+    if (isNear) shown.push(one);
+  });
+  return shown;
+}

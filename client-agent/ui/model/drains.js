@@ -1,7 +1,7 @@
 /** Drains, from the list that each datacenter keeps. Pure. */
 
 import { byName } from './order.js';
-import { span } from './time.js';
+import { parseDuration, span } from './time.js';
 
 /**
  * One entry for each datacenter and service. Where lists differ, the first one that has the drain gives the details.
@@ -39,4 +39,23 @@ export function drainLine(drains = [], now) {
   if (!first) return '';
   const ends = first.service ? Math.max(...drains.map((drain) => drain.ends)) : first.ends;
   return `${first.service ? 'partly drained' : 'drained'}, ${span(ends - now)} left`;
+}
+
+/** The longest drain that the servers accept, in milliseconds. */
+const LONGEST = 72 * 3_600_000;
+
+/** What is wrong with the fields of a drain; empty if nothing is. @param {{duration: string, keep: string}} fields */
+export function drainProblem({ duration, keep }) {
+  const ms = parseDuration(duration);
+  if (!(ms >= 1000 && ms <= LONGEST)) return 'The duration must be between 1s and 72h, such as 5m or 1h30m.';
+  return /^\d{1,2}$/.test(keep) ? '' : 'The part that stays must be a whole percentage below 100.';
+}
+
+/** The fields of the dialog for a drain that runs, or for a new one. @param {Drain | undefined} drain @param {number} now */
+export function fieldsOf(drain, now) {
+  if (!drain) return { duration: '1h', keep: '0', reason: '' };
+  // Rounded up, so that a change of the other fields does not shorten it.
+  const minutes = Math.min(LONGEST / 60_000, Math.max(1, Math.ceil((drain.ends - now) / 60_000)));
+  const duration = `${minutes >= 60 ? `${Math.floor(minutes / 60)}h` : ''}${minutes % 60 ? `${minutes % 60}m` : ''}`;
+  return { duration, keep: String(drain.keep), reason: drain.reason };
 }

@@ -34,6 +34,12 @@ export function datacenters(sites, memory, now) {
     .sort((a, b) => Number(b.local) - Number(a.local) || byName(a.name, b.name));
 }
 
+/** A datacenter of which no gateway tells. `judge` of `state.js` fills in its state. @param {string} name @returns {Datacenter} */
+export const unlinked = (name) => ({
+  name, local: false, isLinkKnown: false, reachable: true, left: false, since: 0, path: '', via: '', why: '', rtt: 0, fallback: '', loss: 0, neighbours: [], error: '', raw: {},
+  state: { tone: 'none', word: 'unknown', text: '', isCurrent: true }, link: { tone: 'none', text: '' }, findings: [],
+});
+
 /** @param {any} site @param {Memory} memory @param {number} now @returns {Datacenter} */
 function one(site, memory, now) {
   const name = site.Datacenter;
@@ -50,7 +56,8 @@ function one(site, memory, now) {
   const trips = [...(memory.trips.get(name) ?? []).filter(({ at }) => now - at < TRIPS), { at: now, us: rtt }].slice(-200);
   memory.trips.set(name, trips);
   return {
-    name,
+    ...unlinked(name),
+    isLinkKnown: true,
     local: site.Local,
     reachable,
     left: site.State === 'left',
@@ -101,12 +108,12 @@ export function asUsual(dc, history) {
 /**
  * Adds the drains of each datacenter, and counts its instances in maintenance apart from the critical ones.
  * @param {Datacenter[]} all @param {Drain[]} drains @param {Map<string, number>} maintenance instances by datacenter
- * @returns {Datacenter[]}
+ * @returns {(Datacenter & {maintained: number})[]}
  */
 export function described(all, drains, maintenance) {
   return all.map(({ catalog, ...dc }) => {
     const off = Math.min(catalog?.critical ?? 0, maintenance.get(dc.name) ?? 0);
-    return { ...dc, drains: drains.filter((drain) => drain.dc === dc.name), catalog: catalog && { ...catalog, critical: catalog.critical - off, maintenance: off } };
+    return { ...dc, maintained: maintenance.get(dc.name) ?? 0, drains: drains.filter((drain) => drain.dc === dc.name), catalog: catalog && { ...catalog, critical: catalog.critical - off, maintenance: off } };
   });
 }
 
@@ -128,6 +135,9 @@ function loss(id, link, memory, now) {
   return sent < 100 ? 0 : (link.LostPackets - samples[0].lost) / sent;
 }
 
+/** Changes whenever the catalog of a datacenter should be read again. @param {Datacenter} dc */
+export const versionOf = ({ catalog, reachable, state }) => `${catalog?.version} ${reachable} ${state.isCurrent}`;
+
 /** Statuses of checks that fail. */
 export const FAILING = /** @type {const} */ (['critical', 'warning']);
 
@@ -147,20 +157,6 @@ export function linkTone(dc) {
   if (!dc.reachable) return 'bad';
   return dc.worseFor !== undefined || dc.loss >= 0.01 ? 'warn' : 'good';
 }
-
-/** Red only if it is unreachable. A drain goes before what fails there, since that is the time for repairs. @param {Datacenter} dc @returns {Tone} */
-export function tone(dc) {
-  if (dc.hidden) return 'none';
-  const link = linkTone(dc);
-  if (dc.outage) return 'bad';
-  if (link === 'bad' || link === 'none') return link;
-  if (dc.drains?.some((drain) => !drain.service)) return 'off';
-  if (dc.catalog?.critical || dc.catalog?.warning || link === 'warn') return 'warn';
-  return dc.drains?.length ? 'off' : 'good';
-}
-
-/** The word for a datacenter's `tone`. */
-export const STATES = { bad: 'unreachable', warn: 'degraded', off: 'drained', good: 'healthy', none: 'unknown' };
 
 /** How it is linked, in a few words. @param {Datacenter} dc */
 export function linkLine(dc) {
@@ -188,8 +184,3 @@ export const count = (n, thing) => `${n} ${thing}${n === 1 ? '' : 's'}`;
 
 /** @param {number} spare servers that can fail without a loss of the quorum */
 export const tolerance = (spare) => `tolerates ${spare > 0 ? count(spare, 'server failure') : 'no server failure'}`;
-
-/** @typedef {Pick<Answer, 'status' | 'error' | 'data'>} Report */
-
-/** Whether a read failed for another reason than a missing permission. @param {Report} [answer] */
-export const hasFailed = (answer) => Boolean(answer?.error) && (answer?.status === 0 || (answer?.status ?? 0) >= 500);

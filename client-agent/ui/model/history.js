@@ -30,18 +30,20 @@ export function links({ Changes: changes }) {
 
 /**
  * How a datacenter was reached between two times, as consecutive periods.
- * @param {Pick<Datacenter, 'name' | 'reachable' | 'left' | 'path'>} dc as it is now
+ * @param {Pick<Datacenter, 'name' | 'reachable' | 'left' | 'path' | 'isLinkKnown'>} dc as it was last seen
  * @param {LinkHistory} history
  * @param {number} from
  * @param {number} to
+ * @param {number} [seen] the time at which it was last seen, if its link is not known now
  * @returns {{from: number, to: number, state: string}[]} `state`: a transport, `relay`, `unreachable`, `left` or `unknown`
  */
-export function periods(dc, history, from, to) {
+export function periods(dc, history, from, to, seen = from) {
   const stateOf = (/** @type {string} */ state, /** @type {string} */ path) => (state === 'linked' ? path.split(' ')[0] : state) || 'unknown';
   const ends = [
     { at: history.Since ? Date.parse(history.Since) : to, state: 'unknown' },
     ...history.Changes.filter((change) => change.Datacenter === dc.name).map((change) => ({ at: Date.parse(change.Time), state: stateOf(change.Was, change.WasPath) })),
-    { at: to, state: stateOf(dc.left ? 'left' : dc.reachable ? 'linked' : 'unreachable', dc.path) },
+    { at: dc.isLinkKnown ? to : seen, state: stateOf(dc.left ? 'left' : dc.reachable ? 'linked' : 'unreachable', dc.path) },
+    { at: to, state: 'unknown' },
   ];
   let start = from;
   return ends.flatMap(({ at, state }) => {

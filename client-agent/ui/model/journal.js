@@ -47,8 +47,12 @@ export function checksAfter(checks, status, changes, notes) {
   return [...all.values()];
 }
 
-/** Nodes where something went into maintenance, with the index of the last time. @param {Change[]} changes @returns {Map<string, number>} */
-export function maintained(changes) {
-  const off = changes.filter(({ CheckID = '', Status = '' }) => Status && toneOf({ CheckID, Status }) === 'off');
-  return new Map(off.map(({ Node = '', Index }) => [Node, Index]));
+/** Whether the journal, which keeps 256 bytes of an output, may have cut it. @param {Change} change */
+export const mayBeCut = ({ Output: output = '' }) => new TextEncoder().encode(output).length > 250;
+
+/** Nodes with a check of which the journal lacks the notes or the end of the output, with the index of the last such change. @param {Change[]} changes @returns {Map<string, number>} */
+export function incomplete(changes) {
+  const isOff = (/** @type {Change} */ { CheckID = '', Status = '' }) => toneOf({ CheckID, Status }) === 'off';
+  const found = changes.filter((change) => change.Status && change.Status !== 'passing' && (isOff(change) || mayBeCut(change)));
+  return new Map(found.map(({ Node = '', Index }) => [Node, Index]));
 }

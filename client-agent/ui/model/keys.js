@@ -1,5 +1,7 @@
 /** Keys as a tree, and their values. Pure. */
 
+import { parse, stringify } from './json.js';
+
 /** @typedef {{key: string, name: string, depth: number, folder: boolean, open: boolean, count: number}} Row */
 
 /**
@@ -50,6 +52,13 @@ function after(keys, from, end, folder) {
 /** Whether the address of a key is another in a browser, which resolves `.` and `..` as in a path. @param {string} key */
 export const isUnreachable = (key) => key.split('/').some((part) => part === '.' || part === '..');
 
+/** The reason why nobody could open a key of this name; empty if there is none. @param {string} key */
+export function nameProblem(key) {
+  if (key.startsWith('/')) return 'A name cannot begin with a slash.';
+  if (isUnreachable(key)) return 'A name cannot have “.” or “..” between its slashes.';
+  return /\p{Cc}/u.test(key) ? 'A name cannot contain control characters.' : '';
+}
+
 /** @param {string | null} base64 */
 export function bytes(base64) {
   return Uint8Array.from(atob(base64 ?? ''), (character) => character.charCodeAt(0));
@@ -80,13 +89,19 @@ export function hex(value) {
 const MOST = 64;
 const BYTES = 500_000;
 
+/** @param {Operation} operation */
+const sizeOf = ({ KV: { Key: key, Value: value } }) => 3 * key.length + (value?.length ?? 0) + 100;
+
+/** Whether no transaction takes it. @param {Operation} operation */
+export const isTooLarge = (operation) => sizeOf(operation) > BYTES;
+
 /** Transactions for any number of operations. One that is too large goes alone. @param {Operation[]} all */
 export function batches(all) {
   /** @type {Operation[][]} */
   const found = [];
   let size = Infinity;
   for (const one of all) {
-    const own = 3 * one.KV.Key.length + (one.KV.Value?.length ?? 0) + 100;
+    const own = sizeOf(one);
     if (size + own > BYTES || found[found.length - 1].length === MOST) {
       found.push([]);
       size = 0;
@@ -122,25 +137,31 @@ export function copying(from, there, name, next) {
 }
 
 /** The file that `causeway kv export` makes. @param {Entry[]} entries */
-export const exported = (entries) => `${JSON.stringify(entries.map(({ Key: key, Flags: flags, Value: value }) => ({ key, flags, value: value ?? '' })), null, '\t')}\n`;
+export const exported = (entries) => `${stringify(entries.map(({ Key: key, Flags: flags, Value: value }) => ({ key, flags, value: value ?? '' })), '\t')}\n`;
 
 /** Entries of such a file. @param {string} text @returns {Entry[]} */
 export function imported(text) {
   /** @type {any} */
   let all;
   try {
-    all = JSON.parse(text);
+    all = parse(text);
   } catch (error) {
     throw new Error(`The file is not valid JSON: ${error instanceof Error ? error.message : error}`);
   }
   if (!Array.isArray(all) || !all.length) throw new Error('The file has no list of keys.');
+  const names = new Set();
   return all.map((one, i) => {
     const { key, flags = 0, value } = one ?? {};
-    const wrong = typeof key !== 'string' || !key ? 'no "key"' : typeof value !== 'string' || !isBase64(value) ? 'no "value" in base64' : !Number.isSafeInteger(flags) || flags < 0 ? 'no whole number in "flags"' : '';
+    const wrong = typeof key !== 'string' || !key ? 'no "key"' : typeof value !== 'string' || !isBase64(value) ? 'no "value" in base64' : !areFlags(flags) ? 'no whole number in "flags"' : '';
     if (wrong) throw new Error(`Entry ${i + 1} of the file has ${wrong}.`);
+    if (names.has(key)) throw new Error(`The file has the key ${key} twice.`);
+    names.add(key);
     return { Key: key, Value: value, Flags: flags, ModifyIndex: 0 };
   });
 }
+
+/** @param {any} flags */
+const areFlags = (flags) => (typeof flags === 'bigint' || Number.isSafeInteger(flags)) && flags >= 0 && flags < 2n ** 64n;
 
 /** @param {string} text */
 function isBase64(text) {

@@ -1,6 +1,6 @@
 /** Datacenters as they were at an earlier time. Pure. */
 
-import { pathOf } from './federation.js';
+import { linkLine, linkTone, pathOf } from './federation.js';
 import { toneOf } from './health.js';
 
 /**
@@ -11,7 +11,19 @@ import { toneOf } from './health.js';
  * @param {(dc: string) => number | undefined} critical checks that failed then; `undefined`: not known
  * @returns {Datacenter[]}
  */
-export function before(all, history, at, critical) {
+export const before = (all, history, at, critical) => linksAt(all, history, at, critical).map(withState);
+
+/** The past has no verdict, so only a lost link or a failed check is known of it. @param {Datacenter} dc @returns {Datacenter} */
+function withState(dc) {
+  /** @type {State} */
+  let state = { tone: 'none', word: 'linked', text: '', isCurrent: true };
+  if (!dc.reachable) state = { tone: linkTone(dc), word: dc.left ? 'left' : 'unreachable', text: '', isCurrent: false };
+  else if (dc.catalog?.critical) state = { ...state, tone: 'warn', word: 'degraded' };
+  return { ...dc, state, link: { tone: linkTone(dc), text: linkLine(dc) }, findings: [] };
+}
+
+/** @param {Datacenter[]} all @param {LinkHistory} history @param {number} at @param {(dc: string) => number | undefined} critical @returns {Datacenter[]} */
+function linksAt(all, history, at, critical) {
   const start = Date.parse(history.Since ?? '') || at;
   return all.flatMap((dc) => {
     const failing = critical(dc.name);

@@ -23,3 +23,12 @@ export function trip(us) {
   const ms = us / 1000;
   return `${ms < 10 ? ms.toFixed(1) : Math.round(ms)} ms`;
 }
+
+const GO = /** @type {{[unit: string]: number}} */ ({ h: 3_600_000, m: 60_000, s: 1000, ms: 1, µs: 0.001, ns: 0.000001 });
+
+/** The milliseconds of a duration in Go's notation, such as `1m2.5s`; `NaN` for any other text. @param {string} text */
+export function parseDuration(text) {
+  const parts = [...text.matchAll(/(\d+(?:\.\d+)?)(ms|µs|ns|h|m|s)/g)];
+  if (!parts.length || parts.map(([part]) => part).join('') !== text) return NaN;
+  return parts.reduce((sum, [, value, unit]) => sum + Number(value) * GO[unit], 0);
+}

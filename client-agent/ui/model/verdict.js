@@ -23,25 +23,16 @@ export function merged(verdicts) {
 export const consequences = ({ Name, Subject }, verdicts) =>
   verdicts.flatMap((verdict) => verdict.Findings).filter(({ Cause }) => Cause?.Name === Name && Cause.Datacenter === Subject).map(title);
 
-/** @type {{[name: string]: string}} */
-const OUTAGES = { servers: 'no leader', hold: 'on hold', restore: 'started empty' };
-
-/** The words for a datacenter that is linked, but at fault. @param {string} dc @param {Verdict[]} verdicts */
-export function outage(dc, verdicts) {
-  const findings = verdicts.find((verdict) => verdict.Datacenter === dc)?.Findings ?? [];
-  const name = findings.find((one) => !one.Cause && one.Severity === 'failure' && one.Name in OUTAGES)?.Name;
-  return name && OUTAGES[name];
-}
-
 /** A name at the beginning keeps its case. @param {Finding} finding */
 export const title = ({ Summary: text, Subject: name, Services }) => (Services || (name && text.startsWith(name)) ? text : capital(text));
 
 /**
  * All of it in one sentence.
  * @param {Pick<Answer, 'status' | 'error' | 'data'>} answer @param {Datacenter[]} all
+ * @param {{idle?: string[], maintained?: number}} [planned] the drains that move nothing, and the number of instances in maintenance
  * @returns {{tone: Tone, text: string}}
  */
-export function sentence({ status, error, data }, all) {
+export function sentence({ status, error, data }, all, { idle = [], maintained = 0 } = {}) {
   if (status !== 403 && (error || !data)) return { tone: 'bad', text: `The health is not known: ${error}.` };
   const findings = merged(data ?? []).filter((finding) => finding.Severity !== 'note');
   const own = findings.filter((finding) => !finding.Application && finding.Severity !== 'planned');
@@ -49,6 +40,7 @@ export function sentence({ status, error, data }, all) {
   const shown = own.some((finding) => finding.Severity !== 'unknown') ? own : findings;
   const [worst] = shown;
   if (status === 403 || worst?.Name === 'hidden') return { tone: 'none', text: 'No failure is visible with your permissions.' };
+  if (worst?.Severity === 'planned' && idle.length) return { tone: 'warn', text: `The drain of ${idle[0]} moves nothing.` };
   if (worst) {
     const others = shown.filter((finding) => finding.Severity === worst.Severity).length - 1;
     const more = others ? `, and ${count(others, 'more finding')}` : '';
@@ -56,6 +48,7 @@ export function sentence({ status, error, data }, all) {
     return { tone: TONES[worst.Severity], text: worst.Severity === 'planned' ? `Nothing is failing. ${title(worst)} as planned${more}.` : `${itself}${title(worst)}${more}.` };
   }
   if (data.length < all.length || merged(data).some((finding) => finding.Name === 'hidden')) return { tone: 'none', text: `Nothing is failing in ${all[0].name} or on its links.` };
+  if (maintained) return { tone: 'off', text: `Nothing is failing. ${count(maintained, 'instance')} ${maintained === 1 ? 'is' : 'are'} in maintenance, and left out of lookups.` };
   const passing = all.reduce((sum, dc) => sum + (dc.catalog?.passing ?? 0), 0);
   // Without a gateway, nobody counts the instances.
   const facts = [all.length > 1 && `${all.length} datacenters are linked`, passing && `${count(passing, 'instance')} ${passing === 1 ? 'is' : 'are'} healthy`].filter(Boolean);

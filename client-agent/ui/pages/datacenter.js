@@ -1,33 +1,40 @@
 /** One datacenter: the links to it and why they are as they are, its servers, what it may be asked. */
 
 import { config } from '../config.js';
-import { useFederation, useHistory } from '../data/federation.js';
+import { useForecasts } from '../data/drains.js';
+import { useHistory } from '../data/federation.js';
 import { useImpact } from '../data/impact.js';
 import { inDc, useRead } from '../data/live.js';
 import { request } from '../data/request.js';
 import { useMayWrite } from '../data/rights.js';
-import { Answers } from '../parts/answers.js';
+import { useStates } from '../data/state.js';
+import { Aged, Answers } from '../parts/answers.js';
 import { LinkChanges } from './datacenters.js';
 import { Act, Confirm, Elsewhere, quoted } from '../parts/dialog.js';
 import { Drains } from '../parts/drains.js';
+import { Findings } from '../parts/findings.js';
 import { HOUR, Timeline, TimelineLegend, Trips } from '../parts/graphs.js';
 import { EndDrain, StartDrain } from '../parts/steer.js';
 import { Copy, Instances } from '../parts/values.js';
-import { Link, Sign, useFirst } from '../parts/words.js';
-import { go } from '../address.js';
-import { capital, linkLine, linkTone, STATES, tolerance, tone } from '../model/federation.js';
+import { Link, Sign, StateWord, useFirst } from '../parts/words.js';
+import { arrive } from '../address.js';
+import { capital, tolerance } from '../model/federation.js';
 import { links } from '../model/history.js';
 import { admitsHere } from '../model/nodes.js';
-import { span, trip } from '../model/time.js';
+import { parseDuration, span, trip } from '../model/time.js';
 import { to } from '../route.js';
 import { html, useState } from '../ui.js';
 
 /** @param {{dc: string}} props */
 export function Datacenter({ dc: name }) {
-  const { all: linked, answer } = useFederation();
+  const { all: linked, links: answer, verdict } = useStates();
   const { all, drains } = useImpact(linked, { everywhere: true });
-  const [steering, steer] = useState(/** @type {Drain | 'start' | undefined} */ (undefined));
-  const writes = useMayWrite(config.datacenter, 'operator');
+  const running = drains.drains.filter((drain) => drain.dc === name);
+  const forecasts = useForecasts(running);
+  const [steering, steer] = useState(/** @type {{dialog: typeof StartDrain | typeof EndDrain, drain?: Drain} | undefined} */ (undefined));
+  const removes = useMayWrite(config.datacenter, 'operator');
+  // Each datacenter follows a drain by itself, so the right in one of them has an effect.
+  const steers = useMayWrite(name, 'operator') || removes;
   const [removing, remove] = useState(false);
   const query = `?${inDc(name)}`;
   const servers = useRead(`/v1/operator/autopilot/state${query}`, { every: 3000 });
@@ -36,29 +43,34 @@ export function Datacenter({ dc: name }) {
   const history = useHistory(1000);
   const changes = links(history).filter((change) => change.dc === name);
   const dc = all.find((one) => one.name === name);
-  const end = (/** @type {Drain} */ drain) => writes && html`<button type="button" onClick=${() => steer(drain)}>End drain</button>`;
+  const buttons = (/** @type {Drain} */ drain) => steers && html`<p class="acts">
+    ${dc && html`<button type="button" onClick=${() => steer({ dialog: StartDrain, drain })}>Change</button>`}
+    <button type="button" onClick=${() => steer({ dialog: EndDrain, drain })}>End drain</button></p>`;
   // A datacenter that was removed may still be drained.
-  const drained = html`<${Drains} ...${drains} drains=${drains.drains.filter((drain) => drain.dc === name)} button=${end} />
-    ${steering && html`<${steering === 'start' ? StartDrain : EndDrain} dc=${name} drain=${steering} all=${all} close=${() => steer(undefined)} />`}`;
+  const drained = html`<${Drains} ...${drains} drains=${running} forecasts=${forecasts} button=${buttons} />
+    ${steering && html`<${steering.dialog} dc=${name} drain=${steering.drain} drains=${running} all=${all} close=${() => steer(undefined)} />`}`;
   if (!dc) {
     return html`<h1 tabindex="-1">${name}</h1>
       <${Answers} of=${[answer]} what="datacenters" empty none=${`This agent knows no datacenter named ${name}.`} />
       ${drained}`;
   }
   const { raw } = dc;
-  const told = dc.reachable || servers?.data;
+  const told = dc.state.isCurrent || servers?.data;
+  const verdicts = (!verdict?.error && verdict?.data) || [];
   const gateway = answer?.data?.Gateway;
   return html`
-    <header class="head"><h1 tabindex="-1"><${Sign} tone=${tone(dc)} word=${STATES[tone(dc)]} /> ${name}</h1>
-      <p class=${linkTone(dc)}>${linkLine(dc)}</p>
-      ${writes && all.length > 1 && html`<p class="acts"><button type="button" onClick=${() => steer('start')}>Drain</button>
-        ${!dc.local && html`<button type="button" class="danger" onClick=${() => remove(true)}>Remove</button>`}</p>`}</header>
+    <header class="head"><h1 tabindex="-1"><${Sign} tone=${dc.state.tone} word=${dc.state.word} /> ${name}</h1>
+      ${dc.link.tone !== 'bad' && html`<p><${StateWord} state=${dc.state} /></p>`}
+      <p class=${dc.link.tone}>${dc.link.text}</p>
+      ${steers && all.length > 1 && html`<p class="acts"><button type="button" onClick=${() => steer({ dialog: StartDrain, drain: running[0] })}>Drain</button>
+        ${removes && !dc.local && dc.isLinkKnown && html`<button type="button" class="danger" onClick=${() => remove(true)}>Remove</button>`}</p>`}</header>
     <nav class="tiles" aria-label=${`Lists of ${name}`}>
       <${Link} to=${to.services(name)}>${dc.catalog ? html`<b>${dc.catalog.services}</b> services` : 'Services'}<//>
-      ${dc.catalog && html`<${Link} to=${to.services(name)}>Instances: <span class=${dc.reachable ? '' : 'past'}><${Instances} catalog=${dc.catalog} /></span><//>`}
+      ${dc.catalog && html`<${Link} to=${to.services(name)}>Instances: <${Instances} dc=${dc} /><//>`}
       <${Link} to=${to.nodes(name)}>Nodes<//>
       <${Link} to=${to.keys(name)}>KV<//>
     </nav>
+    <${Findings} verdicts=${verdicts} skew=${verdict?.skew} only=${name} own />
     ${drained}
     ${!dc.local && html`<${Ways} dc=${dc} gateway=${gateway} />
       <h2>History</h2><dl class="pairs graphs"><dt>Round trip</dt><dd><${Trips} dc=${dc} /></dd>
@@ -66,13 +78,14 @@ export function Datacenter({ dc: name }) {
       </dl><${TimelineLegend} />`}
     <${LinkChanges} all=${changes.slice(0, 50)} first=${6} />
     <${Doctor} name=${name} />
+    <${Aged} of=${[servers, exports, copies]} dc=${told ? name : undefined}>
     ${told && html`<section><h2>Servers</h2><${Answers} of=${[servers]} what="the servers"><${Servers} state=${servers?.data} dc=${name} /><//></section>`}
     <div class="halves">
       <section><h2>Gateways</h2>
         ${raw.Gateways?.length ? html`<ul class="plain">${raw.Gateways.map((/** @type {any} */ gateway) => html`<li key=${gateway.Name}><b>${gateway.Name}</b> ${gateway.Addresses.length ? html`<code>${gateway.Addresses.join(', ')}</code>` : html`<span class="dim">only dials out</span>`}</li>`)}</ul>` : html`<p class="note">No gateway is known.</p>`}
       </section>
       <section><h2>Linked with</h2>
-        ${dc.neighbours.length ? html`<ul class="names">${dc.neighbours.map((other) => html`<li key=${other}><${Link} to=${to.datacenter(other)}>${other}<//></li>`)}</ul>` : html`<p class="note">No other datacenter.</p>`}
+        ${dc.neighbours.length ? html`<ul class="names">${dc.neighbours.map((other) => html`<li key=${other}><${Link} to=${to.datacenter(other)}>${other}<//></li>`)}</ul>` : html`<p class="note">${dc.isLinkKnown ? 'No other datacenter.' : 'No link is known.'}</p>`}
       </section>
       ${told && html`<section><h2>${dc.local ? 'Exports' : `Exports to ${config.datacenter}`}</h2>
         <${Answers} of=${[exports]} what="exports"><${Exports} exports=${exports?.data} /><//></section>
@@ -81,8 +94,8 @@ export function Datacenter({ dc: name }) {
           <ul class="plain">${copies?.data?.map((/** @type {any} */ copy) => html`<li key=${`${copy.From} ${copy.Prefix}`}>
             <code>${copy.Prefix || '*'}</code> from ${copy.From}: ${copy.State}${copy.LagMs ? `, ${span(copy.LagMs)} behind` : ''}${copy.Error && `: ${copy.Error}`}</li>`)}</ul>
         <//></section>`}
-    </div>
-    ${!told && html`<p class="note">Servers, exports and KV replication are shown when ${name} is reachable again.</p>`}
+    </div><//>
+    ${!told && html`<p class="note">Servers, exports and KV replication are shown when ${name} answers again.</p>`}
     ${removing && !admitsHere(gateway, config) && html`<${Elsewhere} title=${`Remove ${name}`} why=${config.acls ? 'The command also deletes the ACL tokens that were created for the datacenter.' : 'Only a gateway can remove a datacenter.'} on=${gateway || 'a gateway'} command=${`causeway federation remove ${quoted(name)}`} close=${() => remove(false)} />`}
     ${removing &&
     admitsHere(gateway, config) &&
@@ -90,7 +103,7 @@ export function Datacenter({ dc: name }) {
       text=${`All gateways of the federation will refuse links with ${name}. The datacenter keeps running on its own.`}
       act=${async () => {
         await request('PUT', `/v1/federation/remove/${encodeURIComponent(name)}`);
-        go(to.datacenters());
+        arrive(to.datacenters(), `${name} was removed.`);
       }} />`}`;
 }
 
@@ -98,6 +111,7 @@ export function Datacenter({ dc: name }) {
 function Ways({ dc, gateway }) {
   const { Links: links = [], Candidates: ways = [] } = dc.raw;
   const [relays, more] = useFirst(ways.filter((/** @type {any} */ way) => way.Via), 4);
+  if (!dc.isLinkKnown) return html`<section><h2>Links</h2><p class="note">The links to ${dc.name} cannot be read.</p></section>`;
   return html`<section><h2>Links${gateway && html` <small>from gateway ${gateway}</small>`}</h2>
     ${dc.error && html`<p class="note bad">${dc.error}</p>`}
     ${!links.length && !ways.length && html`<p class="note">There is no link at the moment.</p>`}
@@ -117,6 +131,9 @@ function Ways({ dc, gateway }) {
   </section>`;
 }
 
+/** The far end of a link tells only the result of a check. @type {{[verdict: string]: string}} */
+const RESULTS = { PASS: 'passed', FAIL: 'failed', SKIP: 'not checked' };
+
 /** Looks at what links need, at each end, when somebody asks. @param {{name: string}} props */
 function Doctor({ name }) {
   const [findings, set] = useState(/** @type {any[] | undefined} */ (undefined));
@@ -130,7 +147,7 @@ function Doctor({ name }) {
     ${findings && (wrong.length ? html`<p class="note bad">${wrong.length} of ${findings.length} checks failed. <${Copy} text=${report} label="copy the report" /></p>` : findings.some((finding) => finding.Verdict === 'WARN') ? html`<p class="note warn">No check failed, but there are warnings.</p>` : html`<p class="note good">No check failed.</p>`)}
     ${findings && html`<ul class="causes">${findings.map(
       (finding, i) => html`<li key=${i}><${Sign} tone=${/** @type {any} */ (words)[finding.Verdict]} word=${finding.Verdict} />
-        <div><p><b>${finding.Check}</b>${finding.Subject !== '-' && ` ${finding.Subject}`}: ${finding.Found} <span class="dim">· seen from ${finding.At}</span></p>${finding.Advice && html`<p class="advice">${capital(finding.Advice)}</p>`}</div></li>`,
+        <div><p><b>${finding.Check}</b>${finding.Subject !== '-' && ` ${finding.Subject}`}: ${finding.Found || RESULTS[finding.Verdict]} <span class="dim">· seen from ${finding.At}</span></p>${finding.Advice && html`<p class="advice">${capital(finding.Advice)}</p>`}</div></li>`,
     )}</ul>`}
   </section>`;
 }
@@ -163,10 +180,8 @@ function Exports({ exports }) {
   })}</ul>`;
 }
 
-const GO = /** @type {{[unit: string]: number}} */ ({ h: 3_600_000, m: 60_000, s: 1000, ms: 1, µs: 0.001, ns: 0.000001 });
-
 /** A span that the API tells in Go's way, such as `1m2.5s`, as it is told everywhere else. @param {string} text */
 function spanOf(text) {
-  const ms = [...text.matchAll(/([\d.]+)(ms|µs|ns|h|m|s)/g)].reduce((sum, [, value, unit]) => sum + Number(value) * GO[unit], 0);
+  const ms = parseDuration(text) || 0;
   return ms < 1000 ? trip(ms * 1000) : span(ms);
 }

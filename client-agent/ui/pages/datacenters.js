@@ -6,8 +6,9 @@ import { useFederation, useHistory } from '../data/federation.js';
 import { useImpact } from '../data/impact.js';
 import { inDc, useReads } from '../data/live.js';
 import { useMayWrite } from '../data/rights.js';
+import { useStates } from '../data/state.js';
 import { request } from '../data/request.js';
-import { Answers } from '../parts/answers.js';
+import { Answers, Unasked } from '../parts/answers.js';
 import { Act, Dialog, quoted } from '../parts/dialog.js';
 import { Timeline, TimelineLegend, Trips } from '../parts/graphs.js';
 import { FederationMap } from '../parts/map.js';
@@ -15,9 +16,9 @@ import { Matrix } from '../parts/matrix.js';
 import { Table } from '../parts/table.js';
 import { LinkChange } from '../parts/changes.js';
 import { Copy, Instances } from '../parts/values.js';
-import { Link, Sign, useFirst } from '../parts/words.js';
+import { Link, Sign, StateWord, useFirst } from '../parts/words.js';
 import { drainLine } from '../model/drains.js';
-import { FEW, linkLine, linkTone, STATES, tone } from '../model/federation.js';
+import { FEW, linkLine, linkTone } from '../model/federation.js';
 import { byTone } from '../model/health.js';
 import { links } from '../model/history.js';
 import { admitsHere } from '../model/nodes.js';
@@ -28,15 +29,19 @@ import { html, useEffect, useRef, useState } from '../ui.js';
 
 /** @type {Column<Datacenter>[]} */
 const COLUMNS = [
-  { name: '', class: 'state', cell: (dc) => html`<${Sign} tone=${tone(dc)} word=${STATES[tone(dc)]} />` },
+  { name: '', class: 'state', cell: (dc) => html`<${Sign} tone=${dc.state.tone} word=${dc.state.word} />` },
   { name: 'Name', class: 'main', cell: (dc) => html`<${Link} to=${to.datacenter(dc.name)}>${dc.name}<//>`, sort: (dc) => dc.name },
-  { name: 'Link', class: 'line', cell: (dc) => html`<span class=${linkTone(dc)}>${linkLine(dc)}</span>`, sort: (dc) => dc.rtt },
-  { name: 'Details', class: 'wide', cell: (dc) => dc.drains?.length ? html`<span class="off">${drainLine(dc.drains, Date.now())}</span>` : html`<span class="dim" title=${dc.fallback || dc.error || dc.why}>${dc.fallback || dc.error || dc.why}</span>` },
-  {
-    name: 'Instances', class: 'counted', sort: (dc) => -(dc.catalog?.critical ?? 0),
-    cell: (dc) => !dc.catalog ? html`<span class="dim">unknown</span>` : html`<${Link} to=${to.services(dc.name)} class=${dc.reachable ? '' : 'past'} title=${dc.reachable ? undefined : 'as of the last contact'}><${Instances} catalog=${dc.catalog} /><//>`,
-  },
+  { name: 'Link', class: 'line', cell: (dc) => html`<span class=${dc.link.tone}>${dc.link.text}</span>`, sort: (dc) => dc.rtt },
+  { name: 'Details', class: 'wide', cell: details },
+  { name: 'Instances', class: 'counted', sort: (dc) => -(dc.catalog?.critical ?? 0), cell: (dc) => html`<${Link} to=${to.services(dc.name)}><${Instances} dc=${dc} /><//>` },
 ];
+
+/** The most urgent thing to say of a datacenter. @param {Datacenter} dc */
+function details({ state, drains, fallback, error, why }) {
+  if (state.tone === 'off' && drains?.length) return html`<span class="off">${drainLine(drains, Date.now())}</span>`;
+  if (state.text) return html`<span title=${state.text}><${StateWord} state=${state} /></span>`;
+  return html`<span class="dim" title=${fallback || error || why}>${fallback || error || why}</span>`;
+}
 
 /** Web interfaces of datacenters that are not in this federation, for example. */
 const elsewhere = Object.entries(config.links ?? {});
@@ -79,20 +84,25 @@ export function Datacenters() {
   const [from, setFrom] = useParameter('from');
   const at = Date.parse(time);
   const { all: seen, answer, history } = useThen(from === config.datacenter ? '' : from, at);
-  const own = useImpact(useFederation().all).all;
-  // Drains and maintenance have no history, and are the same from wherever they are seen.
-  const all = !Number.isNaN(at) ? seen : seen.map((dc) => {
-    const known = own.find(({ name }) => name === dc.name);
-    return { ...dc, drains: known?.drains, catalog: known?.catalog ?? dc.catalog };
-  });
+  const states = useStates();
+  const own = useImpact(states.all).all;
+  // From elsewhere, only the links differ.
+  const fromThere = (/** @type {Datacenter} */ dc) => {
+    const known = own.find(({ name }) => name === dc.name) ?? dc;
+    const link = answer?.error ? { tone: /** @type {Tone} */ ('none'), text: 'link unknown' } : { tone: linkTone(dc), text: linkLine(dc) };
+    return { ...dc, state: known.state, drains: known.drains, catalog: known.catalog, isLinkKnown: !answer?.error, link };
+  };
+  let all = seen;
+  if (Number.isNaN(at)) all = from && from !== config.datacenter ? seen.map(fromThere) : own;
   const graphs = !Number.isNaN(at) ? [] : [
     { name: 'Round trip', class: 'wide plot', cell: (/** @type {Datacenter} */ dc) => !dc.local && html`<${Trips} dc=${dc} />` },
     { name: 'Last hour', class: 'wide plot', cell: (/** @type {Datacenter} */ dc) => !dc.local && html`<${Timeline} dc=${dc} history=${history} skew=${answer?.skew} />` },
   ];
-  const admits = [useMayWrite(config.datacenter, 'operator'), useMayWrite(config.datacenter, 'acl')].every(Boolean);
+  // Only a gateway can admit a datacenter.
+  const admits = [useMayWrite(config.datacenter, 'operator'), useMayWrite(config.datacenter, 'acl'), !answer?.error || answer.error === NO_PATH].every(Boolean);
   const [adding, add] = useState(false);
   const gateway = from ? '' : answer?.data?.Gateway;
-  const rows = [...all].sort((a, b) => byTone(tone(a), tone(b)));
+  const rows = [...all].sort((a, b) => byTone(a.state.tone, b.state.tone));
   const height = all.length <= 8 ? 380 : Math.max(480, Math.min(760, innerHeight - 170));
   const minutes = Number.isNaN(at) ? 0 : Math.min(BACK, Math.round((Date.now() - at) / 60_000));
   const back = (/** @type {number} */ n) => setTime(n ? new Date(Date.now() - n * 60_000).toISOString() : '');
@@ -110,7 +120,7 @@ export function Datacenters() {
     ${!Number.isNaN(at) && html`<p class="note warn">This is the state at ${new Date(at).toLocaleString()}. <button type="button" onClick=${() => back(0)}>Show the current state</button></p>`}
     ${from && answer && !answer.data
       ? html`<p class="note" role="alert">${from} did not report its links: ${answer.error}</p>`
-      : html`${!answer?.data && answer?.error === NO_PATH
+      : html`<${Unasked} askAll=${states.askAll} />${!answer?.data && answer?.error === NO_PATH && own[0].state.word !== 'cut off'
       ? html`<p class="note">No gateway runs in ${config.datacenter}, so it has no links. To run a gateway, add a <code>gateway</code> block to an agent’s configuration.</p>`
       : html`<${Answers} of=${[answer]} what="the links of this datacenter">
       <${FederationMap} all=${all} height=${all.length > 1 ? height : 200} />

@@ -1,19 +1,21 @@
 /** Keys: a tree with search, and one value, which is read first and changed by compare-and-set. */
 
-import { go } from '../address.js';
+import { arrive } from '../address.js';
+import { useDraft } from '../data/drafts.js';
 import { useGuest } from '../data/identity.js';
+import { apply, keyPath } from '../data/keys.js';
 import { inDc, useRead } from '../data/live.js';
-import { Refusal, request } from '../data/request.js';
-import { useMayWrite } from '../data/rights.js';
-import { Answers } from '../parts/answers.js';
-import { Act, Confirm, Dialog, Field, quoted } from '../parts/dialog.js';
-import { Folder, isThere } from '../parts/folder.js';
+import { request } from '../data/request.js';
+import { useCanWrite } from '../data/rights.js';
+import { Aged, Answers } from '../parts/answers.js';
+import { Act, Choice, Confirm, Dialog, Field, quoted } from '../parts/dialog.js';
+import { Editor } from '../parts/editor.js';
+import { Folder } from '../parts/folder.js';
 import { Search, useSearch, useSeen } from '../parts/table.js';
 import { Copy } from '../parts/values.js';
 import { Link, Since } from '../parts/words.js';
-import { diff } from '../model/diff.js';
-import { bytes, hex, isUnreachable, textOf, tree } from '../model/keys.js';
-import { escape, to } from '../route.js';
+import { bytes, hex, isUnreachable, nameProblem, textOf, tree } from '../model/keys.js';
+import { to } from '../route.js';
 import { html, useEffect, useMemo, useRef, useState } from '../ui.js';
 
 /** Height of a row of the tree, as the style sheet has it. */
@@ -39,7 +41,7 @@ export function Keys({ dc, path = '', make }) {
   const [from, end] = useSeen(list, rows.length, ROW);
   const isKey = path !== '' && !path.endsWith('/');
   const folder = isKey ? path.slice(0, path.lastIndexOf('/') + 1) : path;
-  const writes = useMayWrite(dc, 'key', folder);
+  const writes = useCanWrite(dc, 'key', folder);
   const toggle = (/** @type {string} */ name) => setToggled(new Map(toggled).set(name, !isOpen(name)));
   const row = (/** @type {import('../model/keys.js').Row} */ { key, name, depth, folder, open, count }) => html`<li key=${key} style=${{ paddingLeft: `${depth * 16}px` }}>
     ${folder
@@ -50,70 +52,61 @@ export function Keys({ dc, path = '', make }) {
     <header class="head"><h1 tabindex="-1">KV entries <small>in ${dc}</small></h1>
       <${Search} label="Search keys" shown=${found.length} all=${keys.length} units=${['key', 'keys']} />
       ${writes && html`<${Link} to=${to.newKey(dc, folder)} class="button">New key<//>`}</header>
-    <div class=${`split ${path || make ? 'chosen' : ''}`}>
+    <${Aged} of=${[answer]} dc=${dc}><div class=${`split ${path || make ? 'chosen' : ''}`}>
       <nav aria-label="Keys">
         <${Answers} of=${none ? [] : [answer]} what="keys" empty=${!keys.length} none=${html`There are no entries. Create one with “New key” or <code>causeway kv put</code>.`}>
           <ul class="tree" data-stay ref=${list} style=${{ paddingTop: `${from * ROW}px`, paddingBottom: `${Math.max(0, rows.length - end) * ROW}px` }}>${rows.slice(from, end).map(row)}</ul>
         <//>
       </nav>
       ${make
-        ? html`<${New} dc=${dc} folder=${path} />`
+        ? html`<${New} key=${path} dc=${dc} folder=${path} />`
         : isKey
           ? html`<${Value} key=${`${dc} ${path}`} dc=${dc} name=${path} />`
-          : (none || (answer?.data && !hidden)) && html`<${Folder} key=${`${dc} ${path}`} dc=${dc} name=${path} keys=${keys} writes=${writes} />`}
-    </div>`;
+          : html`<${Folder} key=${`${dc} ${path}`} dc=${dc} name=${path} keys=${keys} writes=${writes} isListed=${none || Boolean(answer?.data && !hidden)} />`}
+    </div><//>`;
 }
 
 /** @param {{dc: string, name: string}} props */
 function Value({ dc, name }) {
   const lost = isUnreachable(name);
-  const path = `/v1/kv/${escape(name)}?${inDc(dc)}`;
+  const path = keyPath(dc, name);
   const answer = useRead(lost ? '' : path);
-  const writes = useMayWrite(dc, 'key', name);
-  const [state, set] = useState(/** @type {'' | 'edit' | 'delete' | 'move'} */ (''));
+  const writes = useCanWrite(dc, 'key', name);
+  // The editor and the dialogs keep the entry that they were opened with, whatever is read later.
+  const [opened, open] = useState(/** @type {{action: 'edit' | 'delete' | 'move', entry: Entry} | undefined} */ (undefined));
+  const close = () => open(undefined);
   const panel = useRef(/** @type {HTMLElement | null} */ (null));
   const edited = () => {
-    set('');
+    close();
     requestAnimationFrame(() => /** @type {HTMLElement | null | undefined} */ (panel.current?.querySelector('button.first'))?.focus());
   };
   if (lost) return html`<section class="panel"><h2>${name}</h2><p class="note">A browser cannot request a key whose path contains <code>.</code> or <code>..</code> as a part. Use <${Copy} text=${`causeway kv get -datacenter ${quoted(dc)} ${quoted(name)}`} /></p></section>`;
-  const entry = answer?.status === 200 ? answer.data?.[0] : undefined;
-  if (!entry) {
-    return html`<section class="panel"><h2>${name}</h2>
-      ${answer?.status === 404 ? html`<p class="note">There is no such key.</p>` : html`<${Answers} of=${[answer]} what="this key" />`}</section>`;
-  }
-  const value = bytes(entry.Value);
-  const text = textOf(value);
+  const entry = answer?.data?.[0];
+  const shown = answer?.status === 404
+    ? html`<p class="note">There is no such key.</p>`
+    : html`<${Answers} of=${[answer]} what="this key">${entry && html`<${Stored} dc=${dc} entry=${entry} skew=${answer?.skew} open=${writes && ((/** @type {any} */ action) => open({ action, entry }))} />`}<//>`;
   return html`<section ref=${panel} class="panel">
     <h2>${name}</h2>
-    ${state === 'edit' && text !== undefined
-      ? html`<${Edit} path=${path} entry=${entry} text=${text} close=${edited} />`
-      : html`
-          <${Answers} of=${[answer]} what="this key">
-            ${text === undefined && html`<p class="note">The value is binary. These are its first bytes.</p>`}
-            <pre class="value" tabindex="0">${text ?? hex(value)}</pre>
-          <//>
-          <p class="acts">
-            ${writes && text !== undefined && html`<button type="button" class="first" onClick=${() => set('edit')}>Edit</button>`}
-            ${writes && html`<button type="button" onClick=${() => set('move')}>Copy or rename</button> <button type="button" class="danger" onClick=${() => set('delete')}>Delete</button>`}
-            ${text !== undefined && html`<${Copy} text=${text} label="copy the value" />`}
-          </p>
-          <dl class="pairs"><dt>Size</dt><dd>${value.length} bytes</dd><dt>Changed</dt><dd>${entry.ModifyTime && html`<${Since} at=${Date.parse(entry.ModifyTime)} skew=${answer?.skew} /> ago, `}at index ${entry.ModifyIndex}</dd>
-            ${entry.Flags > 0 && html`<dt>Flags</dt><dd>${entry.Flags}</dd>`}
-            ${entry.Session && html`<dt>Locked by</dt><dd><${Holder} dc=${dc} session=${entry.Session} /></dd>`}</dl>`}
-    ${state === 'delete' &&
-    html`<${Confirm} title="Delete a key" text=${html`<code>${name}</code> will be deleted from ${dc}, unless somebody changes it first.`} button="Delete" close=${() => set('')}
-      act=${async () => {
-        await swapped(request('DELETE', `${path}&cas=${entry.ModifyIndex}`));
-        go(to.keys(dc, name.slice(0, name.lastIndexOf('/') + 1)));
-      }} />`}
-    ${state === 'move' && html`<${Move} dc=${dc} entry=${entry} close=${() => set('')} />`}
+    ${opened?.action === 'edit' ? html`<${Editor} path=${path} entry=${opened.entry} answer=${answer} close=${edited} />` : shown}
+    ${opened?.action === 'delete' && html`<${Delete} dc=${dc} entry=${opened.entry} close=${close} />`}
+    ${opened?.action === 'move' && html`<${Move} dc=${dc} entry=${opened.entry} close=${close} />`}
   </section>`;
 }
 
-/** The API answers `false` where somebody else was there before. @param {Promise<any>} done */
-async function swapped(done) {
-  if ((await done) !== true) throw new Error('Somebody else changed the entry in the meantime, so nothing was written. Review it and try again.');
+/** @param {{dc: string, entry: Entry, skew?: number, open: false | ((action: string) => void)}} props `open`: false if it cannot be changed */
+function Stored({ dc, entry, skew, open }) {
+  const value = useMemo(() => bytes(entry.Value), [entry]);
+  const text = useMemo(() => textOf(value), [value]);
+  return html`${text === undefined && html`<p class="note">The value is binary. These are its first bytes.</p>`}
+    <pre class="value" tabindex="0">${text ?? hex(value)}</pre>
+    <p class="acts">
+      ${open && text !== undefined && html`<button type="button" class="first" onClick=${() => open('edit')}>Edit</button>`}
+      ${open && html`<button type="button" onClick=${() => open('move')}>Copy or rename</button> <button type="button" class="danger" onClick=${() => open('delete')}>Delete</button>`}
+      ${text !== undefined && html`<${Copy} text=${text} label="copy the value" />`}
+    </p>
+    <dl class="pairs"><dt>Size</dt><dd>${value.length} bytes</dd><dt>Changed</dt><dd>${entry.ModifyTime && html`<${Since} at=${Date.parse(entry.ModifyTime)} skew=${skew} /> ago, `}at index ${entry.ModifyIndex}</dd>
+      ${entry.Flags > 0 && html`<dt>Flags</dt><dd>${String(entry.Flags)}</dd>`}
+      ${entry.Session && html`<dt>Locked by</dt><dd><${Holder} dc=${dc} session=${entry.Session} /></dd>`}</dl>`;
 }
 
 /** Who holds the lock. @param {{dc: string, session: string}} props */
@@ -123,61 +116,37 @@ function Holder({ dc, session }) {
   return html`${held && html`${held.Name || 'a session'} on <${Link} to=${to.node(dc, held.Node)}>${held.Node}<//> `}<code>${session}</code>`;
 }
 
-/**
- * Changes a value. What is sent replaces only what was read: of two who save at once, one is told.
- * @param {{path: string, entry: any, text: string, close: () => void}} props
- */
-function Edit({ path, entry, text, close }) {
-  const [base, setBase] = useState({ text, index: entry.ModifyIndex });
-  const [value, setValue] = useState(text);
-  const [looking, look] = useState(false);
-  const others = entry.ModifyIndex !== base.index;
-  const lines = useMemo(() => (looking || others ? diff(others ? text : base.text, value) : []), [looking, others, text, base, value]);
-  const field = useRef(/** @type {HTMLTextAreaElement | null} */ (null));
-  const change = useRef(/** @type {HTMLElement | null} */ (null));
-  // Not on a button: somebody may be typing when the change of another arrives.
-  useEffect(() => (field.current ?? change.current)?.focus(), [looking, others]);
-  const save = async () => {
-    await swapped(request('PUT', `${path}&cas=${base.index}&flags=${entry.Flags}`, value));
-    close();
+/** @typedef {{dc: string, entry: Entry, close: () => void}} Props */
+
+/** @param {Props} props */
+function Delete({ dc, entry: { Key: name, ModifyIndex: index, Session: session }, close }) {
+  const act = async () => {
+    const done = await request('DELETE', `${keyPath(dc, name)}&cas=${index}`);
+    if (done !== true) throw new Error('Somebody else changed the entry in the meantime, so nothing was deleted. Close this dialog to see the new value.');
+    arrive(to.keys(dc, name.slice(0, name.lastIndexOf('/') + 1)), `${name} was deleted.`);
   };
-  return html`
-    ${others && html`<p class="note warn" role="alert">Somebody else changed the value while you were editing. Saving would now make the changes below.</p>`}
-    ${looking || others
-      ? html`<pre ref=${change} class="value diff" tabindex="0" aria-label="Change">${lines.map((line, i) => html`<span key=${i} class=${line.kind}>${{ same: '  ', old: '- ', new: '+ ' }[line.kind]}${line.text}${'\n'}</span>`)}</pre>`
-      : html`<textarea ref=${field} class="value" spellcheck=${false} aria-label="Value" value=${value} onInput=${(/** @type {any} */ event) => setValue(event.target.value)}></textarea>`}
-    <p class="acts">
-      ${others
-        ? html`<button type="button" class="first" onClick=${() => (setBase({ text, index: entry.ModifyIndex }), look(true))}>Keep my version</button>
-            <button type="button" onClick=${() => (setBase({ text, index: entry.ModifyIndex }), setValue(text), look(false))}>Start from their version</button>`
-        : looking
-          ? html`<${Act} class="first" act=${save}>Save<//> <button type="button" onClick=${() => look(false)}>Continue editing</button>`
-          : html`<button type="button" class="first" disabled=${value === base.text} onClick=${() => look(true)}>Review the change</button>`}
-      <button type="button" onClick=${close}>Cancel</button>
-    </p>`;
+  return html`<${Confirm} title="Delete a key" button="Delete" close=${close} act=${act}
+    text=${html`<code>${name}</code> will be deleted from ${dc}, unless somebody changes it first.${session && ' That ends its lock.'}`} />`;
 }
 
-/** A copy under another name, or a new name: all of it, or nothing. @param {{dc: string, entry: any, close: () => void}} props */
+/** A copy under another name, or a new name. Unless the value is very large, both steps are one transaction. @param {Props} props */
 function Move({ dc, entry, close }) {
   const [name, set] = useState(entry.Key);
   const [keep, setKeep] = useState(true);
-  const act = async () => {
+  const problem = nameProblem(name);
+  const act = async (/** @type {Work} */ work) => {
     const made = { KV: { Verb: 'cas', Key: name, Value: entry.Value, Flags: entry.Flags, Index: 0 } };
     const gone = { KV: { Verb: 'delete-cas', Key: entry.Key, Index: entry.ModifyIndex } };
-    try {
-      await request('PUT', `/v1/txn?${inDc(dc)}`, keep ? [made] : [made, gone]);
-    } catch (refusal) {
-      if (!(refusal instanceof Refusal) || refusal.status !== 409) throw refusal;
-      // Each error says which of the operations it is of.
-      const [{ OpIndex: of, What: what }] = JSON.parse(refusal.message).Errors;
-      throw new Error(of === 0 && (await isThere(dc, name)) ? `The key ${name} already exists.` : `Nothing was changed: ${what}`);
-    }
-    go(to.keys(dc, name));
+    await apply(dc, keep ? [made] : [made, gone], 'changed', work);
+    arrive(to.keys(dc, name));
   };
+  const endsLock = !keep && entry.Session;
   return html`<${Dialog} title="Copy or rename" close=${close}>
     <${Field} label="New name" value=${name} set=${set} />
-    <label class="choice"><input type="checkbox" checked=${keep} onChange=${(/** @type {any} */ event) => setKeep(event.target.checked)} />Keep <code>${entry.Key}</code> as well</label>
-    <footer><${Act} class="first" act=${act} disabled=${!name || name === entry.Key || name.endsWith('/')}>${keep ? 'Copy' : 'Rename'}<//></footer>
+    ${problem && html`<p class="note warn">${problem}</p>`}
+    <${Choice} checked=${keep} set=${setKeep}>Keep <code>${entry.Key}</code> as well<//>
+    ${endsLock && html`<p class="note warn">The key is locked. Its holder loses the lock, and the new key has none.</p>`}
+    <footer><${Act} class=${endsLock ? 'danger' : 'first'} act=${act} disabled=${!name || name === entry.Key || name.endsWith('/') || Boolean(problem)}>${keep ? 'Copy' : 'Rename'}<//></footer>
   <//>`;
 }
 
@@ -185,16 +154,19 @@ function Move({ dc, entry, close }) {
 function New({ dc, folder }) {
   const [name, setName] = useState(folder);
   const [value, setValue] = useState('');
+  useDraft(name !== folder || value !== '');
   const field = useRef(/** @type {HTMLInputElement | null} */ (null));
   useEffect(() => field.current?.focus(), []);
+  const problem = nameProblem(name);
   const act = async () => {
-    const done = await request('PUT', `/v1/kv/${escape(name)}?${inDc(dc)}&cas=0`, value);
+    const done = await request('PUT', `${keyPath(dc, name)}&cas=0`, value);
     if (done !== true) throw new Error(`The key ${name} already exists.`);
-    go(to.keys(dc, name));
+    arrive(to.keys(dc, name));
   };
   return html`<section class="panel"><h2>New key</h2>
     <label>Name<input ref=${field} value=${name} onInput=${(/** @type {any} */ event) => setName(event.target.value)} /></label>
+    ${problem && html`<p class="note warn">${problem}</p>`}
     <label>Value<textarea class="value" spellcheck=${false} value=${value} onInput=${(/** @type {any} */ event) => setValue(event.target.value)}></textarea></label>
-    <p class="acts"><${Act} class="first" act=${act} disabled=${!name || name.endsWith('/') || isUnreachable(name)}>Save<//> <${Link} to=${to.keys(dc, folder)} class="button">Cancel<//></p>
+    <p class="acts"><${Act} class="first" act=${act} disabled=${!name || name.endsWith('/') || Boolean(problem)}>Save<//> <${Link} to=${to.keys(dc, folder)} class="button">Cancel<//></p>
   </section>`;
 }

@@ -1,13 +1,15 @@
 /** One node: its services, checks, sessions, and round trips to others. */
 
 import { config } from '../config.js';
-import { go } from '../address.js';
+import { arrive } from '../address.js';
 import { inDc, useReads } from '../data/live.js';
 import { request } from '../data/request.js';
-import { useMayWrite } from '../data/rights.js';
+import { useCanWrite, useMayWrite } from '../data/rights.js';
+import { useDatacenter } from '../data/state.js';
 import { Answers } from '../parts/answers.js';
-import { Act, Confirm } from '../parts/dialog.js';
+import { Confirm } from '../parts/dialog.js';
 import { Checks } from '../parts/checks.js';
+import { Maintenance } from '../parts/maintenance.js';
 import { Copy, endpoint, Tags } from '../parts/values.js';
 import { Link, Sign, useFirst } from '../parts/words.js';
 import { roundTrip } from '../model/coordinates.js';
@@ -15,6 +17,7 @@ import { count } from '../model/federation.js';
 import { byName } from '../model/order.js';
 import { byTone, instanceTone, NODE_MAINTENANCE } from '../model/health.js';
 import { nodeTone, remover } from '../model/nodes.js';
+import { isCurrent } from '../model/state.js';
 import { trip } from '../model/time.js';
 import { to } from '../route.js';
 import { html, useState } from '../ui.js';
@@ -33,7 +36,10 @@ export function Node({ dc, name }) {
   ]);
   const node = answer?.data;
   const writes = useMayWrite(dc, 'node', name);
+  const removes = useCanWrite(dc, 'node', name);
+  const place = useDatacenter(dc);
   const [removing, remove] = useState(false);
+  const [maintaining, maintain] = useState(false);
   if (!node) {
     const gone = answer?.status === 404;
     return html`<h1 tabindex="-1">${name}</h1>${gone ? html`<p class="note">There is no node ${name} in ${dc}${config.acls && ', or the token lacks permission to read it'}.</p>` : html`<${Answers} of=${[answer]} what="this node" />`}`;
@@ -48,12 +54,12 @@ export function Node({ dc, name }) {
   const off = checks.some((check) => check.CheckID === NODE_MAINTENANCE);
   const meta = Object.entries({ ID: node.ID, ...node.TaggedAddresses, ...node.Meta }).filter(([, value]) => value);
   return html`
-    <header class="head"><h1 tabindex="-1"><${Sign} tone=${nodeTone(checks)} /> ${name}</h1>
+    <header class="head"><h1 tabindex="-1"><${Sign} tone=${isCurrent(place, answer) ? nodeTone(checks) : 'none'} /> ${name}</h1>
       <p><${Copy} text=${node.Address} /></p>
-      ${writes && here && html`<${Act} act=${() => request('PUT', `/v1/agent/maintenance?enable=${!off}&reason=${off ? '' : 'by%20the%20web%20interface'}`)}>${off ? 'End maintenance' : 'Maintenance'}<//>`}
-      ${writes && remover({ Node: name, Address: '' }, checks, '') === 'catalog' && html`<button type="button" class="danger" onClick=${() => remove(true)}>Deregister</button>`}
+      ${writes && here && html`<button type="button" onClick=${() => maintain(true)}>${off ? 'End maintenance' : 'Maintenance'}</button>`}
+      ${removes && remover({ Node: name, Address: '' }, checks, '') === 'catalog' && html`<button type="button" class="danger" onClick=${() => remove(true)}>Deregister</button>`}
     </header>
-    <${Answers} of=${[answer]} what="this node">
+    <${Answers} of=${[answer]} dc=${dc} what="this node">
       <div class="halves ${nodeTone(checks) === 'bad' ? '' : 'degraded'}">
         <section><h2>Services</h2>
           <${Services} dc=${dc} address=${node.Address} all=${services} />
@@ -67,12 +73,13 @@ export function Node({ dc, name }) {
         <section><h2>Metadata</h2><dl class="pairs">${meta.map(([key, value]) => html`<dt key=${key}>${key}</dt><dd><code>${value}</code></dd>`)}</dl>${!meta.length && html`<p class="note">The node has no metadata.</p>`}</section>
       </div>
     <//>
+    ${maintaining && html`<${Maintenance} name=${name} what=${`the node with its ${count(services.length, 'service')}`} path="/v1/agent/maintenance" isOn=${off} close=${() => maintain(false)} />`}
     ${removing &&
     html`<${Confirm} title=${`Deregister ${name}`} button="Deregister" type=${services.length ? name : undefined} close=${() => remove(false)}
       text=${`No agent is running on the node. It will be removed from the catalog of ${dc}, with ${count(services.length, 'service')}.`}
       act=${async () => {
         await request('PUT', `/v1/catalog/deregister?${inDc(dc)}`, { Node: name });
-        go(to.nodes(dc));
+        arrive(to.nodes(dc), `${name} was deregistered.`);
       }} />`}`;
 }
 

@@ -2,6 +2,7 @@
 
 import { config } from '../config.js';
 import { inDc, useReads } from '../data/live.js';
+import { useDatacenter } from '../data/state.js';
 import { Answers } from '../parts/answers.js';
 import { Search, Table, useSearch } from '../parts/table.js';
 import { Tags } from '../parts/values.js';
@@ -9,6 +10,7 @@ import { Link, Sign, Since } from '../parts/words.js';
 import { byName } from '../model/order.js';
 import { byTone, changedAt, toneOf } from '../model/health.js';
 import { nodeTone, releases } from '../model/nodes.js';
+import { isCurrent } from '../model/state.js';
 import { to } from '../route.js';
 import { html, useMemo } from '../ui.js';
 
@@ -25,7 +27,9 @@ export function Nodes({ dc }) {
     () => together(nodes?.data ?? [], [...(critical?.data ?? []), ...(warning?.data ?? [])], releases(members?.data ?? [])),
     [...answers, members].map((answer) => answer?.id),
   );
-  const found = useSearch(rows, (row) => row.text);
+  const found = useSearch(rows, (row) => row.text, (row) => row.name);
+  const place = useDatacenter(dc);
+  const isKnown = answers.every((answer) => isCurrent(place, answer));
   /** @type {Column<NodeRow>[]} */
   const columns = [
     { name: '', class: 'state', cell: (row) => html`<${Sign} tone=${row.tone} />` },
@@ -33,14 +37,14 @@ export function Nodes({ dc }) {
     { name: 'Address', class: 'wide', sort: (row) => row.address, cell: (row) => html`<code>${row.address}</code>` },
     {
       name: 'Health', sort: (row) => -row.failing.length,
-      cell: (row) => html`<span class=${row.tone} title=${row.said}>${row.said}</span> ${row.since !== undefined && html`<span class="dim wide">for <${Since} at=${row.since} skew=${nodes?.skew} /></span>`}`,
+      cell: (row) => !isKnown ? html`<span class="dim">unknown, was: ${row.said}</span>` : html`<span class=${row.tone} title=${row.said}>${row.said}</span> ${row.since !== undefined && html`<span class="dim wide">for <${Since} at=${row.since} skew=${nodes?.skew} /></span>`}`,
     },
     ...(isLocal ? [{ name: 'Release', class: 'wide release', sort: (/** @type {NodeRow} */ row) => row.release, cell: (/** @type {NodeRow} */ row) => row.release || html`<span class="dim">unknown</span>` }] : []),
     { name: 'Meta', class: 'wide', cell: (row) => html`<${Tags} all=${row.meta} />` },
   ];
   return html`
     <header class="head"><h1 tabindex="-1">Nodes <small>in ${dc}</small></h1><${Search} label="Name, address or metadata" shown=${found.length} all=${rows.length} units=${['node', 'nodes']} /></header>
-    <${Answers} of=${answers} what="nodes" empty=${!rows.length}>
+    <${Answers} of=${answers} dc=${dc} what="nodes" empty=${!rows.length}>
       <${Table} label="Nodes" columns=${columns} rows=${found} id=${(/** @type {NodeRow} */ row) => row.name} />
       ${!found.length && html`<p class="note">No node matches.</p>`}
       ${!isLocal && html`<p class="note">To see the release of each node, open this page on an agent of ${dc}.</p>`}

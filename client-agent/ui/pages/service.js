@@ -1,48 +1,54 @@
 /** One service: its instances in all datacenters side by side. */
 
 import { config } from '../config.js';
-import { useFederation } from '../data/federation.js';
 import { useGuest } from '../data/identity.js';
 import { inDc, useRead, useReads } from '../data/live.js';
 import { request } from '../data/request.js';
-import { useMayWrite } from '../data/rights.js';
+import { useCanWrite, useMayWrite } from '../data/rights.js';
+import { useStates } from '../data/state.js';
 import { Answers } from '../parts/answers.js';
-import { Act, Confirm, Dialog, Elsewhere, Field, quoted } from '../parts/dialog.js';
+import { Confirm, Elsewhere, quoted } from '../parts/dialog.js';
 import { Checks } from '../parts/checks.js';
+import { Maintenance } from '../parts/maintenance.js';
 import { Resolution } from '../parts/resolution.js';
 import { Copy, endpoint, Tags } from '../parts/values.js';
-import { Link, Sign, Since, useFirst } from '../parts/words.js';
-import { count, linkLine, linkTone, list } from '../model/federation.js';
+import { Link, Sign, Since, useFirst, withCode } from '../parts/words.js';
+import { capital, count, list, unlinked, versionOf } from '../model/federation.js';
 import { byName } from '../model/order.js';
-import { byTone, changedAt, instanceTone, SERVICE_WORDS, serviceTone, toneOf } from '../model/health.js';
+import { byTone, changedAt, instanceTone, serviceTone, toneOf } from '../model/health.js';
 import { remover } from '../model/nodes.js';
+import { failoverFaults, isCurrent, obstacle, ofService } from '../model/state.js';
 import { span } from '../model/time.js';
+import { title } from '../model/verdict.js';
 import { to } from '../route.js';
 import { html, useState } from '../ui.js';
 
 /** @param {{dc: string, name: string}} props */
 export function Service({ dc, name }) {
-  const { all } = useFederation();
+  const { all } = useStates();
   const path = `/v1/health/service/${encodeURIComponent(name)}`;
   const first = dc === 'any' ? config.datacenter : dc;
-  const places = [...all].sort((a, b) => Number(b.name === first) - Number(a.name === first));
+  const places = [all.find((one) => one.name === first) ?? unlinked(first), ...all.filter((one) => one.name !== first)];
   // These first: reads take turns, and there may be fifty of other datacenters.
   const now = useRead(`${path}?passing&stale`);
-  const guest = useGuest();
   const [explains, explain] = useState(false);
-  const resolvers = useRead('/v1/config/service-resolver', { every: 10_000 });
+  const resolvers = useRead('/v1/config/service-resolver?stale', { every: 10_000 });
   const readers = useRead(`/v1/internal/readers/${encodeURIComponent(name)}?${inDc(first)}`, { every: 5000 });
   const answers = useReads(
     places.map((one) => ({
       path: `${path}?stale&subset=*&${inDc(one.name)}`,
-      version: one.name === first ? undefined : `${one.catalog?.version} ${one.reachable}`,
+      // The summary of a catalog takes a while to arrive, and misses a change that leaves the numbers as they are.
+      ...(one.name === first ? {} : { version: versionOf(one), every: all.length <= POLLED ? 3000 : undefined }),
     })),
   );
-  const resolver = resolvers?.data?.find((/** @type {any} */ entry) => entry.Name === name);
-  const [own, ...others] = places.map((place, i) => ({ place, answer: answers[i], tone: toneIn(answers[i]) }));
-  const silent = others.filter(({ answer }) => answer && !answer.data);
+  const entry = (/** @type {string} */ wanted) => resolvers?.data?.find((/** @type {any} */ one) => one.Name.toLowerCase() === wanted);
+  const resolver = entry(name.toLowerCase()) ?? entry('*');
+  const judged = places.map((place, i) => ({ place, answer: answers[i], ...ofService(place, name, toneIn(answers[i]), answers[i]) }));
+  const [own, ...others] = judged;
+  // An old answer without instances does not show that there are none.
+  const silent = others.filter(({ place, answer }) => answer && !answer.data?.length && !(answer.data && isCurrent(place, answer)));
   const awaited = others.filter(({ answer }) => !answer).length;
-  const without = others.filter(({ answer }) => answer?.data && !answer.data.length).map(({ place }) => place.name);
+  const without = others.filter((one) => one.answer && !one.answer.data?.length && !silent.includes(one)).map(({ place }) => place.name);
   // A few that do not answer each say why.
   const having = others.filter((one) => one.answer?.data?.length || (silent.length <= FEW && silent.includes(one)));
   const [shown, more] = useFirst([own, ...having.sort((a, b) => byTone(a.tone, b.tone))], 12);
@@ -50,22 +56,25 @@ export function Service({ dc, name }) {
   const dashboard = config.dashboard
     .replaceAll('{{Service.Name}}', encodeURIComponent(name))
     .replaceAll('{{Datacenter}}', encodeURIComponent(first));
-  const tone = answers.filter((answer) => answer?.data?.length).map(toneIn).sort(byTone)[0] ?? 'none';
-  const from = now?.from ?? config.datacenter;
+  // The outage of a datacenter in which the service was never seen has a panel, but does not colour the heading.
+  const counted = judged.filter(({ place, answer }) => answer?.data?.length || (place.name === first && !isCurrent(place, answer)));
+  const { tone, word } = counted.sort((a, b) => byTone(a.tone, b.tone))[0] ?? { tone: 'none', word: 'unknown' };
+  const faults = all.flatMap((place) => failoverFaults(place, name));
   return html`
-    <header class="head"><h1 tabindex="-1"><${Sign} tone=${tone} word=${SERVICE_WORDS[tone]} /> ${name}</h1>
+    <header class="head"><h1 tabindex="-1"><${Sign} tone=${tone} word=${word} /> ${name}</h1>
       ${dashboard && html`<a href=${dashboard} target="_blank" rel="noreferrer">Dashboard</a>`}</header>
     <dl class="pairs">
       <dt>Answered by</dt>
-      <dd>${now?.data?.length ? html`<${Link} to=${to.datacenter(from)}>${from}<//>, ${now.data.length} passing` : !now ? '…' : now.filtered || guest || !now.data ? 'hidden by your permissions' : 'no datacenter: no instance is healthy'}</dd>
+      <dd><${AnsweredBy} all=${all} name=${name} answer=${now} /></dd>
       ${resolver?.Redirect && html`<dt>Redirected to</dt><dd>${targetName(resolver.Redirect)}</dd>`}
-      ${resolver?.Failover && (resolver.Redirect?.Service ?? name) === name && html`<dt>Fails over to</dt><dd>${failover(resolver)}</dd>`}
+      ${resolver?.Failover && (resolver.Redirect?.Service ?? name) === name && html`<dt>Fails over to</dt><dd>${failover(resolver)}${resolver.Name === '*' && html` <span class="dim">by the entry <code>*</code></span>`}</dd>`}
       ${readers?.data && html`<dt>Read by</dt><dd>${reading.length ? html`${reading.map(reader)} ${moreReading}` : 'no other datacenter'}</dd>`}
       <dt>DNS names</dt>
       <dd><${Copy} text=${`${name}.service.${config.domain}`} /> <${Copy} text=${`${name}.service.${first}.${config.domain}`} /></dd>
       <dt>HTTP</dt>
       <dd><${Copy} text=${`curl ${quoted(`${location.origin}${path}?passing&${inDc(first)}`)}`} /></dd>
     </dl>
+    ${faults.map((finding, i) => html`<p key=${i} class="note warn">${title(finding)}${finding.Detail && `: ${finding.Detail}`}. ${withCode(capital(finding.Advice))}.</p>`)}
     <details class="resolution" onToggle=${(/** @type {any} */ event) => explain(event.currentTarget.open)}>
       <summary>How the name resolves</summary>
       ${explains && html`<${Resolution} name=${name} dc=${first === config.datacenter ? undefined : first} />`}
@@ -77,8 +86,28 @@ export function Service({ dc, name }) {
     ${without.length > 0 && html`<p class="dim">No instances in ${without.length > 8 ? `${without.length} other datacenters` : without.join(', ')}.</p>`}`;
 }
 
+/** Up to so many datacenters, the instances of each are read every few seconds. */
+const POLLED = 8;
 /** Up to so many datacenters that do not answer have a panel each. */
 const FEW = 3;
+
+/** The datacenter to which this agent sends the name now. @param {{all: Datacenter[], name: string, answer?: Answer}} props */
+function AnsweredBy({ all, name, answer }) {
+  const guest = useGuest();
+  if (!answer) return '…';
+  if (answer.status === 403) return 'hidden by your permissions';
+  if (answer.error) return `not known: ${answer.error}`;
+  const from = answer.from ?? config.datacenter;
+  const isOld = !isCurrent(all.find((dc) => dc.name === from), answer);
+  if (!answer.data.length) {
+    if (answer.filtered || guest) return 'hidden by your permissions';
+    return isOld ? 'not known' : 'no datacenter: no instance is healthy';
+  }
+  const link = html`<${Link} to=${to.datacenter(from)}>${from}<//>`;
+  const reason = obstacle(all, name, from);
+  if (reason) return html`<span class="warn">no datacenter. Lookups lead to ${link}, which does not serve them: ${reason}</span>`;
+  return isOld ? html`${link}, from old data` : html`${link}, ${answer.data.length} passing`;
+}
 
 /** The state of the service in a datacenter. @param {Answer | undefined} answer */
 const toneIn = (answer) => (answer?.data ? serviceTone(answer.data.map((/** @type {any} */ instance) => instanceTone(instance.Checks))) : 'none');
@@ -107,8 +136,8 @@ function Place({ place, name, answer }) {
     .sort((a, b) => byTone(a.tone, b.tone) || byName(a.Service.ID, b.Service.ID) || byName(a.Node.Node, b.Node.Node));
   const [shown, more] = useFirst(instances, 12);
   return html`<section class="panel">
-    <h2><${Link} to=${to.datacenter(place.name)}>${place.name}<//> <small class=${linkTone(place)}>${linkLine(place)}</small></h2>
-    <${Answers} of=${[answer]} what=${`instances in ${place.name}`} empty=${!instances.length} none=${`${name} has no instance here.`}>
+    <h2><${Link} to=${to.datacenter(place.name)}>${place.name}<//> <small class=${place.link.tone}>${place.link.text}</small></h2>
+    <${Answers} of=${[answer]} dc=${place.name} what=${`instances in ${place.name}`} empty=${!instances.length} none=${`${name} has no instance here.`}>
       <ul class="instances ${toneIn(answer) === 'bad' ? '' : 'degraded'}">${shown.slice(0, SHOWN).map((one) => html`<${Instance} key=${`${one.Node.Node} ${one.Service.ID}`} of=${one} dc=${place.name} skew=${answer?.skew} />`)}</ul>
       ${more}
       ${shown.length > SHOWN && html`<p class="note">${instances.length - SHOWN} more instances are not listed. None is in a worse state.</p>`}
@@ -123,8 +152,12 @@ const SHOWN = 200;
 function Instance({ of: { Node: node, Service: service, Checks: checks, tone }, dc, skew }) {
   const failing = checks.filter((/** @type {any} */ check) => toneOf(check) === tone);
   const times = failing.map(changedAt).filter((/** @type {any} */ at) => at !== undefined);
+  // It passes since its last check recovered, and fails since its first one failed.
+  const since = tone === 'good' ? Math.max(...times) : Math.min(...times);
   const [doing, set] = useState(/** @type {'' | 'remove' | 'maintain'} */ (''));
   const writes = useMayWrite(dc, 'service', service.Service);
+  const by = remover(node, checks, dc === config.datacenter ? config.node : '');
+  const removes = useCanWrite(dc, 'service', service.Service) || by !== 'catalog';
   const close = () => set('');
   const off = checks.find((/** @type {any} */ check) => check.CheckID === `_service_maintenance:${service.ID}`);
   return html`<li>
@@ -132,13 +165,13 @@ function Instance({ of: { Node: node, Service: service, Checks: checks, tone }, 
       <summary><${Sign} tone=${tone} /> <span class="name">${service.ID}</span>
         <span class=${service.ID === service.Service ? '' : 'roomy'}>${node.Node}</span>
         <code>${endpoint(service.Address || node.Address, service.Port)}</code>
-        <span class="dim">${times.length > 0 && html`for <${Since} at=${Math.min(...times)} skew=${skew} />`}</span></summary>
+        <span class="dim">${times.length > 0 && html`for <${Since} at=${since} skew=${skew} />`}</span></summary>
       <p><${Link} to=${to.node(dc, node.Node)}>${node.Node}<//> <${Tags} all=${service.Tags} /></p>
       <${Checks} all=${checks} dc=${dc} may=${(/** @type {any} */ check) => writes && check.ServiceID} skew=${skew} />
       ${service.Meta && html`<dl class="pairs">${Object.entries(service.Meta).map(([key, value]) => html`<dt key=${key}>${key}</dt><dd>${value}</dd>`)}</dl>`}
-      ${writes && html`<p class="acts"><button type="button" onClick=${() => set('maintain')}>${off ? 'End maintenance' : 'Maintenance'}</button> <button type="button" class="danger" onClick=${() => set('remove')}>Deregister</button></p>`}
+      ${writes && html`<p class="acts"><button type="button" onClick=${() => set('maintain')}>${off ? 'End maintenance' : 'Maintenance'}</button> ${removes && html`<button type="button" class="danger" onClick=${() => set('remove')}>Deregister</button>`}</p>`}
     </details>
-    ${doing && html`<${doing === 'remove' ? Remove : Maintain} node=${node} service=${service} checks=${checks} dc=${dc} off=${off} close=${close} />`}
+    ${doing && html`<${doing === 'remove' ? Remove : Maintain} node=${node} service=${service} by=${by} dc=${dc} off=${off} close=${close} />`}
   </li>`;
 }
 
@@ -146,8 +179,7 @@ function Instance({ of: { Node: node, Service: service, Checks: checks, tone }, 
 const owner = (node) => ({ why: `The agent on ${node.Node} keeps this instance registered, so only that agent can make this change.`, on: node.Node });
 
 /** @param {any} props */
-function Remove({ node, service, checks, dc, close }) {
-  const by = remover(node, checks, dc === config.datacenter ? config.node : '');
+function Remove({ node, service, by, dc, close }) {
   const title = `Deregister ${service.ID}`;
   if (by === 'elsewhere') {
     return html`<${Elsewhere} title=${title} ...${owner(node)} close=${close} command=${`causeway services deregister -id ${quoted(service.ID)}`} />`;
@@ -161,20 +193,10 @@ function Remove({ node, service, checks, dc, close }) {
 }
 
 /** @param {any} props */
-function Maintain({ node, service, dc, off, close }) {
-  const [reason, set] = useState('');
-  const title = off ? `End maintenance of ${service.ID}` : `Maintenance of ${service.ID}`;
-  if (dc !== config.datacenter || node.Node !== config.node) {
-    const command = `causeway maint -service ${quoted(service.ID)} ${off ? '-disable' : '-enable'}`;
-    return html`<${Elsewhere} title=${title} ...${owner(node)} close=${close} command=${command} />`;
+function Maintain({ node, service, by, off, close }) {
+  if (by === 'agent') {
+    return html`<${Maintenance} name=${service.ID} what="the instance" path=${`/v1/agent/service/maintenance/${encodeURIComponent(service.ID)}`} isOn=${Boolean(off)} close=${close} />`;
   }
-  const act = async () => {
-    await request('PUT', `/v1/agent/service/maintenance/${encodeURIComponent(service.ID)}?enable=${!off}&reason=${encodeURIComponent(reason)}`);
-    close();
-  };
-  return html`<${Dialog} title=${title} close=${close}>
-    <p>${off ? 'Lookups return the instance again once its checks pass.' : 'Lookups leave out the instance until maintenance ends.'}</p>
-    ${!off && html`<${Field} label="Reason" value=${reason} set=${set} />`}
-    <footer><${Act} class="first" act=${act}>${off ? 'Return to service' : 'Start maintenance'}<//><button type="button" onClick=${close}>Cancel</button></footer>
-  <//>`;
+  const command = `causeway maint -service ${quoted(service.ID)} ${off ? '-disable' : '-enable'}`;
+  return html`<${Elsewhere} title=${`${off ? 'End maintenance' : 'Maintenance'} of ${service.ID}`} ...${owner(node)} close=${close} command=${command} />`;
 }

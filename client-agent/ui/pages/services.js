@@ -2,47 +2,52 @@
 
 import { useParameter } from '../address.js';
 import { useFailing } from '../data/failing.js';
-import { useFederation } from '../data/federation.js';
 import { inDc, useReads } from '../data/live.js';
 import { useServices } from '../data/services.js';
+import { useDatacenter, useStates } from '../data/state.js';
 import { Answers } from '../parts/answers.js';
 import { Search, Table, useSearch } from '../parts/table.js';
 import { Counts, Tags } from '../parts/values.js';
-import { Link, Sign } from '../parts/words.js';
-import { count, list } from '../model/federation.js';
+import { Link, Sign, Since } from '../parts/words.js';
+import { count, list, versionOf } from '../model/federation.js';
 import { sortKey } from '../model/filter.js';
-import { byTone, outOfService, SERVICE_WORDS } from '../model/health.js';
+import { byTone, outOfService } from '../model/health.js';
 import { standing } from '../model/services.js';
+import { isCurrent, ofService } from '../model/state.js';
 import { to } from '../route.js';
 import { html, useMemo } from '../ui.js';
 
 /** Filters by the worst check of a service, with the names that Consul's addresses have. @type {{[status: string]: Tone}} */
 const STATUS = { critical: 'bad', warning: 'warn', maintenance: 'off', passing: 'good' };
 /** @param {Service} service @returns {Tone} */
-const worstCheck = ({ checks }) => (checks.bad ? 'bad' : checks.warn ? 'warn' : checks.off ? 'off' : 'good');
+const worstCheck = ({ checks }) => /** @type {Tone[]} */ (['bad', 'warn', 'off', 'good']).find((tone) => checks[/** @type {'bad'} */ (tone)]) ?? (checks.none ? 'none' : 'good');
 
 /** @param {{dc: string}} props */
 export function Services({ dc }) {
-  const { all } = useFederation();
+  const { all } = useStates();
   const any = dc === 'any' && all.length > 1;
   const single = dc === 'any' ? all[0].name : dc;
-  const places = any ? all : [];
+  const here = useDatacenter(single);
+  const places = any ? all : [here];
   // One datacenter is followed; of many, each is read again when the digest of its catalog changes.
   const of = useServices(any ? '' : single);
-  const reads = useReads(
-    places.map((one) => ({ path: `/v1/internal/ui/services?stale&${inDc(one.name)}`, version: `${one.catalog?.version} ${one.reachable}` })),
-  );
+  const reads = useReads((any ? all : []).map((one) => ({ path: `/v1/internal/ui/services?stale&${inDc(one.name)}`, version: versionOf(one) })));
   const answers = any ? reads : [of.answer];
-  const names = any ? places.map((one) => one.name) : [single];
+  const names = places.map((one) => one.name);
   const failing = useFailing(all.filter((one) => one.local || names.includes(one.name)));
-  const services = useMemo(() => together(names, any ? reads.map((answer) => answer?.data ?? []) : [of.list], failing.checks), [of.list, failing.version, ...reads.map((answer) => answer?.id)]);
+  const lists = places.map((place, i) => ({ place, answer: answers[i], services: any ? (reads[i]?.data ?? []) : of.list }));
+  // The states change every second during an outage, and a list may have thousands of rows.
+  const judged = JSON.stringify(places.map(({ state, findings }) => [state.isCurrent, findings.map((finding) => [finding.Severity, finding.Services])]));
+  const services = useMemo(() => together(lists, failing.checks), [of.list, failing.version, judged, answers.map((answer) => answer?.id).join()]);
+  const [filter] = useParameter('filter');
   const [status, setStatus] = useParameter('status');
   const chosen = useMemo(() => (STATUS[status] ? services.filter((service) => worstCheck(service) === STATUS[status]) : services), [services, status]);
-  const found = useSearch(chosen, (service) => service.text);
+  const found = useSearch(chosen, (service) => service.text, (service) => service.name);
   const having = (/** @type {Tone} */ tone) => services.filter((service) => worstCheck(service) === tone).length;
   // Those that answer are shown whatever the others do.
   const shown = any && answers.some((answer) => answer?.data) ? answers.filter((answer) => answer?.data) : answers;
   const silent = any && shown !== answers ? names.filter((_, i) => answers[i] && !answers[i]?.data) : [];
+  const old = any ? lists.filter(({ place, answer }) => answer?.data && !isCurrent(place, answer)) : [];
   const awaited = answers.filter((answer) => !answer).length;
   return html`
     <header class="head"><h1 tabindex="-1">Services <small>${dc === 'any' ? 'in all datacenters' : `in ${dc}`}</small></h1>
@@ -53,16 +58,18 @@ export function Services({ dc }) {
         )}
       </div></header>
     ${silent.length > 0 && html`<p class="note warn">The services of ${list(silent)} could not be read.</p>`}
+    ${old.map(({ place, answer }) => html`<p key=${place.name} class="note warn">The data of ${place.name} is <${Since} at=${answer?.asOf ?? place.state.since} /> old, so the state of its services is unknown.</p>`)}
     ${awaited > 0 && shown !== answers && html`<p class="note waiting">Reading ${count(awaited, 'more datacenter')} …</p>`}
-    <${Answers} of=${shown} whose=${any ? shown.map((answer) => names[answers.indexOf(answer)]) : []} what="services" empty=${!services.length}>
+    <${Answers} of=${any ? shown.map((answer) => answer && { ...answer, asOf: undefined }) : shown} dc=${any ? undefined : single} what="services" empty=${!services.length}>
       <${Table} label="Services" columns=${[...COLUMNS, any ? PLACES : NODES]} rows=${found} id=${(/** @type {Service} */ service) => service.name} />
       ${!found.length && html`<p class="note">No service matches.</p>`}
-    <//>`;
+    <//>
+    ${filter && !any && all.length > 1 && html`<p class="note">Only ${single} was searched. <${Link} to=${to.services('any') + location.search}>Search all datacenters<//></p>`}`;
 }
 
 /** @type {Column<Service>[]} */
 const COLUMNS = [
-  { name: '', class: 'state', cell: (service) => html`<${Sign} tone=${service.tone} word=${SERVICE_WORDS[service.tone]} />` },
+  { name: '', class: 'state', cell: (service) => html`<${Sign} tone=${service.tone} word=${service.word} />` },
   { name: 'Name', class: 'main', sort: (service) => service.name, cell: (service) => html`<${Link} to=${to.service(service.places[0].dc, service.name)} title=${service.name}>${service.name}<//>` },
   { name: 'Instances', class: 'number', sort: (service) => -service.instances, cell: (service) => service.instances },
   { name: 'Checks', class: 'counted', sort: (service) => -service.checks.bad, cell: (service) => html`<${Counts} ...${service.checks} outage=${service.tone === 'bad'} />` },
@@ -91,45 +98,39 @@ const PLACES = {
 
 /**
  * One row for each name, whatever datacenters have it.
- * @param {string[]} datacenters
- * @param {any[][]} lists their services
+ * @param {{place: Datacenter, answer?: Answer, services: Summary[]}[]} lists
  * @param {Map<string, Check[]>} failing the failing checks of each datacenter
  * @returns {Service[]} the worst first
  */
-export function together(datacenters, lists, failing) {
+function together(lists, failing) {
   /** @type {Map<string, Service>} */
   const all = new Map();
-  lists.forEach((list, i) => {
-    const out = outOfService(failing.get(datacenters[i]) ?? []);
-    for (const one of list) {
-      const { tone, off } = standing(one, out);
-      // The API counts maintenance as a critical check.
-      const bad = Math.max(0, one.ChecksCritical - off);
-      const place = { dc: datacenters[i], tone };
-      const tags = one.Tags ?? [];
-      const nodes = one.Nodes ?? [];
-      const known = all.get(one.Name);
-      if (known) {
-        known.tone = [known.tone, tone].sort(byTone)[0];
-        known.tags = [...new Set([...known.tags, ...tags])];
-        known.nodes = [...known.nodes, ...nodes];
-        known.instances += one.InstanceCount;
-        known.checks = {
-          bad: known.checks.bad + bad,
-          off: known.checks.off + off,
-          warn: known.checks.warn + one.ChecksWarning,
-          good: known.checks.good + one.ChecksPassing,
-        };
-        known.places.push(place);
-        known.text += ` ${datacenters[i]} ${tags.join(' ')} ${nodes.join(' ')}`;
-      } else {
-        all.set(one.Name, {
-          name: one.Name, key: sortKey(one.Name), tone, tags, nodes, instances: one.InstanceCount, places: [place],
-          checks: { bad, off, warn: one.ChecksWarning, good: one.ChecksPassing },
-          text: `${one.Name} ${datacenters[i]} ${tags.join(' ')} ${nodes.join(' ')}`,
-        });
+  for (const { place, answer, services } of lists) {
+    const out = outOfService(failing.get(place.name) ?? []);
+    for (const one of services) {
+      const { tone: ofInstances, off } = standing(one, out);
+      const { tone, word } = ofService(place, one.Name, ofInstances, answer);
+      const row = all.get(one.Name) ?? {
+        name: one.Name, key: sortKey(one.Name), tone, word, tags: [], nodes: [], instances: 0, places: [], checks: { bad: 0, off: 0, warn: 0, good: 0, none: 0 }, text: one.Name,
+      };
+      all.set(one.Name, row);
+      if (byTone(tone, row.tone) < 0) Object.assign(row, { tone, word });
+      const [tags, nodes] = [one.Tags ?? [], one.Nodes ?? []];
+      row.tags = [...new Set([...row.tags, ...tags])];
+      row.nodes = [...row.nodes, ...nodes];
+      row.instances += one.InstanceCount;
+      row.places.push({ dc: place.name, tone });
+      row.text += ` ${place.name} ${tags.join(' ')} ${nodes.join(' ')}`;
+      if (!isCurrent(place, answer)) {
+        row.checks.none += one.ChecksCritical + one.ChecksWarning + one.ChecksPassing;
+        continue;
       }
+      // The API counts maintenance as a critical check.
+      row.checks.bad += Math.max(0, one.ChecksCritical - off);
+      row.checks.off += off;
+      row.checks.warn += one.ChecksWarning;
+      row.checks.good += one.ChecksPassing;
     }
-  });
+  }
   return [...all.values()].sort((a, b) => byTone(a.tone, b.tone) || (a.key < b.key ? -1 : 1));
 }

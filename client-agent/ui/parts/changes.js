@@ -10,6 +10,6 @@ export function LinkChange({ change: { dc, tone, text, output, at }, look }) {
   const back = html`<button type="button" class="quiet" title="Show the map at that time" onClick=${() => look?.(at)}>${when}</button>`;
   return html`<li><${Sign} tone=${tone} word=${text} />
     <div><p><${Link} to=${to.datacenter(dc)} class="name">${dc}<//> ${text}</p>
-    ${output && html`<p class="output" title=${output}>${output}</p>`}</div>
+    ${output && html`<p class="output">${output}</p>`}</div>
     <span class="when">${look ? back : when}</span></li>`;
 }

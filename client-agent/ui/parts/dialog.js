@@ -1,5 +1,8 @@
 /** Dialogs, and buttons that ask the agent to do something. */
 
+import { focusHeading } from '../address.js';
+import { UNSAVED, useDraft } from '../data/drafts.js';
+import { messageOf } from '../data/request.js';
 import { html, useEffect, useLayoutEffect, useRef, useState } from '../ui.js';
 import { Copy } from './values.js';
 
@@ -11,45 +14,68 @@ export function enter(event) {
   /** @type {HTMLElement | null | undefined} */ (field.closest('form, dialog')?.querySelector('footer button, form button'))?.click();
 }
 
-/** @param {{title: string, close: () => void, children?: any}} props */
-export function Dialog({ title, close, children }) {
+/** @param {{title: string, close: () => void, hasDraft?: boolean, children?: any}} props `hasDraft`: closing it would lose typed text */
+export function Dialog({ title, close, hasDraft = false, children }) {
   const box = useRef(/** @type {HTMLDialogElement | null} */ (null));
+  useDraft(hasDraft);
   // Effects of this kind are undone while the dialog is still in the page.
   useLayoutEffect(() => {
     const dialog = box.current;
     dialog?.showModal();
     // Where something is to be written or copied, and never on what cannot be taken back.
     /** @type {HTMLElement | null | undefined} */ (dialog?.querySelector('input, footer button:not(.danger), .copy button'))?.focus();
-    // A dialog that is closed gives the focus back to what opened it; one that is only removed does not.
-    return () => dialog?.close();
+    return () => {
+      // A dialog that is closed gives the focus back to what opened it; one that is only removed does not.
+      dialog?.close();
+      // The button that opened it may be gone.
+      requestAnimationFrame(() => document.activeElement === document.body && focusHeading());
+    };
   }, []);
+  const dismiss = (/** @type {Event} */ event) => {
+    event.preventDefault();
+    // The result of work that is under way must have a place to appear.
+    if (box.current?.querySelector('[aria-busy=true]') && !confirm('The work is not finished. Stop it, and close without its result?')) return;
+    if (!hasDraft || confirm(UNSAVED)) box.current?.close();
+  };
+  // A browser ignores the refusal of a second `cancel`, so Esc must not get that far.
+  const pressed = (/** @type {KeyboardEvent} */ event) => (event.key === 'Escape' ? dismiss(event) : enter(event));
   // The event of a dialog that was removed comes later, and must not close the next one.
   const closed = (/** @type {any} */ event) => event.target.isConnected && close();
-  return html`<dialog ref=${box} onClose=${closed} onKeyDown=${enter} aria-labelledby="dialog-title">
-    <header><h2 id="dialog-title">${title}</h2><button type="button" class="quiet" aria-label="Close" onClick=${() => box.current?.close()}>✕</button></header>
+  const cancelled = (/** @type {Event} */ event) => event.target === box.current && dismiss(event);
+  return html`<dialog ref=${box} onClose=${closed} onCancel=${cancelled} onKeyDown=${pressed} aria-labelledby="dialog-title">
+    <header><h2 id="dialog-title">${title}</h2><button type="button" class="quiet" aria-label="Close" onClick=${dismiss}>✕</button></header>
     ${children}
   </dialog>`;
 }
 
 /**
- * A button that does something and says when it failed.
- * @param {{act: () => Promise<any>, children?: any, class?: string, disabled?: boolean}} props
+ * A button that does something, and says how far it is and how it ended. Work that reports its progress can be stopped, and stops when the
+ * button is removed.
+ * @param {{act: (work: Work) => Promise<any>, children?: any, class?: string, disabled?: boolean}} props
  */
 export function Act({ act, children, class: className, disabled }) {
-  const [state, set] = useState(/** @type {'' | 'busy' | {error: string}} */ (''));
-  const here = useRef(true);
-  useEffect(() => () => void (here.current = false), []);
+  const [running, setRunning] = useState(/** @type {AbortController | undefined} */ (undefined));
+  const [note, setNote] = useState({ text: '', isError: false });
+  useEffect(() => () => running?.abort(), [running]);
+  const isLong = Boolean(running && note.text);
+  useDraft(isLong, 'The work is not finished. Stop it, and leave the page?');
   const run = async () => {
-    set('busy');
+    if (running) return;
+    const stop = new AbortController();
+    setRunning(stop);
+    setNote({ text: '', isError: false });
     try {
-      await act();
-      if (here.current) set('');
+      const result = await act({ report: (text) => setNote({ text, isError: false }), signal: stop.signal });
+      setNote({ text: result?.notice ?? '', isError: false });
     } catch (error) {
-      if (here.current) set({ error: error instanceof Error ? error.message : String(error) });
+      setNote({ text: messageOf(error), isError: true });
     }
+    setRunning(undefined);
   };
-  return html`<button type="button" class=${className} disabled=${disabled || state === 'busy'} aria-busy=${state === 'busy'} onClick=${run}>${children}</button>
-    ${typeof state === 'object' && html`<p class="note bad" role="alert">${state.error}</p>`}`;
+  // A disabled button would lose the focus.
+  return html`<button type="button" class=${className} disabled=${disabled && !running} aria-disabled=${running && true} aria-busy=${Boolean(running)} onClick=${run}>${children}</button>
+    ${isLong && html`<button type="button" onClick=${() => running?.abort()}>Stop</button>`}
+    ${note.text && html`<p class=${note.isError ? 'note bad' : 'note'} role=${note.isError ? 'alert' : 'status'}>${note.text}</p>`}`;
 }
 
 /**
@@ -62,6 +88,11 @@ export function Field({ label, set, options, ...more }) {
   const changed = (/** @type {any} */ event) => set(event.target.value);
   return html`<label>${label}<${tag} ...${more} onInput=${changed} onChange=${changed}>
     ${options?.map(([value, text]) => html`<option key=${value} value=${value}>${text}</option>`)}<//></label>`;
+}
+
+/** A labelled checkbox. @param {{checked: boolean, set: (checked: boolean) => void, disabled?: boolean, children?: any}} props */
+export function Choice({ checked, set, disabled, children }) {
+  return html`<label class="choice"><input type="checkbox" checked=${checked} disabled=${disabled} onChange=${(/** @type {any} */ event) => set(event.target.checked)} />${children}</label>`;
 }
 
 /** What only another process can do, as a command to run there. @param {{title: string, why: any, on: string, command: string, close: () => void}} props */

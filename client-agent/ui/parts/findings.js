@@ -3,16 +3,15 @@
 import { capital, count, list } from '../model/federation.js';
 import { consequences, merged, title, TONES } from '../model/verdict.js';
 import { html } from '../ui.js';
-import { Sign, Since, useFirst } from './words.js';
-
-const withCode = (/** @type {string} */ text) => text.split('`').map((part, i) => (i % 2 ? html`<code>${part}</code>` : part));
+import { Sign, Since, useFirst, withCode } from './words.js';
 
 /** @param {{all: string[]}} props */
 const Consequences = ({ all }) => all.length > 0 && html`<details><summary>${count(all.length, 'consequence')}</summary>${all.map((text) => html`<p class="dim">${text}</p>`)}</details>`;
 
-/** Drains have a list of their own. @param {{verdicts: Verdict[], skew?: number, own?: boolean}} props */
-export function Findings({ verdicts, skew, own = false }) {
-  const [findings, more] = useFirst(merged(verdicts).filter((one) => one.Name !== 'drain' && own === !one.Application), 5);
+/** Drains have a list of their own. @param {{verdicts: Verdict[], skew?: number, own?: boolean, only?: string}} props `only`: one datacenter */
+export function Findings({ verdicts, skew, own = false, only }) {
+  const isShown = (/** @type {Finding & {places: string[]}} */ one) => one.Name !== 'drain' && own === !one.Application && (!only || one.places.includes(only));
+  const [findings, more] = useFirst(merged(verdicts).filter(isShown), 5);
   if (!findings.length) return null;
   return html`<h2>${own ? 'Causeway itself' : 'Applications'}</h2>
     <ul class="causes">${findings.map((one) => html`<li key=${one.Summary}><${Sign} tone=${TONES[one.Severity]} word=${one.Severity} event=${one.Severity === 'note'} />

@@ -1,47 +1,50 @@
 /** A folder of keys as a whole: what changed in it, and how to copy, rename, export, import and delete it. */
 
-import { go } from '../address.js';
+import { arrive } from '../address.js';
+import { useGuest } from '../data/identity.js';
+import { apply, keyPath, readFolder } from '../data/keys.js';
 import { inDc, toldBy, useJournal } from '../data/live.js';
-import { Refusal, request } from '../data/request.js';
-import { count } from '../model/federation.js';
-import { batches, copying, exported, imported, isUnreachable } from '../model/keys.js';
-import { escape, to } from '../route.js';
+import { messageOf, Refusal, request } from '../data/request.js';
+import { count, list } from '../model/federation.js';
+import { copying, exported, imported, isUnreachable, nameProblem } from '../model/keys.js';
+import { to } from '../route.js';
 import { html, useState } from '../ui.js';
-import { Act, Confirm, Dialog, Field, quoted } from './dialog.js';
+import { Act, Choice, Confirm, Dialog, Field, quoted } from './dialog.js';
 import { Copy } from './values.js';
 import { Link, Sign, Since } from './words.js';
 
 /** Changes that are listed, the last one first. */
 const LAST = 15;
 
-/** @typedef {{dc: string, name: string, keys: string[], writes: boolean}} Props `name`: ends in a slash, or is empty: all keys */
-
-/** @param {Props} props `keys`: all of the datacenter */
-export function Folder({ dc, name, keys, writes }) {
+/**
+ * @param {{dc: string, name: string, keys: string[], writes: boolean, isListed: boolean}} props
+ *   `name` ends in a slash, or is empty for all keys; `keys`: all of the datacenter; `isListed`: whether they could be read
+ */
+export function Folder({ dc, name, keys, writes, isListed }) {
   const [doing, set] = useState(/** @type {'' | 'move' | 'import' | 'delete'} */ (''));
   const close = () => set('');
+  const guest = useGuest();
   const inside = keys.filter((key) => key.startsWith(name));
-  const whole = count(inside.length, 'key');
-  const save = async () => download(exported(await read(dc, name)), `${name.replaceAll('/', '-') || `${dc}-`}keys.json`);
+  const save = async () => {
+    const { data, filtered } = await readFolder(dc, name, 'recurse');
+    download(exported(data), `${name.replaceAll('/', '-') || `${dc}-`}keys.json`);
+    return { notice: `The file has ${count(data.length, 'key')}.${filtered || guest ? ' Keys that your permissions hide are missing from it.' : ''}` };
+  };
   if (isUnreachable(name)) return html`<section class="panel"><h2>${name}</h2><p class="note">A browser cannot request a key whose path contains <code>.</code> or <code>..</code> as a part. Use <${Copy} text=${`causeway kv export -datacenter ${quoted(dc)} ${quoted(name)}`} /></p></section>`;
-  return html`<section class="panel">
-    <h2>${name || 'All keys'} <small>${whole}</small></h2>
-    <p class="acts">
-      ${writes && name && inside.length > 0 && html`<button type="button" onClick=${() => set('move')}>Copy or rename</button>`}
-      ${inside.length > 0 && html`<${Act} act=${save}>Export<//>`}
-      ${writes && html`<button type="button" onClick=${() => set('import')}>Import</button>`}
-      ${writes && name && inside.length > 0 && html`<button type="button" class="danger" onClick=${() => set('delete')}>Delete</button>`}
-    </p>
-    <${Changes} dc=${dc} folder=${name} />
-    ${doing === 'move' && html`<${Move} dc=${dc} name=${name} whole=${whole} close=${close} />`}
+  // An open dialog outlasts a failed read.
+  return html`${isListed && html`<section class="panel">
+      <h2>${name || 'All keys'} <small>${count(inside.length, 'key')}</small></h2>
+      <p class="acts">
+        ${writes && name && inside.length > 0 && html`<button type="button" onClick=${() => set('move')}>Copy or rename</button>`}
+        ${inside.length > 0 && html`<${Act} act=${save}>Export<//>`}
+        ${writes && html`<button type="button" onClick=${() => set('import')}>Import</button>`}
+        ${writes && name && inside.length > 0 && html`<button type="button" class="danger" onClick=${() => set('delete')}>Delete</button>`}
+      </p>
+      <${Changes} dc=${dc} folder=${name} />
+    </section>`}
+    ${doing === 'move' && html`<${Move} dc=${dc} name=${name} close=${close} />`}
     ${doing === 'import' && html`<${Import} dc=${dc} name=${name} keys=${keys} close=${close} />`}
-    ${doing === 'delete' &&
-    html`<${Confirm} title="Delete a prefix" button="Delete" type=${name} close=${close} text=${html`<code>${name}</code> will be deleted from ${dc} with its ${whole}.`}
-      act=${async () => {
-        await request('DELETE', `/v1/kv/${escape(name)}?recurse&${inDc(dc)}`);
-        go(to.keys(dc, name.slice(0, name.lastIndexOf('/', name.length - 2) + 1)));
-      }} />`}
-  </section>`;
+    ${doing === 'delete' && html`<${Delete} dc=${dc} name=${name} keys=${inside} close=${close} />`}`;
 }
 
 /** What was written last; the journal has no values. @param {{dc: string, folder: string}} props */
@@ -55,18 +58,6 @@ function Changes({ dc, folder }) {
       ${time && html`<span class="when"><${Since} at=${Date.parse(time)} skew=${journal?.skew} /> ago</span>`}</li>`)}</ul>`;
 }
 
-/** Its entries, as the API has them. @param {string} dc @param {string} name @returns {Promise<Entry[]>} */
-const read = (dc, name) => request('GET', `/v1/kv/${escape(name)}?recurse&${inDc(dc)}`);
-
-/** No entries, for a folder that is missing or that the token may not list. @param {unknown} refusal @returns {Entry[]} */
-function none(refusal) {
-  if (refusal instanceof Refusal && [403, 404].includes(refusal.status)) return [];
-  throw refusal;
-}
-
-/** Whether there is such a key. @param {string} dc @param {string} key @returns {Promise<boolean>} */
-export const isThere = async (dc, key) => (await request('GET', `/v1/kv/${escape(key)}?keys&${inDc(dc)}`).catch(() => [])).includes(key);
-
 /** @param {string} text @param {string} name of the file */
 function download(text, name) {
   const link = document.createElement('a');
@@ -77,47 +68,60 @@ function download(text, name) {
   setTimeout(() => URL.revokeObjectURL(link.href), 10_000);
 }
 
-/**
- * Does all operations, as many at a time as a transaction takes.
- * @param {string} dc
- * @param {Operation[]} all
- * @param {string} done what was done to a key, for who reads how far it came
- */
-async function apply(dc, all, done) {
-  let before = 0;
-  for (const some of batches(all)) {
-    try {
-      await request('PUT', `/v1/txn?${inDc(dc)}`, some);
-    } catch (refusal) {
-      const far = `${before} of ${all.length} keys were ${done} before the failure.`;
-      if (!(refusal instanceof Refusal) || refusal.status !== 409) throw new Error(`${refusal instanceof Error ? refusal.message : refusal} ${far}`);
-      const [{ OpIndex: of, What: what }] = JSON.parse(refusal.message).Errors;
-      const { Key: key = '', Index: index } = some[of]?.KV ?? {};
-      throw new Error(`${index === 0 && (await isThere(dc, key)) ? `The key ${key} already exists` : `${key}: ${what}`}. ${far}`);
-    }
-    before += some.length;
-  }
+/** @param {{dc: string, name: string, keys: string[], close: () => void}} props */
+function Delete({ dc, name, keys, close }) {
+  const [shown, show] = useState(keys);
+  const act = async () => {
+    /** @type {string[]} */
+    const now = (await readFolder(dc, name, 'keys')).data;
+    const added = [...new Set(now).difference(new Set(shown))];
+    show(now);
+    if (added.length) throw new Error(`Nothing was deleted, because somebody has added ${list(added)}. To delete all, press the button again.`);
+    await request('DELETE', `${keyPath(dc, name)}&recurse`);
+    arrive(to.keys(dc, name.slice(0, name.lastIndexOf('/', name.length - 2) + 1)), `${name} was deleted with its ${count(now.length, 'key')}.`);
+  };
+  return html`<${Confirm} title="Delete a prefix" button="Delete" type=${name} close=${close} act=${act}
+    text=${html`<code>${name}</code> will be deleted from ${dc} with its ${count(shown.length, 'key')}.`} />`;
 }
 
-/** @param {{dc: string, name: string, whole: string, close: () => void}} props */
-function Move({ dc, name, whole, close }) {
+/** A token may be allowed to write keys that it may not list. @param {unknown} refusal */
+function unlisted(refusal) {
+  if (refusal instanceof Refusal && refusal.status === 403) return { data: [] };
+  throw refusal;
+}
+
+/** @param {{dc: string, name: string, close: () => void}} props */
+function Move({ dc, name, close }) {
   const [given, setName] = useState(name);
   const [keep, setKeep] = useState(true);
+  const [hasLocks, setHasLocks] = useState(false);
+  const [endsLocks, setEndsLocks] = useState(false);
+  const guest = useGuest();
   const next = given.endsWith('/') || !given ? given : `${given}/`;
-  const act = async () => {
-    const [from, there] = await Promise.all([read(dc, name), read(dc, next).catch(none)]);
-    const { sources, writes } = copying(from, there, name, next);
+  const problem = nameProblem(next);
+  const act = async (/** @type {Work} */ work) => {
+    work.report('Reading the keys …');
+    const [from, there] = await Promise.all([readFolder(dc, name, 'recurse'), readFolder(dc, next, 'recurse').catch(unlisted)]);
+    const { sources, writes } = copying(from.data, there.data, name, next);
+    const locked = sources.filter((entry) => entry.Session).map((entry) => entry.Key);
+    if (!keep && locked.length && !endsLocks) {
+      setHasLocks(true);
+      throw new Error(`Nothing was changed, because a rename would end the locks on ${list(locked)}.`);
+    }
     // Nothing is deleted before all is there.
-    await apply(dc, writes, 'copied');
-    if (!keep) await apply(dc, sources.map(({ Key, ModifyIndex }) => ({ KV: { Verb: 'delete-cas', Key, Index: ModifyIndex } })), 'deleted under their former names');
-    go(to.keys(dc, next));
+    await apply(dc, writes, 'copied', work);
+    if (!keep) await apply(dc, sources.map(({ Key, ModifyIndex }) => ({ KV: { Verb: 'delete-cas', Key, Index: ModifyIndex } })), 'deleted under their former names', work);
+    const hidden = from.filtered || guest ? ` Keys that your permissions hide are still only in ${name}.` : '';
     close();
+    arrive(to.keys(dc, next), `${keep ? 'Copied' : 'Moved'} ${count(sources.length, 'key')} from ${name} to ${next}.${hidden}`);
   };
   return html`<${Dialog} title="Copy or rename a prefix" close=${close}>
     <${Field} label="New name" value=${given} set=${setName} />
-    <label class="choice"><input type="checkbox" checked=${keep} onChange=${(/** @type {any} */ event) => setKeep(event.target.checked)} />Keep <code>${name}</code> as well</label>
-    <p class="dim">${whole}. Existing keys are never replaced. If the operation is interrupted, repeat it to continue.</p>
-    <footer><${Act} class="first" act=${act} disabled=${!next || next === name || isUnreachable(next)}>${keep ? 'Copy' : 'Rename'}<//></footer>
+    ${problem && html`<p class="note warn">${problem}</p>`}
+    <${Choice} checked=${keep} set=${setKeep}>Keep <code>${name}</code> as well<//>
+    ${hasLocks && !keep && html`<${Choice} checked=${endsLocks} set=${setEndsLocks}>Rename locked keys too, and end their locks<//>`}
+    <p class="dim">Existing keys are never replaced. If the operation is interrupted, repeat it to continue.</p>
+    <footer><${Act} class="first" act=${act} disabled=${!next || next === name || Boolean(problem)}>${keep ? 'Copy' : 'Rename'}<//></footer>
   <//>`;
 }
 
@@ -130,15 +134,17 @@ function Import({ dc, name, keys, close }) {
       const [chosen] = event.target.files;
       set({ found: chosen ? imported(await chosen.text()) : [], error: '' });
     } catch (error) {
-      set({ found: [], error: error instanceof Error ? error.message : String(error) });
+      set({ found: [], error: messageOf(error) });
     }
   };
   const known = new Set(keys);
   const replaced = file.found.filter(({ Key }) => known.has(Key)).length;
-  const act = async () => {
-    await apply(dc, file.found.map(({ Key, Value, Flags }) => ({ KV: { Verb: 'set', Key, Value, Flags } })), 'written');
-    go(to.keys(dc, name));
+  const act = async (/** @type {Work} */ work) => {
+    // A key that the dialog has shown as new must still be so.
+    const writes = file.found.map(({ Key, Value, Flags }) => ({ KV: { Key, Value, Flags, ...(known.has(Key) ? { Verb: 'set' } : { Verb: 'cas', Index: 0 }) } }));
+    await apply(dc, writes, 'written', work);
     close();
+    arrive(to.keys(dc, name), `Imported ${count(writes.length, 'key')}.`);
   };
   return html`<${Dialog} title="Import keys" close=${close}>
     <label>File from <code>causeway kv export</code> or “Export”<input type="file" accept=".json,application/json" onChange=${look} /></label>

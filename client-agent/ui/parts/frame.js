@@ -1,10 +1,11 @@
 /** What is around every page: the menu, whose rights are used, and whether the data is current. */
 
-import { go, open } from '../address.js';
+import { go, notice, open } from '../address.js';
 import { config } from '../config.js';
-import { useFederation } from '../data/federation.js';
+import { hasDraft } from '../data/drafts.js';
 import { useOwnToken } from '../data/identity.js';
-import { inDc, useRead } from '../data/live.js';
+import { States, useEvidence } from '../data/state.js';
+import { UNLISTED } from '../model/state.js';
 import { to } from '../route.js';
 import { html, useEffect, useState } from '../ui.js';
 import { Link, Since } from './words.js';
@@ -26,12 +27,12 @@ const LISTS = { services: to.services, nodes: to.nodes, keys: to.keys, access: t
 let opener = () => {};
 export const openSettings = () => opener();
 
-/** Loads the settings dialog when it is first opened. @param {{changed: () => void}} props */
-export function LazySettings({ changed }) {
+/** Loads the settings dialog when it is first opened. */
+export function LazySettings() {
   const [dialog, show] = useState(/** @type {any} */ (null));
   opener = () =>
     import('./settings.js').then(
-      ({ Settings }) => show(html`<${Settings} changed=${changed} close=${() => show(null)} />`),
+      ({ Settings }) => show(html`<${Settings} close=${() => show(null)} />`),
       () => alert('The settings could not be loaded from the agent. Reload the page.'),
     );
   return dialog;
@@ -39,11 +40,14 @@ export function LazySettings({ changed }) {
 
 /** @param {{route: Route, children?: any}} props */
 export function Frame({ route, children }) {
-  const { all, answer } = useFederation();
+  const shown = route.dc && route.dc !== 'any' ? route.dc : config.datacenter;
+  const states = useEvidence(shown);
   const dc = route.dc && route.page !== 'datacenter' ? route.dc : config.datacenter;
   useKeys(dc);
   const list = /** @type {{[page: string]: (dc: string) => string}} */ (LISTS)[route.page];
-  const names = all.map((one) => one.name);
+  // The search and the filters of a list also apply in the next datacenter.
+  const query = route.name ? '' : location.search;
+  const names = states.all.map((one) => one.name);
   if (dc !== 'any' && !names.includes(dc)) names.push(dc);
   return html`
     <a class="skip" href="#page">Skip to the content</a>
@@ -51,23 +55,26 @@ export function Frame({ route, children }) {
       <${Link} to=${to.now()} class="brand"><svg viewBox="0 0 32 20" aria-hidden="true"><path d="M6 14a10 10 0 0 1 20 0M1 14h30" /><circle cx="6" cy="14" r="3.5" /><circle cx="26" cy="14" r="3.5" /></svg>Causeway<//>
       <nav aria-label="Pages">${MENU.map((item) => html`<${Link} key=${item.name} to=${item.to(dc === 'any' && item.name !== 'Services' ? config.datacenter : dc)} current=${/** @type {readonly string[]} */ (item.of).includes(route.page)}>${item.name}<//>`)}</nav>
       ${list &&
-      html`<select aria-label="Datacenter" value=${dc} onChange=${(/** @type {any} */ event) => open(list(event.target.value))}>
+      html`<select aria-label="Datacenter" value=${dc} onChange=${(/** @type {any} */ event) => open(list(event.target.value) + query)}>
         ${list === to.services && html`<option value="any" selected=${dc === 'any'}>all datacenters</option>`}
         ${names.map((name) => html`<option key=${name} value=${name} selected=${name === dc}>${name}</option>`)}
       </select>`}
       <button type="button" class="who" onClick=${openSettings}><${Who} /></button>
     </header>
-    ${answer?.status === 0 && html`<p class="note bad" role="alert">The agent does not answer${answer.asOf !== undefined && html`. The data on this page is <${Since} at=${answer.asOf} /> old`}.</p>`}
-    <${Leaderless} dc=${route.dc && route.dc !== 'any' ? route.dc : config.datacenter} />
-    <main id="page" tabindex="-1">${children}</main>`;
+    <${Outage} states=${states} dc=${shown} />
+    ${notice() && html`<p class="note" role="status">${notice()}</p>`}
+    <main id="page" tabindex="-1"><${States.Provider} value=${states}>${children}<//></main>`;
 }
 
-/** A waiting read does not notice that the leader is gone. @param {{dc: string}} props */
-function Leaderless({ dc }) {
-  const answer = useRead(`/v1/status/leader?${inDc(dc)}`, { every: 3000 });
-  const isSilent = dc === config.datacenter && (answer?.status ?? 0) >= 500;
-  if (!isSilent && (answer?.error || answer?.data !== '')) return null;
-  return html`<p class="note bad" role="alert">The servers of ${dc} ${isSilent ? 'do not answer' : 'have no leader'}. Its data is not current.</p>`;
+/** The outage that makes this page doubtful: that of its datacenter, or else of the agent's own. @param {{states: States, dc: string}} props */
+function Outage({ states: { all, verdict }, dc }) {
+  const shown = all.find(({ name }) => name === dc);
+  const { state } = shown?.state.isCurrent === false ? shown : all[0];
+  const isCutOff = all[0].state.word === 'cut off';
+  if (state.isCurrent && !isCutOff) return null;
+  const isUnlisted = verdict?.data?.some((/** @type {Verdict} */ entry) => entry.Datacenter === UNLISTED && entry.State === 'unavailable');
+  return html`<p class="note bad" role="alert">${state.text}${state.since !== undefined && html` (for <${Since} at=${state.since} />)`}.
+    ${state.isCurrent ? ' The other datacenters are not known.' : ' Its data is not current.'}${isUnlisted && ' Other datacenters may be missing from this page.'}</p>`;
 }
 
 /** Whose rights are used. */
@@ -85,11 +92,13 @@ function useKeys(dc) {
       const target = /** @type {HTMLElement} */ (event.target);
       if (event.ctrlKey || event.metaKey || event.altKey || document.querySelector('dialog[open]')) return;
       if (target.matches('input, textarea, select')) {
-        if (event.key === 'Escape') target.blur();
+        // The editor keeps the focus, so that the next keys are no shortcuts.
+        if (event.key === 'Escape' && !target.matches('textarea, [type=search]')) target.blur();
         return;
       }
+      if (hasDraft()) return;
       const page = MENU[Number(event.key) - 1];
-      if (event.key === '/') document.querySelector('input')?.focus();
+      if (event.key === '/') /** @type {HTMLElement | null} */ (document.querySelector('[type=search]'))?.focus();
       else if (event.key === 't') openSettings();
       else if (page) go(page.to(dc === 'any' ? config.datacenter : dc));
       else return;

@@ -24,7 +24,7 @@ export function Trips({ dc: { trips = [] } }) {
  */
 export function Timeline({ dc, history, length = HOUR, skew = 0 }) {
   const start = Date.now() + skew - length;
-  const all = periods(dc, history, start, start + length);
+  const all = periods(dc, history, start, start + length, (dc.trips?.at(-1)?.at ?? 0) + skew);
   const total = (/** @type {string} */ state) => all.reduce((sum, one) => sum + (one.state === state ? one.to - one.from : 0), 0);
   const words = `Last ${span(length)}: ${[...new Set(all.map(({ state }) => state))].map((state) => `${state} for ${span(total(state))}`).join(', ')}`;
   // Outages are drawn last and with a minimum width, so that a short one is seen.

@@ -2,8 +2,8 @@
 
 import { config } from '../config.js';
 import { drainLine } from '../model/drains.js';
-import { linkLine, linkTone, STATES, tone } from '../model/federation.js';
 import { drawn, heightFor, layout, NARROW } from '../model/layout.js';
+import { span } from '../model/time.js';
 import { to } from '../route.js';
 import { html, useEffect, useMemo, useRef, useState } from '../ui.js';
 import { SHAPES } from './words.js';
@@ -33,7 +33,7 @@ function shortened(name, room) {
 
 /** @param {{all: Datacenter[], height: number}} props */
 export function FederationMap({ all: known, height: wanted }) {
-  const all = drawn(known, (dc) => ['good', 'none', 'off', 'warn', 'bad'].indexOf(tone(dc)));
+  const all = drawn(known, (dc) => ['good', 'none', 'off', 'warn', 'bad'].indexOf(dc.state.tone));
   const box = useRef(/** @type {HTMLElement | null} */ (null));
   const [width, setWidth] = useState(0);
   useEffect(() => {
@@ -73,8 +73,8 @@ function links(all) {
       const far = own.name === a || own.name === b ? all.find(({ name }) => name === (own.name === a ? b : a)) : undefined;
       const cut = [a, b].some((name) => !all.find((one) => one.name === name)?.reachable);
       // Who is our neighbour, and reached by a relay now, has lost its direct link.
-      const kind = cut ? 'cut' : !far ? 'theirs' : far.path === 'relay' ? 'theirs lost' : `own ${linkTone(far)} ${far.path}`;
-      found.push({ a, b, kind });
+      const kind = cut ? 'cut' : !far ? 'theirs' : far.path === 'relay' ? 'theirs lost' : `own ${far.link.tone} ${far.path}`;
+      found.push({ a, b, kind: dc.isLinkKnown ? kind : 'unknown' });
     }
   }
   return found;
@@ -83,32 +83,39 @@ function links(all) {
 /** @param {Place | undefined} a @param {Place | undefined} b @param {string} key @param {string} kind */
 const line = (a, b, key, kind) => a && b && html`<line key=${key} class=${kind} x1=${a.x} y1=${a.y} x2=${b.x} y2=${b.y} />`;
 
+/** What is wrong with a datacenter, unless the words for its link say so. @param {Datacenter} dc */
+function trouble({ state, link, catalog, left }) {
+  if (left || link.tone === 'bad' || (state.word === 'unknown' && link.tone === 'none')) return '';
+  if (state.tone === 'bad' || !state.isCurrent) return state.since === undefined ? state.word : `${state.word} for ${span(Date.now() - state.since)}`;
+  return catalog?.critical ? `${catalog.critical} failing` : '';
+}
+
 /** @param {{dc: Datacenter, place: Place | undefined, few: boolean, brief: boolean}} props */
 function Spot({ dc, place, few, brief }) {
   if (!place) return null;
   const { x, y, label } = place;
-  const state = tone(dc);
+  const state = dc.state.tone;
   const middle = label === 'above' || label === 'below';
   const r = few ? 17 : middle ? 9 : 5.5;
-  const words = linkLine(dc);
-  const failing = dc.outage || (dc.catalog?.critical ? `${dc.catalog.critical} failing` : '');
+  const words = dc.link.text;
+  const failing = trouble(dc);
   const drain = drainLine(dc.drains, Date.now());
   const side = label === 'right' ? r + 6 : -r - 6;
   const name = few ? dc.name : shortened(dc.name, place.room - r - 8);
   // At the rim it says what there is room for, the worst first.
   const room = few || middle ? Infinity : (place.room - r - 18 - widthOf(name)) / LETTER;
-  const cut = dc.reachable ? '' : 'unreachable';
+  const cut = dc.state.isCurrent ? '' : dc.state.word;
   const drained = drain && !middle && !cut ? [[drain, ''], ['drained', '']] : [];
   const said = [...drained, [words, failing], failing && !cut ? ['', failing] : [words, ''], [cut || dc.path, '']].find(([a, b]) => a.length + b.length <= room) ?? ['', ''];
-  const link = html`<tspan class=${drained.includes(said) ? 'off' : linkTone(dc)}>${said[0]}</tspan>`;
-  const services = said[1] && html`<tspan class=${dc.outage ? 'bad' : 'warn'} dx=${said[0] && 5}>${said[1]}</tspan>`;
+  const link = html`<tspan class=${drained.includes(said) ? 'off' : dc.link.tone}>${said[0]}</tspan>`;
+  const services = said[1] && html`<tspan class=${state === 'off' ? 'warn' : state} dx=${said[0] && 5}>${said[1]}</tspan>`;
   // Beside each other in the middle of a small map, labels have room for the name alone.
   const text = middle
     ? html`<text class=${label} x=${x} y=${label === 'above' ? y - r - (brief ? 9 : 24) : y + r + 16}><tspan class="name">${name}</tspan>${!brief && drain && html`<tspan class="off" dx="6">${drain}</tspan>`}${!brief && html`<tspan x=${x} dy="15">${link}${services}</tspan>`}</text>`
     : html`<text class=${label} x=${x + side} y=${y + 4}><tspan class="name">${name}</tspan><tspan dx="6">${link}${services}</tspan></text>`;
   const spoken = [dc.name, words, drain, failing].filter(Boolean).join(', ');
-  return html`<a href=${config.root + to.datacenter(dc.name)} aria-label=${spoken} class=${`spot ${state} ${dc.reachable ? '' : 'away'} ${dc.local ? 'here' : ''}`}>
-    <title>${spoken}. ${dc.outage ? 'failing' : STATES[state]}</title>
+  return html`<a href=${config.root + to.datacenter(dc.name)} aria-label=${spoken} class=${`spot ${state} ${dc.state.isCurrent ? '' : 'away'} ${dc.local ? 'here' : ''}`}>
+    <title>${spoken}. ${dc.state.word}</title>
     <circle cx=${x} cy=${y} r=${r} />
     ${few && html`<path d=${SHAPES[state]} transform=${`translate(${x - 12} ${y - 12}) scale(1.5)`} />`}
     ${text}

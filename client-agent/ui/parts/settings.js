@@ -3,9 +3,9 @@
 import { config } from '../config.js';
 import { Refusal, request } from '../data/request.js';
 import { OWN } from '../data/identity.js';
-import { setToken, token } from '../data/token.js';
+import { isRemembered, setToken, token } from '../data/token.js';
 import { html, useState } from '../ui.js';
-import { Act, Dialog } from './dialog.js';
+import { Act, Choice, Dialog } from './dialog.js';
 
 const KEYS = [
   ['/', 'search this page'],
@@ -26,11 +26,13 @@ function setTheme(theme) {
   }
 }
 
-/** @param {{changed: () => void, close: () => void}} props `changed` is called when another token is used */
-export function Settings({ changed, close }) {
+/** @param {{close: () => void}} props */
+export function Settings({ close }) {
   const [value, setValue] = useState(token());
-  const [remember, setRemember] = useState(false);
+  const [remember, setRemember] = useState(isRemembered());
   const use = async (/** @type {string} */ secret) => {
+    const [odd] = secret.match(/[^!-~]/u) ?? [];
+    if (odd) throw new Error(`No token contains the character “${odd}”. Paste the SecretID alone, without quotes or spaces.`);
     if (secret) {
       try {
         await request('GET', OWN, undefined, secret);
@@ -41,15 +43,14 @@ export function Settings({ changed, close }) {
     }
     setToken(secret, remember);
     close();
-    changed();
   };
   const theme = document.documentElement.dataset.theme ?? '';
   return html`<${Dialog} title="Settings" close=${close}>
     ${config.acls ? html`<form>
       <label>Token (SecretID)<input type="password" autocomplete="off" value=${value} onInput=${(/** @type {any} */ event) => setValue(event.target.value)} /></label>
-      <label class="choice"><input type="checkbox" checked=${remember} onChange=${(/** @type {any} */ event) => setRemember(event.target.checked)} />Remember the token after this tab is closed</label>
-      <footer><${Act} class="first" disabled=${!value.trim()} act=${() => use(value.trim())}>Use token<//><button type="button" onClick=${() => use('')}>Use no token</button></footer>
-      <p class="dim">Without a token, the agent’s default token is used, if it has one.</p>
+      <${Choice} checked=${remember} set=${setRemember}>Remember the token in all tabs, also after they are closed<//>
+      <footer><${Act} class="first" disabled=${!value.trim()} act=${() => use(value.trim())}>Use token<//><button type="button" onClick=${() => use('')}>Sign out</button></footer>
+      <p class="dim">Signing out forgets the tokens of all tabs. Without a token, the agent’s default token is used, if it has one.</p>
     </form>` : html`<p class="dim">Access control is off: no token is needed.</p>`}
     <fieldset>
       <legend>Theme</legend>

@@ -88,17 +88,29 @@ export function Table({ label, columns, rows, id }) {
  */
 export function Search({ label, shown, all, units: [one, many] }) {
   const [value, set] = useParameter('filter');
+  const pressed = (/** @type {any} */ event) => {
+    if (event.key !== 'Escape') return;
+    if (value) set('');
+    else event.target.blur();
+  };
   return html`<div class="search" role="search">
-    <input type="search" placeholder=${`${label}  ( / )`} aria-label=${label} value=${value} onInput=${(/** @type {any} */ event) => set(event.target.value)} />
+    <input type="search" placeholder=${`${label}  ( / )`} aria-label=${label} value=${value} onKeyDown=${pressed} onInput=${(/** @type {any} */ event) => set(event.target.value)} />
     <span class="dim" role="status">${shown === all ? '' : `${shown} of `}${all} ${all === 1 ? one : many}</span>
   </div>`;
 }
 
-/** What the search of the address leaves of some rows. @template T @param {T[]} rows @param {(row: T) => string} text @returns {T[]} */
-export function useSearch(rows, text) {
+/**
+ * What the search of the address leaves of some rows.
+ * @template T @param {T[]} rows @param {(row: T) => string} text
+ * @param {(row: T) => string} [name] if it is given, the row whose name was typed comes first
+ * @returns {T[]}
+ */
+export function useSearch(rows, text, name) {
   const [value] = useParameter('filter');
   return useMemo(() => {
+    if (!value) return rows;
     const matches = matcher(value);
-    return value ? rows.filter((row) => matches(text(row))) : rows;
+    const isNamed = (/** @type {T} */ row) => Number(name?.(row).toLowerCase() === value.trim().toLowerCase());
+    return rows.filter((row) => matches(text(row))).sort((a, b) => isNamed(b) - isNamed(a));
   }, [rows, value]);
 }

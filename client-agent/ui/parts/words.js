@@ -3,7 +3,7 @@
 import { config } from '../config.js';
 import { WORDS } from '../model/health.js';
 import { span } from '../model/time.js';
-import { html, useEffect, useState } from '../ui.js';
+import { createContext, html, useContext, useEffect, useState } from '../ui.js';
 
 /** A shape for each state, since not everybody sees colours. */
 export const SHAPES = {
@@ -16,8 +16,16 @@ export const SHAPES = {
 /** What happened, and is neither good nor bad. */
 const EVENT = 'M7.3 8a.7.7 0 1 0 1.4 0 .7.7 0 1 0-1.4 0';
 
-/** A state, or an event, as a sign; its word is there for those who hear the page. @param {{tone: Tone, word?: string, event?: boolean}} props */
-export function Sign({ tone, word = WORDS[tone], event }) {
+/** Whether the data in this part of the page is old. `Aged` of `answers.js` sets it. */
+export const IsOld = createContext(false);
+
+/**
+ * A state, or an event, as a sign; its word is there for those who hear the page. In old data, every state is unknown.
+ * @param {{tone: Tone, word?: string, event?: boolean}} props
+ */
+export function Sign({ tone: given, word: said = WORDS[given], event }) {
+  const isUnknown = useContext(IsOld) && !event && given !== 'none';
+  const [tone, word] = isUnknown ? /** @type {const} */ (['none', `unknown, was ${said}`]) : [given, said];
   return html`<span class="sign ${tone}" title=${word}>
     <svg viewBox="0 0 16 16" aria-hidden="true"><circle cx="8" cy="8" r="7.5" /><path d=${event ? EVENT : SHAPES[tone]} /></svg>
     <span class="heard">${word}</span>
@@ -57,3 +65,9 @@ export function useFirst(all, most) {
   if (whole || all.length <= most + 1) return [all, null];
   return [all.slice(0, most), html`<button type="button" class="more" onClick=${() => show(true)}>Show ${all.length - most} more</button>`];
 }
+
+/** Sets what stands between backticks as code. @param {string} text */
+export const withCode = (text) => text.split('`').map((part, i) => (i % 2 ? html`<code>${part}</code>` : part));
+
+/** The state of a datacenter in a word, with its age. @param {{state: State}} props */
+export const StateWord = ({ state: { tone, word, since } }) => html`<span class=${tone}>${word}${since !== undefined && html` for <${Since} at=${since} />`}</span>`;

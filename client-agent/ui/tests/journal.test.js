@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
 import { latest } from '../model/changes.js';
-import { checksAfter, grown, maintained, since } from '../model/journal.js';
+import { checksAfter, grown, incomplete, since } from '../model/journal.js';
 import { changedSince, updated } from '../model/services.js';
 
 const journal = (CompleteAfter, ...all) => ({ CompleteAfter, Changes: all.map((Index) => ({ Index })) });
@@ -37,8 +37,8 @@ test('failing checks are brought up to date by what changed', () => {
   assert.deepEqual(critical.map(({ CheckID, Notes, Output }) => [CheckID, Notes, Output]), [['a', '', 'refused'], ['_node_maintenance', 'new disk', 'refused']]);
   assert.equal(critical[0].StatusTime, 'then');
   assert.deepEqual(checksAfter([], 'warning', changes, notes).map(({ CheckID }) => CheckID), ['b']);
-  assert.deepEqual([...maintained(changes)], [['n1', 10]]);
-  assert.deepEqual([...maintained([health(10, '_node_maintenance', 'critical', '')])], []);
+  assert.deepEqual([...incomplete(changes)], [['n1', 10]]);
+  assert.deepEqual([...incomplete([health(10, '_node_maintenance', 'critical', '')])], []);
 });
 
 test('a list of services is brought up to date by what changed', () => {

@@ -6,7 +6,7 @@ import { test } from 'node:test';
 import { roundTrip } from '../model/coordinates.js';
 import { describe } from '../model/changes.js';
 import { diff } from '../model/diff.js';
-import { datacenters, failingIn, linkLine, linkTone, memory, seesAll, tone } from '../model/federation.js';
+import { datacenters, failingIn, linkLine, linkTone, memory, seesAll } from '../model/federation.js';
 import { matcher, sortKey } from '../model/filter.js';
 import { byName } from '../model/order.js';
 import { causes } from '../model/health.js';
@@ -112,11 +112,6 @@ test('a relay is named before it is dialled', () => {
   assert.equal(linkLine(dc), 'relay via dc3 2.3 ms');
 });
 
-test('nothing is said to be well that the token may not see', () => {
-  const [dc] = datacenters([site('dc1')], memory(), 0);
-  assert.equal(tone({ ...dc, hidden: true }), 'none');
-});
-
 test('a datacenter without a summary is asked what fails, and one that refuses is not taken for well', () => {
   const of = (more) => failingIn(datacenters([site('dc2', more)], memory(), 0)[0]);
   const counted = { Services: 1, Instances: 3, Passing: 2, Warning: 0, Critical: 1, Index: 1, Digest: '' };
@@ -133,7 +128,7 @@ test('a datacenter that is cut off keeps its place', () => {
   const known = memory();
   datacenters([site('dc1'), site('dc2')], known, 0);
   const [, cut] = datacenters([site('dc1'), site('dc2', { State: 'unreachable', Neighbours: [] })], known, 1000);
-  assert.deepEqual([cut.neighbours, tone(cut), linkLine(cut)], [['dc1'], 'bad', 'unreachable for 1 min']);
+  assert.deepEqual([cut.neighbours, linkTone(cut), linkLine(cut)], [['dc1'], 'bad', 'unreachable for 1 min']);
 });
 
 test('a way is worse than usual for an hour after it was taken', () => {

@@ -3,13 +3,14 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
-import { drainLine, merged, openLine } from '../model/drains.js';
-import { asUsual, datacenters, described, linkTone, memory, tolerance, tone } from '../model/federation.js';
+import { drainLine, drainProblem, fieldsOf, merged, openLine } from '../model/drains.js';
+import { asUsual, datacenters, linkTone, memory, tolerance } from '../model/federation.js';
 import { causes, outOfService } from '../model/health.js';
 import { periods } from '../model/history.js';
 import { nodeTone } from '../model/nodes.js';
 import { criticalAt } from '../model/past.js';
 import { standing } from '../model/services.js';
+import { judge } from '../model/state.js';
 import { judged, sentence } from '../model/verdict.js';
 
 const site = (name, more) => ({ Datacenter: name, Local: name === 'dc1', State: 'linked', SinceMs: 0, RttUs: 2300, Path: 'quic', Links: [], ...more });
@@ -37,12 +38,30 @@ test('open connections are added up, and a missing count is not taken for none',
   assert.deepEqual([line(list(2)), line(list()), line({ data: [] }), line(list(2), ['dc4'])], ['7', 'at least 5', 'at least 5', 'at least 7']);
 });
 
-test('a datacenter is red only if it is unreachable, and a drain does not hide that', () => {
-  const Catalogue = { Critical: 2, Warning: 0, Passing: 5 };
-  const drains = merged([['dc1', { data: [drain('dc2', 1000)] }]], 0);
-  const of = (more, drained, maintenance) => described([one({ Catalogue, ...more })], drained, new Map([['dc2', maintenance]]));
-  const cases = [of({}, [], 0), of({}, [], 1), of({}, [], 2), of({}, drains, 0), of({ State: 'unreachable' }, drains, 0)];
-  assert.deepEqual(cases.map(([dc]) => tone(dc)), ['warn', 'warn', 'good', 'off', 'bad']);
+test('a running drain fills the fields of its dialog, and any duration within the limits is taken', () => {
+  assert.deepEqual(fieldsOf({ ends: 5_399_000, keep: 75, reason: 'why' }, 0), { duration: '1h30m', keep: '75', reason: 'why' });
+  const isTaken = (duration) => !drainProblem({ duration, keep: '0' });
+  assert.deepEqual(['1s', '5m', '1.5h', '72h', '73h', '5', '5 days', ''].map(isTaken), [true, true, true, true, false, false, false, false]);
+});
+
+test('a datacenter is green only on the evidence of a current verdict', () => {
+  const finding = (Name, Severity, more) => ({ Name, Severity, Subject: 'dc2', Summary: Name, Detail: '', ...more });
+  const verdict = (State, ...Findings) => ({ status: 200, skew: 0, data: [{ Datacenter: 'dc2', State, Findings }] });
+  const said = (answer, more, links = { status: 200, data: {} }) => {
+    const [, { state, link }] = judge(datacenters([site('dc1'), site('dc2', more)], memory(), 0), { links, verdicts: [answer], now: 0 });
+    return `${state.tone} ${state.word}, ${link.tone}`;
+  };
+  const [drain, application] = [finding('drain', 'planned'), finding('service', 'failure', { Application: true })];
+  assert.equal(said(verdict('healthy')), 'good healthy, good');
+  assert.equal(said(verdict('failing', application)), 'warn degraded, good');
+  assert.equal(said(verdict('failing', application, drain)), 'off drained, good');
+  assert.equal(said(verdict('healthy', drain), { State: 'unreachable' }), 'bad unreachable, bad');
+  assert.equal(said(verdict('unavailable', finding('servers', 'failure'))), 'bad no leader, good');
+  assert.equal(said(verdict('unavailable', finding('gateways', 'unknown')), {}, { status: 500, error: 'no', data: {} }), 'none unknown, none');
+  assert.equal(said({ ...verdict('healthy'), status: 0, error: 'no' }), 'none unknown, none');
+  assert.equal(said({ status: 403, error: 'denied' }), 'none hidden, good');
+  assert.equal(said(undefined), 'none not known yet, good');
+  assert.equal(said({ status: 200, data: [] }), 'none not checked, good');
 });
 
 test('a service is red only if an instance fails and none is healthy, on every page', () => {

@@ -11,16 +11,19 @@ pub(super) const PAGE: &str = include_str!("../../../ui/index.html");
 pub(super) const FILES: &[(&str, &[u8])] = files![
     "address.js",
     "config.js",
+    "data/drafts.js",
     "data/drains.js",
     "data/failing.js",
     "data/federation.js",
     "data/hub.js",
     "data/identity.js",
     "data/impact.js",
+    "data/keys.js",
     "data/live.js",
     "data/request.js",
     "data/rights.js",
     "data/services.js",
+    "data/state.js",
     "data/token.js",
     "data/worker.js",
     "icon.svg",
@@ -34,12 +37,16 @@ pub(super) const FILES: &[(&str, &[u8])] = files![
     "model/health.js",
     "model/history.js",
     "model/journal.js",
+    "model/json.js",
     "model/keys.js",
     "model/layout.js",
     "model/nodes.js",
     "model/order.js",
     "model/past.js",
+    "model/rights.js",
     "model/services.js",
+    "model/state.js",
+    "model/text.js",
     "model/time.js",
     "model/verdict.js",
     "pages/access.js",
@@ -57,10 +64,13 @@ pub(super) const FILES: &[(&str, &[u8])] = files![
     "parts/create.js",
     "parts/dialog.js",
     "parts/drains.js",
+    "parts/editor.js",
     "parts/findings.js",
     "parts/folder.js",
+    "parts/forecast.js",
     "parts/frame.js",
     "parts/graphs.js",
+    "parts/maintenance.js",
     "parts/map.js",
     "parts/matrix.js",
     "parts/resolution.js",
@@ -125,6 +135,6 @@ mod tests {
             FILES.iter().map(|(name, _)| *name).collect::<Vec<_>>()
         );
         let bytes: usize = FILES.iter().map(|(_, body)| body.len()).sum();
-        assert!(bytes < 300_000, "{bytes} bytes are added to the executable");
+        assert!(bytes < 360_000, "{bytes} bytes are added to the executable");
     }
 }
