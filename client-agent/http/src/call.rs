@@ -2,7 +2,10 @@
 
 pub(crate) mod addresses;
 pub mod backend;
+pub(crate) mod coalesce;
 pub(crate) mod epochs;
+mod last_answers;
+mod noticed;
 pub(crate) mod view;
 
 use std::net::IpAddr;

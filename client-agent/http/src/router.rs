@@ -3,11 +3,9 @@
 
 pub(super) mod api;
 mod audit;
-pub(super) mod coalesce;
 mod dispatch;
 pub(super) mod endpoints;
 mod large_reads;
-pub(super) mod last_answers;
 pub mod reference;
 mod request_body;
 mod response;

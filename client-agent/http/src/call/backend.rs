@@ -27,11 +27,11 @@ use futures::future::BoxFuture;
 use http::HeaderValue;
 
 pub use super::epochs::Histories;
+pub use super::last_answers::store::LastAnswers;
+pub use super::noticed::Noticed;
 use crate::cache::ResponseCache;
 use crate::message::access::Access;
 use crate::message::params::Reads;
-pub use crate::router::last_answers::store::LastAnswers;
-pub use crate::v1::verdict::dates::Noticed;
 use crate::web_ui::WebUi;
 
 /// Failure of another part of the agent. The text is for the user, in Consul's words where Consul

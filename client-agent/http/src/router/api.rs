@@ -19,13 +19,13 @@ use http_body_util::Full;
 use metrics::{Counter, Histogram};
 use tracing::{Instrument, debug};
 
-use super::coalesce::in_flight::Coalescer;
 use super::dispatch::{self, Head, Shared};
 use super::endpoints::{self, TABLE};
 use super::large_reads::LargeReads;
 use super::request_body::RequestBody;
 use super::response;
 use crate::call::backend::Context;
+use crate::call::coalesce::in_flight::Coalescer;
 use crate::message::body::ResponseBody;
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;

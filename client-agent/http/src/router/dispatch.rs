@@ -17,12 +17,12 @@ use http::{Method, StatusCode};
 use parking_lot::Mutex;
 
 use super::audit;
-use super::coalesce::QueryKey;
-use super::coalesce::in_flight::{Coalescer, Next};
 use super::endpoints::{BodyLimit, Endpoint, EndpointMatch, Right};
 use super::large_reads::LargeReads;
 use super::request_body::{self, RequestBody};
 use crate::call::backend::Context;
+use crate::call::coalesce::QueryKey;
+use crate::call::coalesce::in_flight::{Coalescer, Next};
 use crate::call::{Call, acl_failure, headed, timed_out};
 use crate::message::failure::Failure;
 use crate::message::params;

@@ -1,9 +1,12 @@
 //! `/v1/health/verdict`: collects the findings that the servers of each datacenter compute, and adds
 //! one for each datacenter that gives none.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "reads the clock to date findings"
+)]
 
 mod causes;
 mod checks_only;
-pub(crate) mod dates;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -80,7 +83,6 @@ pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
         (name, report)
     }));
     note_scope(&call.ctx.info.datacenter, &denied, &mut reports);
-    #[allow(clippy::disallowed_methods, reason = "findings have dates")]
     let now_ms = clock::unix_ms(SystemTime::now());
     for (name, report) in &mut reports {
         call.ctx.noticed.date(name, &mut report.findings, now_ms);

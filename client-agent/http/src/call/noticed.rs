@@ -1,13 +1,11 @@
 //! Dates the findings that no server has dated, such as the one on servers that do not answer.
 
-use std::num::NonZeroUsize;
-
 use causeway_proto::verdict::Finding;
 use lru::LruCache;
 use parking_lot::Mutex;
 
 /// Callers choose the names that they ask about, so the table needs a limit.
-const MAX_DATACENTERS: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
+const MAX_DATACENTERS: usize = 1024;
 /// After this time without a question, a fault may have ended and returned unseen.
 const MAX_PAUSE_MS: u64 = 30 * 60 * 1000;
 
@@ -23,13 +21,13 @@ pub struct Noticed(Mutex<LruCache<String, Last>>);
 
 impl Default for Noticed {
     fn default() -> Self {
-        Self(Mutex::new(LruCache::sparse(MAX_DATACENTERS)))
+        Self(Mutex::new(LruCache::unbounded()))
     }
 }
 
 impl Noticed {
     /// `findings` must be all those of the datacenter, because the missing ones count as ended.
-    pub(super) fn date(&self, datacenter: &str, findings: &mut [Finding], now_ms: u64) {
+    pub(crate) fn date(&self, datacenter: &str, findings: &mut [Finding], now_ms: u64) {
         let mut all = self.0.lock();
         let before = match all.pop(datacenter) {
             Some(last) if now_ms < last.asked_ms + MAX_PAUSE_MS => last.findings,
@@ -49,6 +47,9 @@ impl Noticed {
         }
         if !last.findings.is_empty() {
             all.put(datacenter.to_owned(), last);
+        }
+        if all.len() > MAX_DATACENTERS {
+            all.pop_lru();
         }
     }
 }

@@ -8,10 +8,10 @@ use causeway_proto::rejection::Reason;
 use parking_lot::Mutex;
 
 use super::{Answers, saved};
+use crate::call::coalesce::QueryKey;
 use crate::call::{Call, view};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
-use crate::router::coalesce::QueryKey;
 
 /// The endpoints whose last known instances are in views. Only release 0.5.0 saved their responses.
 const WITH_VIEWS: [&str; 2] = ["/v1/health/service/", "/v1/catalog/service/"];

@@ -13,8 +13,8 @@ use http::StatusCode;
 use prost::Message;
 
 use crate::call::Call;
+use crate::call::coalesce::QueryKey;
 use crate::message::reply::{BufferedReply, Reply};
-use crate::router::coalesce::QueryKey;
 
 #[derive(Message)]
 struct SavedReply {
