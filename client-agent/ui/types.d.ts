@@ -158,9 +158,11 @@ interface States {
 /** The response of `/v1/internal/what-if/`, as far as a drain needs it. */
 interface Forecast {
   Moved: {[service: string]: string};
+  Away: {[service: string]: string};
   Unmoved: {[service: string]: string};
   Held: {[service: string]: string};
   Warnings: string[];
+  Notes: string[];
   MovesNothing: boolean;
 }
 

@@ -15,12 +15,14 @@ const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 
 /// A name with a dot that the browser takes for this machine, without calling its origin secure.
 pub const PROXY_HOST: &str = "ui.example.test";
+/// A second one.
+pub const UNNAMED_HOST: &str = "other.example.test";
 
 /// The name of a browser's driver, and the capabilities that start it. `BROWSER=firefox` chooses
 /// Firefox, for the tests that need none of Chrome's developer tools.
 fn choice() -> (&'static str, Value) {
     if std::env::var("BROWSER").is_ok_and(|name| name == "firefox") {
-        let prefs = json!({"network.dns.localDomains": PROXY_HOST, "network.proxy.type": 0});
+        let prefs = json!({"network.dns.localDomains": format!("{PROXY_HOST},{UNNAMED_HOST}"), "network.proxy.type": 0});
         let options = json!({"args": ["-headless", "-width=1280", "-height=800"], "prefs": prefs});
         return (
             "geckodriver",
@@ -35,7 +37,7 @@ fn choice() -> (&'static str, Value) {
         "--no-sandbox",
         "--disable-dev-shm-usage",
         "--no-proxy-server",
-        &format!("--host-resolver-rules=MAP {PROXY_HOST} 127.0.0.1"),
+        &format!("--host-resolver-rules=MAP *.example.test 127.0.0.1"),
         // Parts of the browser that no page uses.
         "--disable-component-extensions-with-background-pages",
         "--disable-component-update",

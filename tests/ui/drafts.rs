@@ -189,6 +189,21 @@ fn a_dialog_acts_on_what_it_showed(browser: &Browser, agent: &Node) {
     browser.click("document.querySelector('dialog .danger:not(:disabled)')");
     browser.read("somebody has added doomed/b");
     assert_eq!(value(agent, "doomed/b"), "new");
+
+    let file = agent.dir.join("import.json");
+    let entries = json!([{"key": "doomed/b", "value": "ZmlsZQ==", "flags": LOCK_FLAGS}]);
+    std::fs::write(&file, entries.to_string()).unwrap();
+    browser.press("Cancel");
+    browser.press("Import");
+    browser.choose("dialog input", &file);
+    browser.read("will be replaced: doomed/b");
+    put(agent, "doomed/b", "newer");
+    browser.press("Replace and write");
+    browser.read("Somebody else has changed or deleted doomed/b");
+    assert_eq!(value(agent, "doomed/b"), "newer");
+    browser.press("Replace and write");
+    browser.read("Imported 1 key");
+    assert_eq!(entry(agent, "doomed/b")["Flags"], LOCK_FLAGS);
 }
 
 fn large_values_and_flags_are_copied_whole(browser: &Browser, agent: &Node) {

@@ -8,7 +8,7 @@ use causeway_testkit::manual::code_block;
 use serde_json::{Value, json};
 
 use super::address;
-use super::browser::{Browser, PROXY_HOST};
+use super::browser::{Browser, PROXY_HOST, UNNAMED_HOST};
 
 const ROOT: &str = "6a1253d2-1785-24fd-91c2-f8e78c745511";
 
@@ -225,6 +225,10 @@ fn a_proxy_over_plain_http_is_enough(browser: &Browser, agent: &Node) {
     wait("nginx to listen", TEST_TIMEOUT, || {
         TcpStream::connect(("127.0.0.1", port)).map_err(|error| error.to_string())
     });
+
+    // This name of the proxy is not in `allowed_hosts`, and the page says so.
+    browser.go(&format!("http://{UNNAMED_HOST}:{port}/ui/dc1/kv/"));
+    browser.read("name its host in http_config.allowed_hosts");
 
     browser.go(&format!("http://{PROXY_HOST}:{port}/ui/dc1/acls/tokens"));
     browser.see("!navigator.clipboard");

@@ -174,7 +174,12 @@ fn a_drain_that_moves_nothing_says_so(browser: &Browser, agent: &Node) {
     browser.go(&address(agent, ""));
     browser.read("The drain of batch in dc1 moves nothing");
 
+    agent.cli_line("federation drain -keep 75% -service wbe dc1");
     let (_, printed) = agent.cli_line("federation drain -service wbe dc1");
+    assert!(
+        printed.contains("replaces a drain that keeps 75%"),
+        "{printed}"
+    );
     assert!(
         printed.contains("Warning: the drain moves nothing"),
         "{printed}"
@@ -302,6 +307,9 @@ fn one_service_is_drained_in_part(browser: &Browser, federation: &Federation) {
     browser.read("Moved: 1 service");
     // Whoever extends it changes nothing else.
     browser.press("Drain");
+    browser.see("document.querySelector('dialog [name=service]')?.value === ''");
+    browser.press("Cancel");
+    browser.press("Change");
     browser.write("dialog [name=duration]", "1h30m");
     browser.press("Change the drain");
     browser.read("dc1 avoids web in dc2 for 1h30m");

@@ -26,14 +26,15 @@ export function useDrains(all, everywhere) {
   return { drains: merged([...lists], Date.now()), unread, error: own?.status === 403 ? 'the token lacks operator:read' : own?.error };
 }
 
-/** Milliseconds between forecasts, each of which asks every datacenter. */
-const FORECAST = 15_000;
+/** Milliseconds between forecasts, each of which resolves every name of every datacenter. */
+const FORECAST = 60_000;
 /** Drains whose forecasts one page follows. */
 const MOST = 8;
 
 /** @param {Pick<Drain, 'dc' | 'service'>[]} drains @returns {Map<string, Answer | undefined>} by their `subject`, for the first few */
 export function useForecasts(drains) {
   const some = drains.slice(0, MOST);
-  const answers = useReads(some.map(({ dc, service }) => ({ path: `/v1/internal/what-if/${encodeURIComponent(dc)}?service=${encodeURIComponent(service)}`, every: FORECAST })));
+  const version = useWrites();
+  const answers = useReads(some.map(({ dc, service }) => ({ path: `/v1/internal/what-if/${encodeURIComponent(dc)}?service=${encodeURIComponent(service)}`, every: FORECAST, version })));
   return new Map(some.map((drain, i) => [subject(drain), answers[i]]));
 }

@@ -167,6 +167,8 @@ export class Hub {
   #answered(key, read, response, text) {
     const now = Date.now();
     const { headers, status } = response;
+    // The agent sends no HTML, so that is the page of a proxy which does not reach it.
+    if (status >= 500 && headers.get('Content-Type')?.includes('html')) return this.#failed(key, read, 0, 'the agent does not answer');
     if (status >= 500 || status === 429) return this.#failed(key, read, status, text.trim());
     const index = Number(headers.get('X-Consul-Index')) || 0;
     const after = read.waits ? read.index : 0;

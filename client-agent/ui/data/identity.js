@@ -1,6 +1,7 @@
 /** The token whose permissions apply. */
 
 import { config } from '../config.js';
+import { useState } from '../ui.js';
 import { useRead } from './live.js';
 import { token } from './token.js';
 
@@ -21,4 +22,14 @@ export function useOwnToken() {
 export function useGuest() {
   const { answer, state } = useOwnToken();
   return config.denies && answer !== undefined && state === 'missing';
+}
+
+/** Tells the frame why the agent refuses to say what the token may do; empty if it says so. @type {(reason: string) => void} */
+export let reportRefusal = () => {};
+
+/** That reason, unless it is only that the token is unknown. */
+export function useRefusal() {
+  const [reason, setReason] = useState('');
+  reportRefusal = setReason;
+  return useOwnToken().state === 'unknown' ? '' : reason;
 }

@@ -18,6 +18,16 @@ export async function readFolder(dc, name, how) {
   }
 }
 
+/** The index of each key, which is 0 if it does not exist. @param {string} dc @param {string[]} keys @returns {Promise<Map<string, number>>} */
+export async function readIndexes(dc, keys) {
+  const indexes = new Map();
+  for (const some of batches(keys.map((Key) => ({ KV: { Verb: 'get-or-empty', Key } })))) {
+    const { Results: results } = await request('PUT', `/v1/txn?${inDc(dc)}`, some);
+    for (const { KV: entry } of results ?? []) indexes.set(entry.Key, entry.ModifyIndex);
+  }
+  return indexes;
+}
+
 /** @param {Operation} operation */
 function conflict({ KV: { Key: key, Index: index } }) {
   return new Error(index === 0 ? `The key ${key} already exists.` : `Somebody else has changed or deleted ${key}.`);
@@ -28,7 +38,9 @@ async function send(dc, some) {
   // In base64, the largest values do not fit into a transaction.
   if (isTooLarge(some[0])) {
     const { Key: key, Value: value = null, Flags: flags, Index: index } = some[0].KV;
-    const done = await request('PUT', `${keyPath(dc, key)}&flags=${flags}${index === undefined ? '' : `&cas=${index}`}`, bytes(value));
+    const done = await request('PUT', `${keyPath(dc, key)}&flags=${flags}${index === undefined ? '' : `&cas=${index}`}`, bytes(value)).catch((error) => {
+      throw new Error(`${key}: ${messageOf(error)}`);
+    });
     if (done !== true) throw conflict(some[0]);
     return;
   }
@@ -52,8 +64,9 @@ async function send(dc, some) {
  */
 export async function apply(dc, all, done, { report, signal }) {
   let before = 0;
-  for (const some of batches(all)) {
-    const progress = `${before} of ${all.length} keys were ${done}.`;
+  const steps = batches(all);
+  for (const some of steps) {
+    const progress = steps.length > 1 ? `${before} of ${all.length} keys were ${done}.` : `No key was ${done}.`;
     if (signal.aborted) throw new Error(`Stopped. ${progress}`);
     report(progress);
     try {

@@ -32,6 +32,8 @@ export async function exchange(method, path, body, secret = token()) {
   try {
     response = await fetch(path, { method, body: /** @type {BodyInit | undefined} */ (raw ? body : stringify(body)), headers, signal: AbortSignal.timeout(60_000), cache: 'no-store' });
     text = await response.text();
+    // The agent sends no HTML, so that is the page of a proxy which does not reach it.
+    if (response.status >= 500 && response.headers.get('Content-Type')?.includes('html')) throw new Error();
   } catch {
     const unknown = method === 'PUT' || method === 'DELETE' ? ' The change may have been made, so check before you repeat it.' : '';
     throw new Refusal(0, `The agent does not answer.${unknown}`);

@@ -8,6 +8,7 @@
 import { config } from '../config.js';
 import { isExported } from '../model/rights.js';
 import { useEffect, useState } from '../ui.js';
+import { reportRefusal } from './identity.js';
 import { inDc, useRead } from './live.js';
 import { Refusal, request } from './request.js';
 import { useDatacenter } from './state.js';
@@ -49,34 +50,54 @@ export function may(dc, question) {
 }
 
 /**
+ * The questions that buttons follow. A page may have hundreds with the same one.
+ * @type {Map<string, {allowed: boolean, timer: number, readers: Set<() => void>}>}
+ */
+const followed = new Map();
+
+/** Keeps an answer current until nobody follows it. @param {string} key @param {string} dc @param {Question} question */
+function follow(key, dc, question) {
+  const entry = { allowed: false, timer: 0, readers: /** @type {Set<() => void>} */ (new Set()) };
+  const update = async () => {
+    let pause = REFRESH;
+    try {
+      entry.allowed = await may(dc, question);
+      reportRefusal('');
+    } catch (refusal) {
+      const isRefused = refusal instanceof Refusal && refusal.status === 403;
+      if (isRefused) reportRefusal(refusal.message);
+      entry.allowed &&= !isRefused;
+      if (!isRefused && !document.hidden) pause = RETRY;
+    }
+    entry.readers.forEach((reader) => reader());
+    if (config.acls && followed.get(key) === entry) entry.timer = setTimeout(update, pause);
+  };
+  followed.set(key, entry);
+  update();
+  return entry;
+}
+
+/**
  * Whether the token may write something; false until that is known. While the agent does not tell, its last answer holds.
  * @param {string} dc the datacenter in which it would be written
  * @param {string} resource `service`, `node`, `key`, `operator`, `acl` @param {string} [segment] its name
  */
 export function useMayWrite(dc, resource, segment = '') {
-  const asked = JSON.stringify([useToken(), dc, resource, segment]);
-  const [answer, set] = useState({ asked: '', allowed: false });
+  const key = JSON.stringify([useToken(), dc, resource, segment]);
+  const [, draw] = useState(0);
   useEffect(() => {
-    let here = true;
-    let timer = 0;
-    const update = async () => {
-      let pause = REFRESH;
-      try {
-        const allowed = await may(dc, { Resource: resource, Access: 'write', Segment: segment });
-        if (here) set({ asked, allowed });
-      } catch (refusal) {
-        if (!(refusal instanceof Refusal) || refusal.status !== 403) pause = RETRY;
-        else if (here) set({ asked, allowed: false });
-      }
-      if (here && config.acls) timer = setTimeout(update, pause);
-    };
-    update();
+    const entry = followed.get(key) ?? follow(key, dc, { Resource: resource, Access: 'write', Segment: segment });
+    const reader = () => draw((n) => n + 1);
+    entry.readers.add(reader);
+    reader();
     return () => {
-      here = false;
-      clearTimeout(timer);
+      entry.readers.delete(reader);
+      if (entry.readers.size) return;
+      clearTimeout(entry.timer);
+      followed.delete(key);
     };
-  }, [asked]);
-  return answer.asked === asked && answer.allowed;
+  }, [key]);
+  return followed.get(key)?.allowed ?? false;
 }
 
 /**

@@ -38,7 +38,7 @@ export function drainLine(drains = [], now) {
   const [first] = drains;
   if (!first) return '';
   const ends = first.service ? Math.max(...drains.map((drain) => drain.ends)) : first.ends;
-  return `${first.service ? 'partly drained' : 'drained'}, ${span(ends - now)} left`;
+  return `${first.service ? 'partly drained' : 'drained'}, ${span(ends - now, true)} left`;
 }
 
 /** The longest drain that the servers accept, in milliseconds. */

@@ -12,14 +12,17 @@ export function links({ Changes: changes }) {
   const cut = new Map();
   /** @type {Told[]} */
   const told = [];
-  for (const { Time, Datacenter: dc, Was: was, WasPath: wasPath, State: state, Path: path, Reason: reason } of changes) {
+  for (const [i, { Time, Datacenter: dc, Was: was, WasPath: wasPath, State: state, Path: path, Reason: reason }] of changes.entries()) {
     const at = Date.parse(Time);
     const since = cut.get(dc);
     if (state === 'unreachable') cut.set(dc, at);
     else cut.delete(dc);
     if (!was) continue;
     const one = { dc, at, output: reason };
-    if (state === 'unreachable') told.push({ ...one, tone: 'bad', text: 'became unreachable' });
+    // A gateway that was started again does not know what came after its stop.
+    const next = state === 'unreachable' ? changes.slice(i + 1).find((later) => later.Datacenter === dc) : undefined;
+    if (next?.Was === '' && next.State === 'unreachable') told.push({ ...one, tone: 'none', text: `was not watched for ${span(Date.parse(next.Time) - at)}` });
+    else if (state === 'unreachable') told.push({ ...one, tone: 'bad', text: 'became unreachable' });
     else if (state === 'left') told.push({ ...one, tone: 'none', text: 'left the federation' });
     else if (was !== 'linked') told.push({ ...one, tone: 'good', output: '', text: `reconnected over ${path}${since === undefined || at - since < 1000 ? '' : ` after ${span(at - since)}`}` });
     else if (path === 'quic') told.push({ ...one, tone: 'good', output: '', text: `returned from ${wasPath} to ${path}` });

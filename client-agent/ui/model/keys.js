@@ -56,6 +56,7 @@ export const isUnreachable = (key) => key.split('/').some((part) => part === '.'
 export function nameProblem(key) {
   if (key.startsWith('/')) return 'A name cannot begin with a slash.';
   if (isUnreachable(key)) return 'A name cannot have “.” or “..” between its slashes.';
+  if (key !== key.trim()) return 'The name begins or ends with a space, which nobody would see.';
   return /\p{Cc}/u.test(key) ? 'A name cannot contain control characters.' : '';
 }
 

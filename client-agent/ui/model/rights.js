@@ -1,7 +1,7 @@
 /** What exports and tokens allow, as far as the pages show it. Pure. */
 
-/** @param {string[] | null} patterns @param {string} name */
-const hasKey = (patterns, name) => (patterns ?? []).some((prefix) => prefix === '*' || name.startsWith(prefix));
+/** A folder also counts if a key in it could be written. @param {string[] | null} patterns @param {string} name */
+const hasKey = (patterns, name) => (patterns ?? []).some((prefix) => prefix === '*' || name.startsWith(prefix) || (/(^|\/)$/.test(name) && prefix.startsWith(name)));
 
 /**
  * Whether another datacenter's exports let this one write there.

@@ -7,14 +7,14 @@ const UNITS = /** @type {const} */ ([
   [1000, 's'],
 ]);
 
-/** A span by its largest unit, or two where the first is small: `42 s`, `1 h 20 min`. @param {number} ms */
-export function span(ms) {
+/** A span by its largest unit, or two where the first is small: `42 s`, `1 h 20 min`. @param {number} ms @param {boolean} [isExact] always two, from an hour on */
+export function span(ms, isExact) {
   const found = UNITS.findIndex(([unit]) => ms >= unit);
   if (found < 0) return '0 s';
   const [unit, name] = UNITS[found];
   const whole = Math.floor(ms / unit);
   const [next, nextName] = UNITS[found + 1] ?? [0, ''];
-  const rest = next && whole < 3 ? Math.floor((ms - whole * unit) / next) : 0;
+  const rest = next && (isExact || whole < 3) ? Math.floor((ms - whole * unit) / next) : 0;
   return rest && unit > 60_000 ? `${whole} ${name} ${rest} ${nextName}` : `${whole} ${name}`;
 }
 

@@ -62,7 +62,7 @@ export function Datacenter({ dc: name }) {
     <header class="head"><h1 tabindex="-1"><${Sign} tone=${dc.state.tone} word=${dc.state.word} /> ${name}</h1>
       ${dc.link.tone !== 'bad' && html`<p><${StateWord} state=${dc.state} /></p>`}
       <p class=${dc.link.tone}>${dc.link.text}</p>
-      ${steers && all.length > 1 && html`<p class="acts"><button type="button" onClick=${() => steer({ dialog: StartDrain, drain: running[0] })}>Drain</button>
+      ${steers && all.length > 1 && html`<p class="acts"><button type="button" onClick=${() => steer({ dialog: StartDrain, drain: running.find((one) => !one.service) })}>Drain</button>
         ${removes && !dc.local && dc.isLinkKnown && html`<button type="button" class="danger" onClick=${() => remove(true)}>Remove</button>`}</p>`}</header>
     <nav class="tiles" aria-label=${`Lists of ${name}`}>
       <${Link} to=${to.services(name)}>${dc.catalog ? html`<b>${dc.catalog.services}</b> services` : 'Services'}<//>

@@ -133,7 +133,7 @@ function Delete({ dc, entry: { Key: name, ModifyIndex: index, Session: session }
 function Move({ dc, entry, close }) {
   const [name, set] = useState(entry.Key);
   const [keep, setKeep] = useState(true);
-  const problem = nameProblem(name);
+  const problem = name.endsWith('/') ? 'A name that ends in a slash is that of a folder. Add the name of the key.' : nameProblem(name);
   const act = async (/** @type {Work} */ work) => {
     const made = { KV: { Verb: 'cas', Key: name, Value: entry.Value, Flags: entry.Flags, Index: 0 } };
     const gone = { KV: { Verb: 'delete-cas', Key: entry.Key, Index: entry.ModifyIndex } };
@@ -146,7 +146,7 @@ function Move({ dc, entry, close }) {
     ${problem && html`<p class="note warn">${problem}</p>`}
     <${Choice} checked=${keep} set=${setKeep}>Keep <code>${entry.Key}</code> as well<//>
     ${endsLock && html`<p class="note warn">The key is locked. Its holder loses the lock, and the new key has none.</p>`}
-    <footer><${Act} class=${endsLock ? 'danger' : 'first'} act=${act} disabled=${!name || name === entry.Key || name.endsWith('/') || Boolean(problem)}>${keep ? 'Copy' : 'Rename'}<//></footer>
+    <footer><${Act} class=${endsLock ? 'danger' : 'first'} act=${act} disabled=${!name || name === entry.Key || Boolean(problem)}>${keep ? 'Copy' : 'Rename'}<//></footer>
   <//>`;
 }
 

@@ -12,10 +12,16 @@ import { Link, Sign } from './words.js';
  *   `button` is given on the page of the drained datacenter */
 export function Drains({ drains, unread, error, forecasts, button }) {
   if (!drains.length) return error && html`<p class="note">Drains are not shown: ${error}.</p>`;
+  // A list that cannot be read any more may have changed.
+  const isOld = (/** @type {Drain} */ drain) => drain.by.every((dc) => unread.includes(dc));
+  const sign = (/** @type {Drain} */ drain) => {
+    if (isOld(drain)) return html`<${Sign} tone="none" />`;
+    return forecasts.get(subject(drain))?.data?.MovesNothing ? html`<${Sign} tone="warn" word="moves nothing" />` : html`<${Sign} tone="off" word="planned" />`;
+  };
   return html`<h2>Drains</h2>
     <ul class="causes drains">${drains.map((drain) => html`<li key=${subject(drain)}>
-      ${forecasts.get(subject(drain))?.data?.MovesNothing ? html`<${Sign} tone="warn" word="moves nothing" />` : html`<${Sign} tone="off" word="planned" />`}
-      <div><p><${Link} to=${to.datacenter(drain.dc)} class="name">${subject(drain)}<//> is drained, ${span(drain.ends - Date.now())} left${drain.keep > 0 && `, and keeps ${drain.keep}% of its lookups`}</p>
+      ${sign(drain)}
+      <div><p><${Link} to=${to.datacenter(drain.dc)} class="name">${subject(drain)}<//> ${isOld(drain) ? 'was drained when that could last be read' : 'is drained'}, ${span(drain.ends - Date.now(), true)} left${drain.keep > 0 && `, and keeps ${drain.keep}% of its lookups`}</p>
       ${drain.reason && html`<p>${drain.reason}</p>`}
       <p class="dim">${openLine(drain, unread)}</p>
       <p class="dim">In effect in ${list(drain.by)}.${unread.length > 0 && html` <span class="warn">Not confirmed for ${list(unread)}.</span>`}</p>

@@ -50,7 +50,7 @@ export function Editor({ path, entry, answer, close }) {
     review(false);
   };
   const typed = (/** @type {any} */ { target: { value: shown, selectionEnd: caret } }) => setText((before) => edited(before, shown, caret));
-  const problem = answer?.error && answer.status !== 404 && html`<p class="note warn" role="status">The stored value cannot be read: ${answer.error}. Your text is kept.</p>`;
+  const problem = answer?.error && answer.status !== 404 && html`<p class="note warn" role="status">The stored value cannot be read. Your text is kept. The cause: ${answer.error}</p>`;
   return html`<div ref=${panel}>
     ${!reviews && html`<textarea class="value" spellcheck=${false} aria-label="Value" value=${text.shown} onInput=${typed}></textarea>`}
     ${conflicts && html`<p class="note warn" role="alert">${conflictOf(current, value)}</p>`}

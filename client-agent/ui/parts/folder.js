@@ -2,7 +2,7 @@
 
 import { arrive } from '../address.js';
 import { useGuest } from '../data/identity.js';
-import { apply, keyPath, readFolder } from '../data/keys.js';
+import { apply, keyPath, readFolder, readIndexes } from '../data/keys.js';
 import { inDc, toldBy, useJournal } from '../data/live.js';
 import { messageOf, Refusal, request } from '../data/request.js';
 import { count, list } from '../model/federation.js';
@@ -43,7 +43,7 @@ export function Folder({ dc, name, keys, writes, isListed }) {
       <${Changes} dc=${dc} folder=${name} />
     </section>`}
     ${doing === 'move' && html`<${Move} dc=${dc} name=${name} close=${close} />`}
-    ${doing === 'import' && html`<${Import} dc=${dc} name=${name} keys=${keys} close=${close} />`}
+    ${doing === 'import' && html`<${Import} dc=${dc} name=${name} close=${close} />`}
     ${doing === 'delete' && html`<${Delete} dc=${dc} name=${name} keys=${inside} close=${close} />`}`;
 }
 
@@ -125,31 +125,38 @@ function Move({ dc, name, close }) {
   <//>`;
 }
 
-/** Writes keys of a file, as `causeway kv export` and “Export” make it. @param {{dc: string, name: string, keys: string[], close: () => void}} props */
-function Import({ dc, name, keys, close }) {
-  const [file, set] = useState(/** @type {{found: Entry[], error: string}} */ ({ found: [], error: '' }));
+/** Writes keys of a file, as `causeway kv export` and “Export” make it. @param {{dc: string, name: string, close: () => void}} props */
+function Import({ dc, name, close }) {
+  const [file, set] = useState({ found: /** @type {Entry[]} */ ([]), indexes: /** @type {Map<string, number>} */ (new Map()), error: '' });
+  const preview = async (/** @type {Entry[]} */ found) => set({ found, indexes: await readIndexes(dc, found.map(({ Key }) => Key)), error: '' });
   const look = async (/** @type {any} */ event) => {
+    set({ ...file, found: [], error: '' });
     try {
       // There is none if the choice was cancelled.
       const [chosen] = event.target.files;
-      set({ found: chosen ? imported(await chosen.text()) : [], error: '' });
+      if (chosen) await preview(imported(await chosen.text()));
     } catch (error) {
-      set({ found: [], error: messageOf(error) });
+      set({ ...file, found: [], error: messageOf(error) });
     }
   };
-  const known = new Set(keys);
-  const replaced = file.found.filter(({ Key }) => known.has(Key)).length;
+  const existing = file.found.map(({ Key }) => Key).filter((key) => file.indexes.get(key));
+  const replaced = existing.length;
   const act = async (/** @type {Work} */ work) => {
-    // A key that the dialog has shown as new must still be so.
-    const writes = file.found.map(({ Key, Value, Flags }) => ({ KV: { Key, Value, Flags, ...(known.has(Key) ? { Verb: 'set' } : { Verb: 'cas', Index: 0 }) } }));
-    await apply(dc, writes, 'written', work);
+    const writes = file.found.map(({ Key, Value, Flags }) => ({ KV: { Verb: 'cas', Key, Value, Flags, Index: file.indexes.get(Key) ?? 0 } }));
+    try {
+      await apply(dc, writes, 'written', work);
+    } catch (error) {
+      // The next attempt replaces what the dialog shows then. If that cannot be read, it fails again.
+      await preview(file.found).catch(() => {});
+      throw error;
+    }
     close();
     arrive(to.keys(dc, name), `Imported ${count(writes.length, 'key')}.`);
   };
   return html`<${Dialog} title="Import keys" close=${close}>
     <label>File from <code>causeway kv export</code> or “Export”<input type="file" accept=".json,application/json" onChange=${look} /></label>
     ${file.error && html`<p class="note bad" role="alert">${file.error}</p>`}
-    ${file.found.length > 0 && html`<p role="status">${count(file.found.length, 'key')}, with the names that they have in the file. ${replaced ? html`<b class="warn">${count(replaced, 'key')} in ${dc} will be replaced.</b>` : 'None of them exists yet.'}</p>`}
+    ${file.found.length > 0 && html`<p role="status">${count(file.found.length, 'key')}, with the names that they have in the file. ${replaced ? html`<b class="warn">${count(replaced, 'key')} in ${dc} will be replaced: ${list(existing)}.</b>` : 'None of them exists yet.'}</p>`}
     <footer><${Act} class=${replaced ? 'danger' : 'first'} act=${act} disabled=${!file.found.length}>${replaced ? 'Replace and write' : 'Write'}<//></footer>
   <//>`;
 }

@@ -20,10 +20,12 @@ export function Forecast({ answer, hasBegun, open = true }) {
   if (!answer) return html`<p class="note waiting">Asking all datacenters what moves …</p>`;
   if (answer.error) return html`<p class="note warn">It is not known what moves: ${answer.error}</p>`;
   /** @type {Forecast} */
-  const { Moved: moved, Unmoved: unmoved, Held: held, Warnings: warnings } = answer.data;
+  const { Moved: moved, Away: away, Unmoved: unmoved, Held: held, Warnings: warnings, Notes: notes } = answer.data;
   return html`<div class="forecast">
     ${warnings.map((text) => html`<p key=${text} class="note warn">${withCode(/^(the|it|a|more) /.test(text) ? capital(text) : text)}</p>`)}
     <${Services} title=${hasBegun ? 'Moved' : 'Will move'} all=${Object.entries(moved)} open=${open} />
+    <${Services} title="Answered elsewhere in any case" all=${Object.entries(away)} open=${false} />
     <${Services} title=${hasBegun ? 'Stayed' : 'Will stay'} all=${Object.entries({ ...unmoved, ...held })} open=${open} />
+    ${open && notes.map((text) => html`<p key=${text} class="note">${capital(text)}</p>`)}
   </div>`;
 }

@@ -3,7 +3,7 @@
 import { go, notice, open } from '../address.js';
 import { config } from '../config.js';
 import { hasDraft } from '../data/drafts.js';
-import { useOwnToken } from '../data/identity.js';
+import { useOwnToken, useRefusal } from '../data/identity.js';
 import { States, useEvidence } from '../data/state.js';
 import { UNLISTED } from '../model/state.js';
 import { to } from '../route.js';
@@ -44,6 +44,7 @@ export function Frame({ route, children }) {
   const states = useEvidence(shown);
   const dc = route.dc && route.page !== 'datacenter' ? route.dc : config.datacenter;
   useKeys(dc);
+  const refusal = useRefusal();
   const list = /** @type {{[page: string]: (dc: string) => string}} */ (LISTS)[route.page];
   // The search and the filters of a list also apply in the next datacenter.
   const query = route.name ? '' : location.search;
@@ -62,6 +63,7 @@ export function Frame({ route, children }) {
       <button type="button" class="who" onClick=${openSettings}><${Who} /></button>
     </header>
     <${Outage} states=${states} dc=${shown} />
+    ${refusal && html`<p class="note warn">Nothing can be changed from this page: ${refusal}</p>`}
     ${notice() && html`<p class="note" role="status">${notice()}</p>`}
     <main id="page" tabindex="-1"><${States.Provider} value=${states}>${children}<//></main>`;
 }

@@ -47,7 +47,7 @@ export function Settings({ close }) {
   const theme = document.documentElement.dataset.theme ?? '';
   return html`<${Dialog} title="Settings" close=${close}>
     ${config.acls ? html`<form>
-      <label>Token (SecretID)<input type="password" autocomplete="off" value=${value} onInput=${(/** @type {any} */ event) => setValue(event.target.value)} /></label>
+      <label>Token (SecretID)<input type="password" autocomplete="off" onFocus=${(/** @type {any} */ event) => event.target.select()} value=${value} onInput=${(/** @type {any} */ event) => setValue(event.target.value)} /></label>
       <${Choice} checked=${remember} set=${setRemember}>Remember the token in all tabs, also after they are closed<//>
       <footer><${Act} class="first" disabled=${!value.trim()} act=${() => use(value.trim())}>Use token<//><button type="button" onClick=${() => use('')}>Sign out</button></footer>
       <p class="dim">Signing out forgets the tokens of all tabs. Without a token, the agent’s default token is used, if it has one.</p>

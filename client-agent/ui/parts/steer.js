@@ -103,6 +103,6 @@ export function EndDrain({ drain, all, close }) {
     return existed ? `uses ${subject(drain)} again${caveat(status)}` : 'had no such drain';
   };
   return html`<${Everywhere} title=${`End the drain of ${subject(drain)}`} button="End the drain" all=${all} send=${send} close=${close}>
-    <p>Lookups return to ${drain.dc} at once.</p>
+    <p>The lookups of ${drain.dc} itself return at once, and those that fail over to it return after the rule’s <code>Hysteresis</code>.</p>
   <//>`;
 }

@@ -95,7 +95,7 @@ export function Search({ label, shown, all, units: [one, many] }) {
   };
   return html`<div class="search" role="search">
     <input type="search" placeholder=${`${label}  ( / )`} aria-label=${label} value=${value} onKeyDown=${pressed} onInput=${(/** @type {any} */ event) => set(event.target.value)} />
-    <span class="dim" role="status">${shown === all ? '' : `${shown} of `}${all} ${all === 1 ? one : many}</span>
+    <span class="dim" role="status">${all > 0 && `${shown === all ? '' : `${shown} of `}${all} ${all === 1 ? one : many}`}</span>
   </div>`;
 }
 

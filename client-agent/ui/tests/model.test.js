@@ -162,6 +162,11 @@ test('an outage is still told when it is over', () => {
   ]);
 });
 
+test('the time in which a gateway did not run is no outage', () => {
+  const Changes = [change(10, 'linked', 'unreachable'), change(70, '', 'unreachable'), change(70, 'unreachable', 'linked', { Path: 'quic' })];
+  assert.deepEqual(links({ Changes }).map(({ tone, text }) => [tone, text]), [['good', 'reconnected over quic'], ['none', 'was not watched for 1 min']]);
+});
+
 test('the map of a time is that of the last change before it', () => {
   const all = datacenters([site('dc1'), site('dc2', { Path: 'relay via dc3' })], memory(), 0);
   const at = (second) => {

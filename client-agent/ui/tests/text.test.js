@@ -35,4 +35,5 @@ test('flags keep their 64 bits through a response, a file and a request', () => 
 test('a write to another datacenter needs an export of that operation and that key', () => {
   const allows = (rule, key) => isExported({ Open: false, Rules: [{ KV: ['app/'], Operations: ['read', 'write'], ...rule }] }, 'key', key);
   assert.deepEqual([allows({}, 'app/a'), allows({}, 'b'), allows({ Operations: ['read'] }, 'app/a'), allows({ Methods: ['health'] }, 'app/a')], [true, false, false, false]);
+  assert.deepEqual([allows({}, ''), allows({}, 'ap')], [true, false]);
 });

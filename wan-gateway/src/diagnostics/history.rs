@@ -25,6 +25,8 @@ struct LastSeen {
 
 /// Reason for an unreachable datacenter right after a restart.
 const RESTART_REASON: &str = "this gateway was restarted";
+/// Reason for the end of the links of the run before.
+const STOP_REASON: &str = "this gateway stopped";
 
 /// Changes of state and path, as seen by this gateway.
 #[derive(Debug, Default)]
@@ -189,16 +191,9 @@ impl History {
         }
 
         let restarted = self.resumed && reason.is_empty() && state == GatewayState::Unreachable;
-        // There was no link while the gateway did not run.
-        let time_ms = if restarted && self.stopped_ms > 0 {
-            self.stopped_ms.min(unix_ms)
-        } else {
-            unix_ms
-        };
-        self.revision += 1;
-        self.changes.push_back(PathChange {
+        let mut change = PathChange {
             datacenter: record.datacenter.clone(),
-            time_ms,
+            time_ms: unix_ms,
             was: before
                 .map_or(GatewayState::Unspecified, |before| before.state)
                 .into(),
@@ -207,7 +202,23 @@ impl History {
             path: seen.path.clone(),
             reason: if restarted { RESTART_REASON } else { reason }.to_owned(),
             index: self.index,
-        });
+        };
+        // Another gateway may have had a link while this one did not run, so that time is unknown.
+        if restarted && self.stopped_ms > 0 && before.is_some() {
+            let stop = PathChange {
+                time_ms: self.stopped_ms.min(unix_ms),
+                reason: STOP_REASON.to_owned(),
+                ..change.clone()
+            };
+            let at = self
+                .changes
+                .partition_point(|it| it.time_ms <= stop.time_ms);
+            self.changes.insert(at, stop);
+            change.set_was(GatewayState::Unspecified);
+            change.was_path.clear();
+        }
+        self.revision += 1;
+        self.changes.push_back(change);
         self.last_seen.insert(record.datacenter.clone(), seen);
     }
 
@@ -415,7 +426,7 @@ mod tests {
             &[status(GatewayState::Linked, "tcp", "no answer to probes")],
         );
         let (before, since) = history.changes(usize::MAX);
-        let resume = || History::resume(before.clone(), since, 2500);
+        let resume = || History::resume(before.clone(), since, 0);
 
         let mut same = resume();
         same.record(
@@ -432,7 +443,6 @@ mod tests {
         history.record(4000, &[status(GatewayState::Linked, "quic", "")]);
         let (changes, since) = history.changes(usize::MAX);
         assert_eq!((changes.len(), since), (4, 1000));
-        assert_eq!([changes[2].time_ms, changes[3].time_ms], [2500, 4000]);
         assert_eq!(
             (changes[2].was(), &*changes[2].was_path, &*changes[2].reason),
             (GatewayState::Linked, "tcp", RESTART_REASON)
@@ -440,6 +450,22 @@ mod tests {
         assert_eq!(
             (changes[3].was(), &*changes[3].reason),
             (GatewayState::Unreachable, "")
+        );
+    }
+
+    #[test]
+    fn the_time_in_which_the_gateway_did_not_run_is_unknown() {
+        let mut history = History::default();
+        history.record(1000, &[status(GatewayState::Linked, "quic", "")]);
+        let mut history = History::resume(history.changes(9).0, 1000, 2500);
+        history.record(3000, &[status(GatewayState::Unreachable, "", "")]);
+        let (changes, _) = history.changes(2);
+        assert_eq!(
+            Vec::from_iter(changes.iter().map(|it| (it.time_ms, it.was()))),
+            [
+                (2500, GatewayState::Linked),
+                (3000, GatewayState::Unspecified)
+            ]
         );
     }
 

@@ -172,12 +172,33 @@ fn warn_of_other_drains(api: &Api, drained: &str) {
     }
 }
 
+/// A command that only meant to extend a drain would otherwise move more lookups without a word.
+fn warn_of_replaced_share(api: &Api, drained: &str, service: &str) {
+    // The order itself will say why the servers do not answer.
+    let Ok(drains) = api.read::<Vec<Drain>>(&format!("{PATH}?stale")) else {
+        return;
+    };
+    for drain in drains {
+        let is_same = drain.datacenter == drained && drain.service.eq_ignore_ascii_case(service);
+        if is_same && drain.keep_percent > 0 {
+            let keep = drain.keep_percent;
+            eprintln!(
+                "Warning: this replaces a drain that keeps {keep}% of the lookups. To keep them, \
+                 repeat the command with -keep {keep}%"
+            );
+        }
+    }
+}
+
 /// The drain holds all the same: a rule may follow, and prepared queries need none.
 fn warn_of_consequences(api: &Api, drained: &str, service: &str) {
     match super::what_if::forecast(api, drained, service) {
         Ok(forecast) => {
             for warning in &forecast.warnings {
                 eprintln!("Warning: {}", cell(warning));
+            }
+            for note in &forecast.notes {
+                eprintln!("Note: {}", cell(note));
             }
         }
         Err(error) => eprintln!("Warning: cannot tell which services stay in {drained}: {error}"),
@@ -302,6 +323,11 @@ fn run(input: &Input) -> Outcome {
             ));
         }
 
+        let service = input.value("service").unwrap_or_default();
+        if !input.bool("undo") && input.value("keep").is_none() {
+            warn_of_replaced_share(api, &drained.to_lowercase(), service);
+        }
+
         let request = (order.method, order.params.as_str(), order.body.as_str());
         let code = ask_all(api, &datacenters, request, |datacenter, answer| {
             if answer.code == 202 {
@@ -322,7 +348,6 @@ fn run(input: &Input) -> Outcome {
         if code == ExitCode::SUCCESS && input.bool("undo") {
             warn_of_other_drains(api, &drained.to_lowercase());
         } else if code != ExitCode::FAILURE && !input.bool("undo") {
-            let service = input.value("service").unwrap_or_default();
             warn_of_consequences(api, &drained.to_lowercase(), service);
         }
         Ok(code)

@@ -16,6 +16,8 @@ pub struct Forecast {
     pub unchecked: BTreeMap<String, String>,
     /// The services whose lookups would go elsewhere, each with its targets.
     pub moved: BTreeMap<String, String>,
+    /// The services whose lookups in that datacenter go elsewhere even without a drain, each with its targets.
+    pub away: BTreeMap<String, String>,
     /// The services that would stay for lack of a rule or a target, each with the reason.
     pub unmoved: BTreeMap<String, String>,
     /// The services that would stay although they have a healthy target, each with the reason.
@@ -38,6 +40,8 @@ pub struct Forecast {
     pub doubts: Vec<String>,
     /// What the author of a drain should know, in the words of `federation drain`.
     pub warnings: Vec<String>,
+    /// The same for what needs no action.
+    pub notes: Vec<String>,
     /// Whether it is certain that a drain would move no service.
     pub moves_nothing: bool,
 }

@@ -21,7 +21,7 @@ use serde::Serialize;
 use tokio::sync::Semaphore;
 
 use self::collect::{Gaps, collect};
-use self::forecast::Federation;
+use self::forecast::{Federation, NO_RULE};
 use crate::call::Call;
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
@@ -74,12 +74,23 @@ fn findings(by_text: BTreeMap<String, Arc<Finding>>) -> Vec<Finding> {
 }
 
 fn of_loss(federation: &Federation, gaps: Gaps, lost: &str) -> Forecast {
-    let loss = federation.without(lost);
+    let mut loss = federation.without(lost);
+    // A target that cannot be read may be healthy.
+    if gaps.unknown.keys().any(|name| name != lost) {
+        for reason in loss
+            .unmoved
+            .values_mut()
+            .filter(|reason| *reason != NO_RULE)
+        {
+            "no other target is known to have a healthy instance".clone_into(reason);
+        }
+    }
     let promotions = federation.standby_faults.get(lost);
     Forecast {
         unknown: gaps.unknown,
         unchecked: gaps.unchecked,
         moved: loss.moved,
+        away: loss.away,
         unmoved: loss.unmoved,
         held: loss.held,
         unlisted: loss.unlisted,

@@ -11,6 +11,7 @@ const MAX_WARNINGS: usize = 10;
 /// Leaves out the moves and the faults that a drain of one service does not meet.
 pub(super) fn keep_only(forecast: &mut Forecast, service: &str) {
     forecast.moved.retain(|name, _| name == service);
+    forecast.away.retain(|name, _| name == service);
     forecast.unmoved.retain(|name, _| name == service);
     forecast.held.retain(|name, _| name == service);
     forecast.unlisted.retain(|name| name == service);
@@ -22,7 +23,9 @@ pub(super) fn keep_only(forecast: &mut Forecast, service: &str) {
 /// `service` is empty for a drain of all services.
 pub(super) fn add_warnings(forecast: &mut Forecast, drained: &str, service: &str) {
     let mut warnings = Vec::new();
-    forecast.moves_nothing = forecast.moved.is_empty() && !may_move_unseen(forecast, drained);
+    // Once the work has begun, the instances are down, and the drain keeps their lookups from returning.
+    let has_effect = !forecast.moved.is_empty() || !forecast.away.is_empty();
+    forecast.moves_nothing = !has_effect && !may_move_unseen(forecast, drained);
     if forecast.moves_nothing {
         let reason = why_nothing_moves(forecast, drained, service);
         warnings.push(format!(
@@ -52,7 +55,7 @@ pub(super) fn add_warnings(forecast: &mut Forecast, drained: &str, service: &str
         ));
     }
     if !forecast.unlisted.is_empty() {
-        warnings.push(format!(
+        forecast.notes.push(format!(
             "a clean stop in {drained} removes these services from its list, and so from load \
              balancers such as Traefik, unless their service-resolver has Listed = true: {}",
             some_of(&forecast.unlisted)
@@ -72,7 +75,7 @@ fn may_move_unseen(forecast: &Forecast, drained: &str) -> bool {
 
 fn why_nothing_moves(forecast: &Forecast, drained: &str, service: &str) -> String {
     if service.is_empty() {
-        return format!("no service of {drained} has a working target elsewhere");
+        return format!("no healthy service of {drained} has a working target elsewhere");
     }
     if let Some(reason) = forecast.unmoved.get(service).or(forecast.held.get(service)) {
         return format!("{service} stays, because {reason}");
@@ -123,6 +126,16 @@ mod tests {
                 "{warnings:?}"
             );
         }
+    }
+
+    #[test]
+    fn a_drain_is_not_idle_once_its_instances_are_stopped() {
+        let mut forecast = Forecast {
+            away: [("web".into(), "web.service.dc1".into())].into(),
+            ..Forecast::default()
+        };
+        add_warnings(&mut forecast, "dc2", "");
+        assert!(!forecast.moves_nothing && forecast.warnings.is_empty());
     }
 
     #[test]

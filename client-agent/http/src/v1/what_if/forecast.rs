@@ -79,7 +79,9 @@ pub(super) struct Loss {
     pub(super) doubts: BTreeSet<String>,
     /// Services whose lookups would go elsewhere, with their targets.
     pub(super) moved: BTreeMap<String, String>,
-    /// The targets of those moves that the agent's own datacenter can try.
+    /// Services whose lookups go elsewhere already, with their targets.
+    pub(super) away: BTreeMap<String, String>,
+    /// The targets of the moves that the agent's own datacenter can try.
     pub(super) trials: BTreeSet<TargetId>,
     /// The moves that only other datacenters can try.
     pub(super) untried: Vec<String>,
@@ -521,6 +523,10 @@ impl Federation {
                     continue;
                 }
                 let has_left = usual.can_fail_over && !usual.serving.keys().any(is_there);
+                if *caller == lost && has_left {
+                    let targets = Vec::from_iter(usual.serving.keys().map(TargetId::to_string));
+                    forecast.away.insert(name.clone(), targets.join(", "));
+                }
                 if is_at_home && has_left && self.own == lost {
                     forecast.trials.extend(usual.serving.keys().cloned());
                 }

@@ -108,7 +108,7 @@ fn a_service_that_is_down_already_is_rehearsed_too() {
         // This one has no rule, and thus needs no standby.
         federation.add(("dc2".into(), "batch".into()), &down);
         let found = federation.without("dc2");
-        assert_eq!(found.trials.len(), trials);
+        assert_eq!([found.trials.len(), found.away.len()], [trials; 2]);
         assert_eq!(found.without_standby.len(), without_standby);
     }
 }
