@@ -90,7 +90,10 @@ impl Browser {
         } else {
             body.to_string()
         };
-        let answer = http::request(self.port, method, &path, body.as_bytes());
+        // Firefox's driver wants its port in `Host`.
+        let host = format!("127.0.0.1:{}", self.port);
+        let headers = [("Host", host.as_str())];
+        let answer = http::request_with(self.port, method, &path, &headers, body.as_bytes());
         let value: Value =
             serde_json::from_slice(&answer.body).map_err(|e| format!("{e}: {}", answer.text()))?;
         if answer.code == 200 {

@@ -116,8 +116,10 @@ fn exchange(
         .iter()
         .map(|(name, value)| format!("{name}: {value}\r\n"))
         .collect();
+    let has_host = more.lines().any(|line| line.starts_with("Host: "));
+    let host = if has_host { "" } else { "Host: 127.0.0.1\r\n" };
     let head = format!(
-        "{method} {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\nContent-Length: {}\r\n{more}\r\n",
+        "{method} {path} HTTP/1.1\r\n{host}Connection: close\r\nContent-Length: {}\r\n{more}\r\n",
         body.len()
     );
     stream.write_all(head.as_bytes()).map_err(io)?;
