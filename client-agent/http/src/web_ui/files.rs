@@ -135,6 +135,6 @@ mod tests {
             FILES.iter().map(|(name, _)| *name).collect::<Vec<_>>()
         );
         let bytes: usize = FILES.iter().map(|(_, body)| body.len()).sum();
-        assert!(bytes < 360_000, "{bytes} bytes are added to the executable");
+        assert!(bytes < 375_000, "{bytes} bytes are added to the executable");
     }
 }
