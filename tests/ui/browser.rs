@@ -37,7 +37,7 @@ fn choice() -> (&'static str, Value) {
         "--no-sandbox",
         "--disable-dev-shm-usage",
         "--no-proxy-server",
-        &format!("--host-resolver-rules=MAP *.example.test 127.0.0.1"),
+        "--host-resolver-rules=MAP *.example.test 127.0.0.1",
         // Parts of the browser that no page uses.
         "--disable-component-extensions-with-background-pages",
         "--disable-component-update",
