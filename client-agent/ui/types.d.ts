@@ -33,6 +33,8 @@ interface Want {
   grows?: number;
   /** Where it is given, the path is read again when this is another, instead of waiting. */
   version?: string;
+  /** Whether it may take minutes on a thin line, and so must leave a connection to the quick reads. */
+  isSlow?: boolean;
   /** ID of the answer that the tab has. */
   have?: number;
 }
@@ -67,6 +69,7 @@ interface Follow {
   wait?: number;
   grows?: number;
   version?: string;
+  isSlow?: boolean;
 }
 
 interface Route {

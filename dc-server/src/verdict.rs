@@ -420,16 +420,21 @@ impl Inspector {
         findings.extend(policies::findings(&state));
         let (of_services, checks) = services::findings(parts, &state).await;
         findings.extend(of_services);
-        let report = ReportReply {
+        let mut report = ReportReply {
             findings,
             checks,
             has_leader: true,
             ..ReportReply::default()
         };
-        match self.process.get() {
-            Some(process) => Some((process.failovers)(report, request).await),
-            None => Some(report),
+        if let Some(process) = self.process.get() {
+            report = (process.failovers)(report, request).await;
         }
+        if let Some(outlook) = &mut report.outlook
+            && request.counts
+        {
+            outlook.counts = Some(state.service_counts(true).0);
+        }
+        Some(report)
     }
 
     /// The permissions of a token, which are none if it is refused; `None`: access control is off.

@@ -133,6 +133,13 @@ impl Finding {
 }
 
 impl ReportReply {
+    /// Removes the numbers of instances, which would include hidden ones.
+    pub fn hide_counts(&mut self) {
+        if let Some(outlook) = &mut self.outlook {
+            outlook.counts = None;
+        }
+    }
+
     /// Keeps what `sees` allows, given a node and a service of which either may be empty. If that
     /// hides a fault, a finding with this reason says so, and the result is `true`.
     pub fn restrict(&mut self, reason: &str, sees: impl Fn(&str, &str) -> bool) -> bool {

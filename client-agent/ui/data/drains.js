@@ -35,6 +35,6 @@ const MOST = 8;
 export function useForecasts(drains) {
   const some = drains.slice(0, MOST);
   const version = useWrites();
-  const answers = useReads(some.map(({ dc, service }) => ({ path: `/v1/internal/what-if/${encodeURIComponent(dc)}?service=${encodeURIComponent(service)}`, every: FORECAST, version })));
+  const answers = useReads(some.map(({ dc, service }) => ({ path: `/v1/internal/what-if/${encodeURIComponent(dc)}?service=${encodeURIComponent(service)}`, every: FORECAST, version, isSlow: true })));
   return new Map(some.map((drain, i) => [subject(drain), answers[i]]));
 }

@@ -17,6 +17,8 @@ const ALONE = 55;
 const IN_TURN = 2;
 /** Seconds that any other read may take. The verdict waits up to 25 for a silent datacenter. */
 const SLOWEST = 30;
+/** The same for a slow read. The agent itself ends one that makes no progress. */
+const TRANSFER = 900;
 /** Milliseconds between reads of one path at least, however fast it changes. */
 const REST = 100;
 /** Changes that a journal tells at first. */
@@ -116,7 +118,7 @@ export class Hub {
       if (now - read.wanted > UNWANTED) this.#reads.delete(key);
     }
     const reads = [...this.#reads].filter(([key]) => wanted.has(key)).sort(([, a], [, b]) => a.due - b.due);
-    const inTurn = reads.filter(([, read]) => read.follows).length > WAITING;
+    const inTurn = reads.filter(([, read]) => read.follows || (read.want.isSlow && (read.busy || read.due <= now))).length > WAITING;
     let next = now + SILENT;
     for (const [key, read] of reads) {
       if (read.busy) {
@@ -126,7 +128,8 @@ export class Hub {
         next = Math.min(next, read.due);
       } else {
         const busy = reads.filter(([, other]) => other.busy).map(([, other]) => other);
-        const free = busy.length < BUSY && (!read.follows || busy.filter((other) => other.waits).length < WAITING);
+        const isLong = read.follows || read.want.isSlow;
+        const free = busy.length < BUSY && (!isLong || busy.filter((other) => other.waits || other.want.isSlow).length < WAITING);
         const wait = inTurn ? IN_TURN : Math.min(ALONE, read.want.wait ?? ALONE);
         if (free) this.#read(key, read, read.follows ? wait : 0);
       }
@@ -141,7 +144,8 @@ export class Hub {
     const { version } = read.want;
     read.waits = wait > 0;
     read.due = Date.now() + wait * 1000;
-    const late = setTimeout(() => stop.abort('late'), (wait ? wait + 20 : SLOWEST) * 1000);
+    const limit = read.want.isSlow ? TRANSFER : SLOWEST;
+    const late = setTimeout(() => stop.abort('late'), (wait ? wait + 20 : limit) * 1000);
     const { path, token, grows } = read.want;
     const ask = new URLSearchParams();
     if (wait) ask.set('index', `${read.index}`);

@@ -51,6 +51,15 @@ test('few reads wait, whatever is followed', async () => {
   want([]);
 });
 
+test('slow reads leave a connection to the quick ones', async () => {
+  const slow = Array.from({ length: 8 }, (_, i) => ({ path: `/v1/slow/${i}`, every: 60_000, isSlow: true }));
+  const asked = agent((path) => (path.includes('slow') ? undefined : ['1', {}]));
+  const { told, want } = tab([...slow, '/v1/quick']);
+  await until(() => told.has('/v1/quick'));
+  assert.equal(asked.open, 4);
+  want([]);
+});
+
 test('what answers at once where it should wait is not asked in a circle', async () => {
   const asked = agent(() => ['1', { 'X-Consul-Index': '7' }]);
   const { told, want } = tab(['/v1/hasty', '/v1/other']);

@@ -20,10 +20,11 @@ use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
 use causeway_proto::verdict::verdicts_client::VerdictsClient;
 use causeway_proto::verdict::{Finding, ReportReply, ReportRequest, Severity};
+use causeway_rpc::transfer::Transfer;
 use causeway_util::{clock, time};
 use futures::StreamExt as _;
 use http::StatusCode;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 
 use self::causes::Outages;
@@ -60,6 +61,7 @@ pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
     let request = ReportRequest {
         checks: call.params.flag("checks")?,
         failovers: call.params.flag("failovers")?,
+        counts: false,
     };
     let answers = match call.params.get("dc").to_lowercase() {
         name if name.is_empty() => Box::pin(of_all(call, request)).await,
@@ -146,9 +148,12 @@ async fn ask_servers(call: &Call<'_>, name: &str, request: ReportRequest) -> Ans
         datacenter: is_remote.then(|| name.to_owned()),
         ..call.meta()?
     };
-    let mut client =
-        VerdictsClient::new(call.channel()).max_decoding_message_size(MAX_RESPONSE_BYTES);
-    let reply = timeout(CALL_TIMEOUT, client.report(meta.request(request))).await;
+    // On a thin line, a report with counts may take longer to arrive than to begin.
+    let transfer = Transfer::default();
+    let mut client = VerdictsClient::new(transfer.watch(call.channel()))
+        .max_decoding_message_size(MAX_RESPONSE_BYTES);
+    let pending = client.report(meta.request(request));
+    let reply = transfer.timeout(CALL_TIMEOUT, pending).await;
     let status = match reply.map_err(|_| timed_out(CALL_TIMEOUT))? {
         Ok(reply) => {
             let mut report = reply.into_inner();

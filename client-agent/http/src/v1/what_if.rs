@@ -1,8 +1,8 @@
 //! `/v1/internal/what-if/` and `/v1/internal/rehearsal/`: what the loss or the drain of a datacenter
 //! would change. The commands and the web interface only present these responses.
 //!
-//! Each leader contributes what only it knows: the obstacles before its callers, and its distances.
-//! The numbers of instances come from any server, so a datacenter without a leader is covered too.
+//! Each leader answers for its datacenter: the numbers of its instances, the obstacles before its
+//! callers, and its distances. This agent puts those answers together.
 
 mod collect;
 mod drain;
@@ -14,9 +14,11 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use causeway_api::documents::forecast::{Forecast, TrialTarget, Trials};
 use causeway_api::documents::verdict::Finding;
+use http::StatusCode;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
@@ -29,6 +31,8 @@ use crate::message::reply::Reply;
 /// A forecast resolves every name in every datacenter. One at a time leaves the other processors to
 /// the agent's real lookups.
 static TURN: Semaphore = Semaphore::const_new(1);
+/// The longest wait for that turn, which is enough for dozens of forecasts of thousands of services.
+const TURN_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) async fn forecast(call: &Call<'_>) -> Result<Reply, Failure> {
     let lost = call.named("Missing the name of the datacenter")?;
@@ -57,7 +61,12 @@ async fn respond<T: Serialize + Send + 'static>(
     call: &Call<'_>,
     compute: impl FnOnce() -> T + Send + 'static,
 ) -> Result<Reply, Failure> {
-    let turn = TURN.acquire().await;
+    let Ok(turn) = tokio::time::timeout(TURN_TIMEOUT, TURN.acquire()).await else {
+        return Err(Failure::new(
+            StatusCode::TOO_MANY_REQUESTS,
+            "this agent is busy with other forecasts; try again, or ask another agent",
+        ));
+    };
     // The thread holds the turn, because it goes on if the client hangs up.
     let task = tokio::task::spawn_blocking(move || {
         let _turn = turn;

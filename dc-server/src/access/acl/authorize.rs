@@ -687,6 +687,9 @@ pub fn filter_reply(
             },
         )?,
         ReplyFilter::Verdict => edit(answer, |reply: &mut ReportReply| {
+            if !authorizer.can_read_all(Kind::Node) || !authorizer.can_read_all(Kind::Service) {
+                reply.hide_counts();
+            }
             reply.restrict("ACLs hide a failing service or node", |on, service_name| {
                 (on.is_empty() || node(on)) && (service_name.is_empty() || service(service_name))
             })

@@ -767,6 +767,7 @@ pub fn filter_reply(
             );
             if !all {
                 hide_details(&mut reply.checks);
+                reply.hide_counts();
             }
             reply.encode_to_vec().into()
         }

@@ -41,6 +41,16 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
             "brief and filter cannot be combined; leave one out",
         ));
     }
+    let request = InventoryRequest {
+        counts: true,
+        brief: true,
+        ..InventoryRequest::default()
+    };
+    let (reply, answer) = read!(call, &mut options, CatalogClient<_>, inventory, request)?;
+    Ok(render(call, reply)?.meta(&answer))
+}
+
+pub(crate) fn render(call: &Call<'_>, reply: InventoryReply) -> Result<Reply, Failure> {
     let document = |(name, tally): (String, Tally)| ServiceTally {
         name,
         passing: tally.passing,
@@ -49,12 +59,5 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
         stays_local: tally.stays_local,
         peers: tally.peers,
     };
-    let request = InventoryRequest {
-        counts: true,
-        brief: true,
-        ..InventoryRequest::default()
-    };
-    let (reply, answer) = read!(call, &mut options, CatalogClient<_>, inventory, request)?;
-    let all: Vec<_> = tallies(reply).into_iter().map(document).collect();
-    Ok(call.json(&all)?.meta(&answer))
+    call.json(&Vec::from_iter(tallies(reply).into_iter().map(document)))
 }

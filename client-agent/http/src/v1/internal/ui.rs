@@ -30,7 +30,7 @@ async fn catalog(call: &Call<'_>, options: &mut Options, node: &str) -> Result<C
     let request = InventoryRequest {
         node: node.to_owned(),
         counts: false,
-        brief: false,
+        ..InventoryRequest::default()
     };
     let (reply, answer) = read!(call, options, CatalogClient<_>, inventory, request)?;
     // The store always sets it.
@@ -248,7 +248,7 @@ pub(crate) async fn services(call: &Call<'_>) -> Result<Reply, Failure> {
     let request = InventoryRequest {
         node: String::new(),
         counts: options.filter.is_none(),
-        brief: false,
+        ..InventoryRequest::default()
     };
     let (reply, answer) = read!(call, &mut options, CatalogClient<_>, inventory, request)?;
     if let Some(counts) = &reply.counts {

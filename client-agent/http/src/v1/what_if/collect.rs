@@ -7,6 +7,7 @@ use std::sync::Arc;
 use causeway_agent::views::ServiceView;
 use causeway_api::documents::catalog::ServiceTally;
 use causeway_api::documents::federation::DatacenterStatus;
+use causeway_proto::catalog::InventoryReply;
 use causeway_proto::config::config_client::ConfigClient;
 use causeway_proto::config::{Drain, Entry, ListRequest};
 use causeway_proto::findings::Kind;
@@ -15,6 +16,7 @@ use causeway_proto::health::health_client::HealthClient;
 use causeway_proto::operator::ListDrainsRequest;
 use causeway_proto::operator::operator_client::OperatorClient;
 use causeway_proto::previous_release;
+use causeway_proto::rejection::Reason;
 use causeway_proto::verdict::{ReportReply, ReportRequest, Severity};
 use causeway_util::percent;
 use futures::StreamExt;
@@ -54,30 +56,47 @@ fn stale_in(datacenter: &str) -> String {
     format!("stale&dc={}", percent::encode(datacenter, false))
 }
 
+/// Asks the leader of a datacenter. Its catalog is read only if that gives no numbers of instances:
+/// there is no leader, it runs Consul or 0.7.0, or ACLs or exports hide a part.
 async fn ask(call: &Call<'_>, status: &DatacenterStatus) -> Answer {
     let name = &status.datacenter;
-    let tallies = async {
-        let call = call.with_query(&format!("brief&{}", stale_in(name)));
-        let reply = tallies::list(&call).await;
-        // An unreachable datacenter is judged by what this token last saw there.
-        let last = &call.ctx.last_answers;
-        last.or_last(&call, "/v1/health/services", reply).await
-    };
-    let report = async {
-        if status.state != "linked" {
-            return None;
-        }
+    let mut report = None;
+    let mut timeout = None;
+    if status.state == "linked" {
         let request = ReportRequest {
+            checks: false,
             failovers: true,
-            ..ReportRequest::default()
+            counts: true,
         };
-        let answer = verdict::ask(call, name, request).await;
-        Some(verdict::or_finding(name, answer))
+        let answer = Box::pin(verdict::ask(call, name, request)).await;
+        if let Err(failure) = &answer
+            && failure.reason == Some(Reason::Deadline.as_str())
+        {
+            timeout = Some(failure.clone());
+        }
+        report = Some(verdict::or_finding(name, answer));
+    }
+
+    let read = call.with_query(&format!("brief&{}", stale_in(name)));
+    let outlook = report.as_mut().and_then(|it| it.outlook.as_mut());
+    let counts = outlook.and_then(|it| it.counts.take());
+    let reply = if counts.is_some() {
+        let inventory = InventoryReply {
+            counts,
+            ..InventoryReply::default()
+        };
+        tallies::render(&read, inventory)
+    } else if let Some(failure) = timeout {
+        // The same servers would keep the forecast waiting once more.
+        Err(failure)
+    } else {
+        Box::pin(tallies::list(&read)).await
     };
-    let (tallies, report) = tokio::join!(Box::pin(tallies), Box::pin(report));
+    // An unreachable datacenter is judged by what this token last saw there.
+    let last = &call.ctx.last_answers;
     Answer {
         name: name.clone(),
-        tallies,
+        tallies: last.or_last(&read, "/v1/health/services", reply).await,
         report,
     }
 }

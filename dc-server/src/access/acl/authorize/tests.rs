@@ -276,6 +276,32 @@ fn keys() {
     );
 }
 
+#[test]
+fn a_forecast_gets_numbers_only_with_a_token_that_sees_the_whole_catalog() {
+    use causeway_proto::verdict::Outlook;
+    let report = ReportReply {
+        outlook: Some(Outlook {
+            counts: Some(causeway_proto::catalog::ServiceCounts::default()),
+            ..Outlook::default()
+        }),
+        ..ReportReply::default()
+    };
+    let nodes = r#"node_prefix "" { policy = "read" }"#;
+    let services = r#"service_prefix "" { policy = "read" }"#;
+    let exception = r#"service "db" { policy = "deny" }"#;
+    for (rules, has_numbers) in [
+        (format!("{nodes} {services}"), true),
+        (format!("{nodes} {services} {exception}"), false),
+        (nodes.to_owned(), false),
+        (services.to_owned(), false),
+    ] {
+        let answer = report.encode_to_vec().into();
+        let (seen, _) = filter_reply(ReplyFilter::Verdict, &authorizer_of(&rules), answer).unwrap();
+        let outlook = ReportReply::decode(seen).unwrap().outlook.unwrap();
+        assert_eq!(outlook.counts.is_some(), has_numbers, "{rules}");
+    }
+}
+
 /// In-process responses contain what the filter would let through.
 #[test]
 fn instances_are_left_out_where_their_node_or_service_is_not_seen() {
