@@ -199,7 +199,7 @@ fn the_first_page_is_small_and_asks_nobody_else(browser: &Browser, agent: &Node)
         "return {files}.map(e => `${{e.encodedBodySize}} ${{new URL(e.name).pathname}}`)"
     ));
     assert!(
-        (10_000..72_000).contains(&bytes),
+        (10_000..60_000).contains(&bytes),
         "{bytes} bytes for the first page: {each}"
     );
 }
