@@ -26,6 +26,7 @@ mod invariants;
 mod journal;
 mod kv;
 pub(crate) mod lineage;
+mod lookup;
 pub(crate) mod machines;
 mod moving;
 mod primary;

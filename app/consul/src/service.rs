@@ -197,6 +197,7 @@ impl Call<'_> {
         params: &catalog::InventoryRequest,
     ) -> Reply<catalog::InventoryReply> {
         let reply = |nodes: Vec<NodeInventory>| catalog::InventoryReply {
+            is_by_address: false,
             nodes: all(nodes),
             counts: None,
         };

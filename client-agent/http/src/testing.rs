@@ -274,6 +274,7 @@ impl Catalog for Servers {
             checks: Vec::new(),
         };
         Ok(self.answer(catalog::InventoryReply {
+            is_by_address: false,
             nodes: found.then(node).into_iter().collect(),
             counts: None,
         }))

@@ -303,36 +303,13 @@ impl Catalog for Fake {
         &self,
         _: Request<ListNodesRequest>,
     ) -> Result<Response<NodesReply>, Status> {
-        let world = self.world.lock().unwrap();
-        let nodes = world
-            .instances
-            .get("dc1")
-            .into_iter()
-            .flat_map(|i| i.values())
-            .filter_map(|i| i.node.clone());
-        Ok(Response::new(NodesReply {
-            nodes: nodes.collect(),
-        }))
+        Err(Status::unimplemented("test"))
     }
     async fn service_nodes(
         &self,
-        request: Request<ServiceNodesRequest>,
+        _: Request<ServiceNodesRequest>,
     ) -> Result<Response<ServiceNodesReply>, Status> {
-        let name = request.into_inner().service;
-        let world = self.world.lock().unwrap();
-        let all = world
-            .instances
-            .get("dc1")
-            .into_iter()
-            .flat_map(|i| i.values());
-        let matching = all.filter(|i| i.service.as_ref().unwrap().name == name);
-        let instances = matching
-            .map(|i| ServiceNode {
-                node: i.node.clone(),
-                service: i.service.clone(),
-            })
-            .collect();
-        Ok(Response::new(ServiceNodesReply { instances }))
+        Err(Status::unimplemented("test"))
     }
     async fn register(&self, _: Request<RegisterRequest>) -> Result<Response<WriteReply>, Status> {
         Err(Status::unimplemented("test"))
@@ -353,7 +330,19 @@ impl Catalog for Fake {
         &self,
         _: Request<InventoryRequest>,
     ) -> Result<Response<InventoryReply>, Status> {
-        Err(Status::unimplemented("test"))
+        // Like a server of 0.7.0, it ignores the address.
+        let world = self.world.lock().unwrap();
+        let mut rows = BTreeMap::<&String, NodeInventory>::new();
+        for ((node, _), instance) in world.instances.get("dc1").into_iter().flatten() {
+            let row = rows.entry(node).or_default();
+            row.node.clone_from(&instance.node);
+            row.services.extend(instance.service.clone());
+            row.checks.extend(instance.checks.clone());
+        }
+        Ok(Response::new(InventoryReply {
+            nodes: rows.into_values().collect(),
+            ..InventoryReply::default()
+        }))
     }
     async fn node_services(
         &self,
@@ -387,14 +376,9 @@ impl Catalog for Fake {
 impl Health for Fake {
     async fn checks_in_state(
         &self,
-        request: Request<ChecksInStateRequest>,
+        _: Request<ChecksInStateRequest>,
     ) -> Result<Response<ChecksReply>, Status> {
-        let state = request.into_inner().state;
-        let world = self.world.lock().unwrap();
-        let all = world.instances.get("dc1").into_iter().flatten();
-        let checks = all.flat_map(|(_, instance)| &instance.checks);
-        let checks = checks.filter(|it| it.status == state).cloned().collect();
-        Ok(Response::new(ChecksReply { checks }))
+        Err(Status::unimplemented("test"))
     }
     async fn service_health(
         &self,

@@ -1,12 +1,12 @@
-//! Reverse lookups, from address to name. They are rare, so they read the catalog instead of
-//! keeping a view.
+//! Reverse lookups, from address to name. They are rare, so they ask a server instead of keeping a
+//! view.
 
 mod reader;
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 
-use causeway_proto::catalog::{Check, Node, ServiceNode};
+use causeway_proto::catalog::NodeInventory;
 pub(super) use reader::{Catalog, Reverse};
 
 /// Nodes and services with a given address. Failed ones are left out if a live one has it.
@@ -24,78 +24,68 @@ impl Owners {
     }
 }
 
-/// A node or an instance that has an address.
-#[derive(Debug)]
-pub(super) struct Holder {
-    /// The name of the node or of the service.
-    name: String,
-    node: String,
-    /// The ID of the instance; empty for a node.
-    instance: String,
+/// The kinds of holders of an address. Only those of the first kind that exists are its owners.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    LiveNode,
+    LiveInstance,
+    FailedNode,
+    FailedInstance,
 }
 
-/// Holders by address.
-pub(super) type Index = HashMap<IpAddr, Vec<Holder>>;
-
-/// Failed nodes and instances, by node. The empty ID stands for the node itself.
+/// The names of nodes and services by their address.
 #[derive(Debug, Default)]
-pub(super) struct Failed(HashMap<String, HashSet<String>>);
+pub(super) struct Index(HashMap<IpAddr, BTreeSet<(Rank, String)>>);
 
-impl Failed {
-    /// A node has failed if gossip has lost it, and an instance if it has a critical check.
-    pub(super) fn of(critical: Vec<Check>) -> Self {
-        let mut failed = Self::default();
-        for check in critical {
-            if !check.service_id.is_empty() || check.id == "serfHealth" {
-                failed
-                    .0
-                    .entry(check.node)
-                    .or_default()
-                    .insert(check.service_id);
+impl Index {
+    /// A node has failed if gossip has lost it, and an instance also if it has a critical check.
+    pub(super) fn of(rows: Vec<NodeInventory>) -> Self {
+        let mut index = Self::default();
+        for row in rows {
+            let mut is_lost = false;
+            let mut failed = BTreeSet::new();
+            for check in row.checks.iter().filter(|it| it.status == "critical") {
+                is_lost |= check.id == "serfHealth" && check.service_id.is_empty();
+                failed.insert(&check.service_id);
+            }
+            for service in row.services {
+                let rank = if is_lost || failed.contains(&service.id) {
+                    Rank::FailedInstance
+                } else {
+                    Rank::LiveInstance
+                };
+                index.add(&service.address, rank, service.name);
+            }
+            if let Some(node) = row.node {
+                let rank = if is_lost {
+                    Rank::FailedNode
+                } else {
+                    Rank::LiveNode
+                };
+                index.add(&node.address, rank, node.name);
             }
         }
-        failed
+        index
     }
 
-    fn has(&self, holder: &Holder) -> bool {
-        let ids = self.0.get(&holder.node);
-        ids.is_some_and(|ids| ids.contains("") || ids.contains(&holder.instance))
-    }
-}
-
-/// The names of those that have this address, except for the failed ones.
-pub(super) fn names(index: &Index, ip: IpAddr, failed: &Failed) -> Vec<String> {
-    let holders = index.get(&ip).into_iter().flatten();
-    let names = holders.filter(|one| !failed.has(one)).map(|one| &one.name);
-    BTreeSet::from_iter(names).into_iter().cloned().collect()
-}
-
-/// Nodes by address.
-pub(super) fn nodes(nodes: Vec<Node>) -> Index {
-    let mut by_ip = Index::new();
-    for node in nodes {
-        if let Ok(ip) = node.address.parse() {
-            by_ip.entry(ip).or_default().push(Holder {
-                name: node.name.clone(),
-                node: node.name,
-                instance: String::new(),
-            });
+    fn add(&mut self, address: &str, rank: Rank, name: String) {
+        if let Ok(ip) = address.parse() {
+            self.0.entry(ip).or_default().insert((rank, name));
         }
     }
-    by_ip
-}
 
-/// Adds the instances of a service that have their own address.
-pub(super) fn add(by_ip: &mut Index, instances: Vec<ServiceNode>) {
-    for ServiceNode { node, service } in instances {
-        if let (Some(node), Some(service)) = (node, service)
-            && let Ok(ip) = service.address.parse()
-        {
-            by_ip.entry(ip).or_default().push(Holder {
-                name: service.name,
-                node: node.name,
-                instance: service.id,
-            });
+    pub(super) fn owners(&self, ip: IpAddr) -> Owners {
+        let mut owners = Owners::default();
+        let mut best = None;
+        for (rank, name) in self.0.get(&ip).into_iter().flatten() {
+            if best.get_or_insert(rank) != &rank {
+                break;
+            }
+            match rank {
+                Rank::LiveNode | Rank::FailedNode => owners.nodes.push(name.clone()),
+                Rank::LiveInstance | Rank::FailedInstance => owners.services.push(name.clone()),
+            }
         }
+        owners
     }
 }

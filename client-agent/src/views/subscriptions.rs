@@ -649,8 +649,8 @@ impl Views {
         with_deadline(deadline, slot.ready()).await
     }
 
-    /// Nodes or services with this address in the agent's own datacenter. The catalog is read for
-    /// it and cached for a few seconds.
+    /// Nodes or services with this address in the agent's own datacenter. The answer is cached
+    /// briefly.
     pub async fn reverse_lookup(&self, ip: IpAddr, deadline: Instant) -> Result<Owners, ViewError> {
         let (channel, meta) = self.local();
         let catalog = Catalog {
@@ -658,13 +658,7 @@ impl Views {
             meta,
             datacenter: self.datacenter(),
         };
-        with_deadline(
-            deadline,
-            self.0
-                .reverse
-                .reverse_lookup(ip, &catalog, self.service_names(None, deadline)),
-        )
-        .await
+        with_deadline(deadline, self.0.reverse.reverse_lookup(ip, &catalog)).await
     }
 
     /// Channel and metadata for calls to the agent's own datacenter.

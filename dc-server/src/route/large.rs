@@ -9,13 +9,13 @@ pub(super) mod executor;
 use std::time::Duration;
 
 use bytes::Bytes;
-use causeway_proto::catalog::ServiceNodesRequest;
-use causeway_proto::health::{ServiceChecksRequest, ServiceHealthRequest};
+use causeway_proto::catalog::{InventoryRequest, ServiceNodesRequest};
+use causeway_proto::health::{ChecksInStateRequest, ServiceChecksRequest, ServiceHealthRequest};
 use causeway_proto::kv;
 use causeway_proto::method::Method;
 
 use crate::access::frame::message;
-use crate::store::State;
+use crate::store::{CheckStatus, State};
 
 /// A response with more rows than this is large.
 const LARGE_RESPONSE_ROWS: usize = 256;
@@ -41,16 +41,21 @@ pub(super) fn is_large(method: &Method, request: &Bytes, state: &State) -> bool 
     match method.path {
         "/causeway.acl.v1.Acl/List"
         | "/causeway.catalog.v1.Catalog/Changes"
-        | "/causeway.catalog.v1.Catalog/Inventory"
         | "/causeway.catalog.v1.Catalog/ListNodes"
         | "/causeway.catalog.v1.Catalog/ListServices"
         | "/causeway.catalog.v1.Catalog/Summary"
         | "/causeway.coordinate.v1.Coordinates/ListNodes"
-        | "/causeway.health.v1.Health/ChecksInState"
         | "/causeway.operator.v1.Operator/Usage"
         | "/causeway.query.v1.Queries/List"
         | "/causeway.session.v1.Sessions/List"
         | "/causeway.txn.v1.Txn/Read" => true,
+        "/causeway.catalog.v1.Catalog/Inventory" => {
+            message::<InventoryRequest>(request).is_ok_and(|decoded| decoded.address.is_empty())
+        }
+        "/causeway.health.v1.Health/ChecksInState" => message::<ChecksInStateRequest>(request)
+            .is_ok_and(|decoded| {
+                state.may_have_more_checks(&CheckStatus::parse(&decoded.state), LARGE_RESPONSE_ROWS)
+            }),
         "/causeway.catalog.v1.Catalog/ServiceNodes" => {
             message::<ServiceNodesRequest>(request).is_ok_and(|decoded| service(&decoded.service))
         }

@@ -1,9 +1,13 @@
 //! Blocking queries: wait until their data changes or their wait time ends.
 
 use std::pin::Pin;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use causeway_proto::meta::Meta;
+use prost::Message;
+use ring::digest::{SHA256, digest};
 use tokio::time::Sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -116,6 +120,60 @@ pub async fn block<T>(
         }
     }
     read(&store.state())
+}
+
+/// Lets a blocking query wait on while its result stays what the client has, although its index rises.
+pub struct Unchanged {
+    /// The client's index.
+    known_index: u64,
+    /// The result when the query arrived; `None`: the client has another one.
+    known: OnceLock<Option<Fingerprint>>,
+    /// The true index of the last result.
+    latest_index: AtomicU64,
+}
+
+#[derive(PartialEq, Eq)]
+struct Fingerprint {
+    /// Thousands of queries may wait, so none keeps its result.
+    digest: Vec<u8>,
+    /// A restore wakes every query.
+    restored: u64,
+}
+
+impl Unchanged {
+    pub fn new(known_index: u64) -> Self {
+        Self {
+            known_index,
+            known: OnceLock::new(),
+            latest_index: AtomicU64::new(0),
+        }
+    }
+
+    /// The index that [`block`] is to see for a result.
+    pub fn index_of(&self, result: &impl Message, index: u64, state: &State) -> u64 {
+        self.latest_index.store(index, Ordering::Relaxed);
+        let fingerprint = || Fingerprint {
+            digest: digest(&SHA256, &result.encode_to_vec()).as_ref().to_vec(),
+            restored: state.restored_at(),
+        };
+        if index == self.known_index {
+            self.known.get_or_init(|| Some(fingerprint()));
+            return index;
+        }
+        match self.known.get_or_init(|| None) {
+            Some(known) if *known == fingerprint() => self.known_index,
+            _ => index,
+        }
+    }
+
+    /// The index of the response, given the one that [`block`] has returned. With the old one, the
+    /// client's next query would return at once.
+    pub fn true_index(&self, returned: u64) -> u64 {
+        if returned == self.known_index {
+            return self.latest_index.load(Ordering::Relaxed);
+        }
+        returned
+    }
 }
 
 /// Completes [`CATCH_UP_TIMEOUT`] after the first call with `running`; never without it. The timer
@@ -292,6 +350,25 @@ mod tests {
             .expect("not lost");
         assert_eq!((index, reads.get()), (6, 2));
         assert_eq!(store.watched(), 0);
+    }
+
+    #[test]
+    fn only_the_result_that_the_client_has_counts_as_unchanged() {
+        let store = Store::new();
+        let state = store.state();
+        let index_of = |query: &Unchanged, result: &str, index| {
+            query.index_of(&result.to_owned(), index, &state)
+        };
+        let current = Unchanged::new(7);
+        assert_eq!(index_of(&current, "same", 7), 7);
+        assert_eq!(index_of(&current, "same", 8), 7);
+        assert_eq!(current.true_index(7), 8);
+        assert_eq!(index_of(&current, "other", 9), 9);
+
+        // A server that lags has never seen what the client has.
+        let lagging = Unchanged::new(7);
+        assert_eq!(index_of(&lagging, "same", 5), 5);
+        assert_eq!(index_of(&lagging, "same", 8), 8);
     }
 
     #[tokio::test]

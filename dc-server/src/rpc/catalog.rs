@@ -176,7 +176,7 @@ impl<L: Log> Catalog for Service<L> {
         if service.is_empty() {
             return Err(Reason::Invalid.status("Missing service name"));
         }
-        self.read(&request, &[Topic::service(service)], |state| {
+        self.read_part(&request, &[Topic::service(service)], |state| {
             let (mut instances, index) = state.service_nodes(service, tags, node_meta);
             state.sort_by_distance(near, &mut instances, |i| {
                 i.node.as_ref().map_or("", |node| &node.name)
@@ -197,7 +197,7 @@ impl<L: Log> Catalog for Service<L> {
         // The index is that of the tables, as in Consul.
         let tables = [Topic::Nodes, Topic::Services];
         let topics = self.store.state().node_topics(name, &tables);
-        self.read(&request, &topics, |state| {
+        self.read_part(&request, &topics, |state| {
             let (row, index) = state.node_services(name);
             let reply = row.map_or_else(NodeServicesReply::default, |row| NodeServicesReply {
                 node: Some(Node::clone(row.node())),
@@ -215,36 +215,31 @@ impl<L: Log> Catalog for Service<L> {
         &self,
         request: Request<InventoryRequest>,
     ) -> Result<Response<InventoryReply>, Status> {
-        let InventoryRequest {
-            node: name,
-            counts,
-            brief,
-        } = request.get_ref();
-        self.read(
-            &request,
-            &[Topic::Nodes, Topic::Services, Topic::Checks],
-            |state| {
-                if *counts && name.is_empty() {
-                    let (counts, index) = state.service_counts(*brief);
-                    return (
-                        InventoryReply {
-                            nodes: Vec::new(),
-                            counts: Some(counts),
-                        },
-                        index,
-                    );
-                }
-                let (rows, index) = state.inventory(name);
-                let nodes = rows.iter().map(|row| row.to_inventory());
-                (
-                    InventoryReply {
-                        nodes: nodes.collect(),
-                        counts: None,
-                    },
-                    index,
-                )
-            },
-        )
+        let query = request.get_ref();
+        let address = match query.address.as_str() {
+            "" => None,
+            text => Some(
+                text.parse()
+                    .map_err(|_| Reason::Invalid.status("Invalid IP address"))?,
+            ),
+        };
+        let topics = [Topic::Nodes, Topic::Services, Topic::Checks];
+        self.read(&request, &topics, |state| {
+            let mut reply = InventoryReply::default();
+            if let Some(ip) = address {
+                reply.nodes = state.holders(ip);
+                reply.is_by_address = true;
+                return (reply, state.inventory_index());
+            }
+            if query.counts && query.node.is_empty() {
+                let (counts, index) = state.service_counts(query.brief);
+                reply.counts = Some(counts);
+                return (reply, index);
+            }
+            let (rows, index) = state.inventory(&query.node);
+            reply.nodes = rows.iter().map(|row| row.to_inventory()).collect();
+            (reply, index)
+        })
         .await
     }
 

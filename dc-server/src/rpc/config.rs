@@ -20,7 +20,7 @@ use validate::{ConfigError, check, check_kind};
 
 use super::{Log, Service, call_id, not_the_primary, time_left};
 use crate::audit::record_failure;
-use crate::store::Topic;
+use crate::store::{State, Topic};
 
 /// Timeout for a write that is forwarded to the primary datacenter.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(9);
@@ -200,39 +200,44 @@ impl<L: Log> Service<L> {
             check_kind(kind).map_err(|e| refused(&e))?;
         }
 
-        let mut response = self
-            .read(request, &[Topic::Configs], |state| {
-                let (reply, index) = match &request.get_ref().known {
-                    Some(known) if kind.is_empty() && name.is_empty() => {
-                        self.resolver_changes.lock().since(state, known.version)
-                    }
-                    _ => {
-                        let (entries, index) = state.configs(kind, name);
-                        let reply = EntriesReply {
-                            entries: entries.iter().map(|e| Entry::clone(e)).collect(),
-                            ..EntriesReply::default()
-                        };
-                        (reply, index)
-                    }
-                };
-                let mut drains = self.drains.active(state);
-                drains.retain(|_| request.get_ref().known.is_some());
-                drains.iter_mut().for_each(|drain| drain.reason.clear());
-                let may_await_restore = index <= 1
-                    && self
-                        .primary
-                        .as_ref()
-                        .is_some_and(|it| it.may_await_restore());
-                (
-                    EntriesReply {
-                        drains,
-                        may_await_restore,
-                        ..reply
-                    },
-                    index,
-                )
-            })
-            .await?;
+        let read = |state: &State| {
+            let (reply, index) = match &request.get_ref().known {
+                Some(known) if kind.is_empty() && name.is_empty() => {
+                    self.resolver_changes.lock().since(state, known.version)
+                }
+                _ => {
+                    let (entries, index) = state.configs(kind, name);
+                    let reply = EntriesReply {
+                        entries: entries.iter().map(|e| Entry::clone(e)).collect(),
+                        ..EntriesReply::default()
+                    };
+                    (reply, index)
+                }
+            };
+            let mut drains = self.drains.active(state);
+            drains.retain(|_| request.get_ref().known.is_some());
+            drains.iter_mut().for_each(|drain| drain.reason.clear());
+            let may_await_restore = index <= 1
+                && self
+                    .primary
+                    .as_ref()
+                    .is_some_and(|it| it.may_await_restore());
+            (
+                EntriesReply {
+                    drains,
+                    may_await_restore,
+                    ..reply
+                },
+                index,
+            )
+        };
+        // Agents and other datacenters follow all entries, and need each index.
+        let topics = [Topic::Configs];
+        let mut response = if kind.is_empty() {
+            self.read(request, &topics, read).await?
+        } else {
+            self.read_part(request, &topics, read).await?
+        };
 
         if request.get_ref().known.is_some() {
             response

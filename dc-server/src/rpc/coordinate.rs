@@ -67,7 +67,7 @@ impl<L: Log> Coordinates for Service<L> {
 
     async fn node(&self, request: Request<NodeRequest>) -> Result<Response<NodesReply>, Status> {
         let node = &request.get_ref().node;
-        self.read(&request, &[Topic::Coordinates], |state| {
+        self.read_part(&request, &[Topic::Coordinates], |state| {
             reply(state.node_coordinates(node))
         })
         .await

@@ -120,7 +120,8 @@ impl<L: Log> Health for Service<L> {
             near,
         } = request.get_ref();
         let status = CheckStatus::parse(status);
-        let topics = [Topic::Checks, Topic::Nodes];
+        // The index is that of the table, as in Consul.
+        let topics = [status.topic(), Topic::Nodes];
         let topics = if node_meta.is_empty() {
             topics.get(..1)
         } else {

@@ -329,7 +329,7 @@ impl<L: Log> Queries for Service<L> {
         if id.len() != 36 {
             return Err(Reason::Refused.status(BAD_ID));
         }
-        self.read(&request, &[Topic::Queries], |state| {
+        self.read_part(&request, &[Topic::Queries], |state| {
             let (query, index) = state.query(id);
             (
                 QueriesReply {

@@ -203,7 +203,7 @@ impl<L: Log> Sessions for Service<L> {
         }
         let id = &request.get_ref().id;
         // The index is that of the table.
-        self.read(&request, &[Topic::Sessions], |state| {
+        self.read(&request, &[Topic::Session(id.as_str().into())], |state| {
             let (session, index) = state.session(id);
             (
                 SessionsReply {
@@ -237,7 +237,8 @@ impl<L: Log> Sessions for Service<L> {
             }
         }
         let node = Some(request.get_ref().node.as_str()).filter(|node| !node.is_empty());
-        self.read(&request, &[Topic::Sessions], |state| {
+        let topic = node.map_or(Topic::Sessions, Topic::sessions_of);
+        self.read(&request, &[topic], |state| {
             let (sessions, index) = state.sessions(node);
             (
                 SessionsReply {

@@ -188,14 +188,17 @@ impl State {
             "" => self.nodes.values().cloned().collect(),
             one => self.node_or_id(one).cloned().into_iter().collect(),
         };
-        (
-            rows,
-            self.indexes
-                .nodes
-                .max(self.indexes.services)
-                .max(self.indexes.checks)
-                .max(1),
-        )
+        (rows, self.inventory_index())
+    }
+
+    /// The index of nodes, services and checks together.
+    pub fn inventory_index(&self) -> u64 {
+        let indexes = &self.indexes;
+        indexes
+            .nodes
+            .max(indexes.services)
+            .max(indexes.checks)
+            .max(1)
     }
 
     /// A node by name or UUID with its services, and the index of both tables.
@@ -323,6 +326,7 @@ impl Writer<'_> {
                 return Ok(());
             }
             (new.modify_index, new.modify_time_ms) = (self.index, self.time_ms);
+            self.state.lookup.remove_address(&key, &row.node.address);
             let old_id = row.node.id.clone();
             if !old_id.is_empty() && old_id != new.id {
                 self.state.node_ids.remove(old_id.as_str());
@@ -334,6 +338,7 @@ impl Writer<'_> {
                 .node_ids
                 .insert(new.id.as_str().into(), Arc::clone(&key));
         }
+        self.state.lookup.add_address(&key, &new.address);
         self.note_registration(action, &new.name, None);
         let new = Arc::new(new);
 
@@ -420,6 +425,10 @@ impl Writer<'_> {
         };
         let node = row.node.name.clone();
         self.note_registration(action, &node, Some(&new));
+        if let Some(old) = &existing {
+            self.state.lookup.remove_address(&key, &old.address);
+        }
+        self.state.lookup.add_address(&key, &new.address);
         if let Some(old) = existing.filter(|old| fold(&old.name) != fold(&new.name)) {
             self.remove_instance(&old.name, &key, &id);
         }
@@ -458,6 +467,7 @@ impl Writer<'_> {
         if let Some(row) = self.state.nodes.get_mut(&key) {
             Arc::make_mut(row).services.remove(service_id);
         }
+        self.state.lookup.remove_address(&key, &service.address);
         self.remove_instance(&service.name, &key, &id);
         self.note_registration(Action::Removed, &name, Some(&service));
         self.state.indexes.services = self.index;
@@ -485,6 +495,7 @@ impl Writer<'_> {
             self.session_destroy(id);
         }
         self.state.nodes.remove(&key);
+        self.state.lookup.remove_address(&key, &row.node.address);
         self.note_registration(Action::Removed, &row.node.name, None);
         self.coordinates_forget(&key);
         if !row.node.id.is_empty() {

@@ -91,14 +91,7 @@ impl State {
         let counts = self.services.values().flat_map(|row| row.counts().iter());
         let mut services = Vec::from_iter(counts.map(copy));
         services.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        (
-            ServiceCounts { services },
-            self.indexes
-                .nodes
-                .max(self.indexes.services)
-                .max(self.indexes.checks)
-                .max(1),
-        )
+        (ServiceCounts { services }, self.inventory_index())
     }
 }
 

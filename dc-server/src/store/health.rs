@@ -7,7 +7,9 @@ use causeway_proto::catalog::Check;
 use causeway_proto::journal::HealthChange;
 use causeway_proto::journal::change::Change as JournalChange;
 
+use super::Topic;
 use super::journal::shorten;
+use super::lookup::PASSING;
 use super::state::{Instance, Name, Refusal, State, Writer, fold, has_meta};
 
 pub(super) const CRITICAL: &str = "critical";
@@ -35,6 +37,14 @@ impl CheckStatus {
             Self::Any
         } else {
             Self::Is(text.to_owned())
+        }
+    }
+
+    /// The topic that wakes a query of such checks.
+    pub fn topic(&self) -> Topic {
+        match self {
+            Self::Any => Topic::Checks,
+            Self::Is(status) => Topic::Status(status.as_str().into()),
         }
     }
 
@@ -90,18 +100,36 @@ impl State {
         (checks, self.service_index(name))
     }
 
+    /// Whether more than so many checks may have a status. Passing ones are not counted.
+    pub fn may_have_more_checks(&self, status: &CheckStatus, limit: usize) -> bool {
+        match status {
+            CheckStatus::Is(status) if status != PASSING => {
+                self.lookup.checks(status).nth(limit).is_some()
+            }
+            _ => true,
+        }
+    }
+
     /// Checks with a status, by node and check ID.
     pub fn checks_in_state(
         &self,
         status: &CheckStatus,
         meta: &BTreeMap<String, String>,
     ) -> (Vec<Arc<Check>>, u64) {
-        let rows = self.nodes.values().filter(|row| has_meta(&row.node, meta));
-        let checks = rows
-            .flat_map(|row| row.checks.values())
-            .filter(|check| status.matches(check))
-            .cloned()
-            .collect();
+        let mut checks = Vec::new();
+        if let CheckStatus::Is(status) = status
+            && status != PASSING
+        {
+            for (node, id) in self.lookup.checks(status) {
+                if let Some(row) = self.nodes.get(node).filter(|row| has_meta(&row.node, meta)) {
+                    checks.extend(row.checks.get(id).cloned());
+                }
+            }
+        } else {
+            for row in self.nodes.values().filter(|row| has_meta(&row.node, meta)) {
+                checks.extend(row.checks().filter(|check| status.matches(check)).cloned());
+            }
+        }
         let index = if meta.is_empty() {
             self.indexes.checks
         } else {
@@ -179,6 +207,12 @@ impl Writer<'_> {
             row.unlink_check(&old.service_id, id);
         }
         let service = new.service_id.clone();
+        if let Some(old) = old {
+            self.state.lookup.remove_check(key, id, &old.status);
+            self.touched.statuses.insert(old.status.as_str().into());
+        }
+        self.state.lookup.add_check(key, id, &new.status);
+        self.touched.statuses.insert(new.status.as_str().into());
         row.link_check(&service, id);
         row.checks.insert(Arc::clone(id), Arc::new(new));
         if let Some(old) = old.filter(|old| old.service_id != service) {
@@ -199,6 +233,8 @@ impl Writer<'_> {
         let id: Name = check_id.into();
         row.checks.remove(&id);
         row.unlink_check(&check.service_id, &id);
+        self.state.lookup.remove_check(&key, &id, &check.status);
+        self.touched.statuses.insert(check.status.as_str().into());
         if is_recorded(&check.status) {
             self.note_health(&check, &check.status, "");
         }

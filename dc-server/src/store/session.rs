@@ -71,6 +71,7 @@ impl Writer<'_> {
         self.state.sessions.insert(Arc::clone(&id), Arc::new(new));
         self.state.indexes.sessions = self.index;
         self.touched.sessions.insert(id);
+        self.touched.session_nodes.insert(key);
         Ok(())
     }
 
@@ -116,6 +117,7 @@ impl Writer<'_> {
         self.end_queries_of(id);
         self.state.indexes.sessions = self.index;
         self.touched.sessions.insert(id.into());
+        self.touched.session_nodes.insert(key);
         self.events
             .push(Event::SessionDestroyed { id: id.to_owned() });
     }

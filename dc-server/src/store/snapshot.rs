@@ -21,6 +21,7 @@ use imbl::{OrdMap, OrdSet};
 use prost::Message;
 
 use super::journal::{self, Journal};
+use super::lookup::Lookup;
 use super::state::{Name, NodeRow, State, Writer, fold};
 use crate::feature::{FIRST, KNOWN};
 
@@ -488,9 +489,10 @@ pub(super) fn read(input: &mut impl Read, datacenter: &Name) -> Result<State, Re
     Ok(state)
 }
 
-/// Rebuilds the rows of services, which a snapshot does not contain, from nodes, services and
-/// checks.
+/// Rebuilds the rows of services and the indexes, which a snapshot does not contain, from nodes,
+/// services and checks.
 fn join_all(state: &mut State) {
+    state.lookup = Lookup::of(&state.nodes);
     let index = state.index;
     let nodes: Vec<Name> = state.nodes.keys().cloned().collect();
     let mut writer = Writer::new(state, index, 0);

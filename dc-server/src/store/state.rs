@@ -20,6 +20,7 @@ use imbl::{OrdMap, OrdSet};
 use super::Event;
 use super::dedup::DedupTable;
 use super::journal::Journal;
+use super::lookup::Lookup;
 use crate::feature;
 
 pub(crate) type Name = Arc<str>;
@@ -395,6 +396,8 @@ pub struct State {
     pub(super) nodes: OrdMap<Name, Arc<NodeRow>>,
     /// Node key by UUID.
     pub(super) node_ids: OrdMap<Name, Name>,
+    /// Nodes by address, and checks by status.
+    pub(super) lookup: Lookup,
     pub(super) services: OrdMap<Name, Arc<ServiceRow>>,
     /// Service names as spelled, by folded name. Changes only when a name is added or removed.
     pub(super) names: OrdMap<Name, Name>,
@@ -506,6 +509,10 @@ pub(super) struct ChangeSet {
     pub(super) services: BTreeSet<Name>,
     pub(super) keys: BTreeSet<Name>,
     pub(super) sessions: BTreeSet<Name>,
+    /// The nodes of those sessions.
+    pub(super) session_nodes: BTreeSet<Name>,
+    /// The statuses that changed checks had or have.
+    pub(super) statuses: BTreeSet<Name>,
     pub(super) tokens: BTreeSet<Name>,
     pub(super) node_table: bool,
     pub(super) service_table: bool,
@@ -528,6 +535,8 @@ impl ChangeSet {
         self.services.append(&mut other.services);
         self.keys.append(&mut other.keys);
         self.sessions.append(&mut other.sessions);
+        self.session_nodes.append(&mut other.session_nodes);
+        self.statuses.append(&mut other.statuses);
         self.tokens.append(&mut other.tokens);
         self.node_table |= other.node_table;
         self.service_table |= other.service_table;

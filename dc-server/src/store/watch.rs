@@ -29,6 +29,8 @@ pub enum Topic {
     ServiceNames,
     /// Any check.
     Checks,
+    /// The checks that have or had one status.
+    Status(Arc<str>),
     /// One key.
     Key(Arc<str>),
     /// All keys with this prefix.
@@ -53,12 +55,19 @@ pub enum Topic {
     Journal,
     /// One session.
     Session(Arc<str>),
+    /// The sessions of one node. Created by [`Topic::sessions_of`].
+    SessionsOf(Arc<str>),
 }
 
 impl Topic {
     /// A node by name, case-insensitive.
     pub fn node(name: &str) -> Self {
         Self::Node(fold(name))
+    }
+
+    /// The sessions of a node, whose name is case-insensitive.
+    pub fn sessions_of(node: &str) -> Self {
+        Self::SessionsOf(fold(node))
     }
 
     /// A service by name, case-insensitive.
@@ -204,6 +213,8 @@ impl Watches {
         names(&touched.services, Topic::Service);
         names(&touched.keys, Topic::Key);
         names(&touched.sessions, Topic::Session);
+        names(&touched.session_nodes, Topic::SessionsOf);
+        names(&touched.statuses, Topic::Status);
         names(&touched.tokens, Topic::Token);
 
         let tables = [

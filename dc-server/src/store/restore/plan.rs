@@ -186,6 +186,7 @@ pub(crate) fn plan(live: &State, saved: &Saved, with: &Circumstances) -> Result<
         // Users' data.
         nodes: _,
         node_ids: _,
+        lookup: _,
         services: _,
         names: _,
         coordinates: _,

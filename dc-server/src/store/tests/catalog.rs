@@ -411,3 +411,43 @@ fn a_command_of_a_newer_version_is_refused_not_guessed() {
     assert!(!applied.outcome.done && applied.outcome.error.contains("upgrade"));
     assert_eq!(store.state().index(), 7, "the entry counts as applied");
 }
+
+#[test]
+fn an_address_is_found_as_long_as_a_node_or_an_instance_has_it() {
+    let mut log = Log::new();
+    let at = |id, address: &str| Service {
+        address: address.to_owned(),
+        ..service(id, "web", &[])
+    };
+    let holders = |log: &Log, address: &str| {
+        let mut found = Vec::new();
+        for row in log.store.state().holders(address.parse().unwrap()) {
+            let mut names = vec![row.node.unwrap().name];
+            names.extend(row.services.into_iter().map(|service| service.id));
+            names.extend(row.checks.into_iter().map(|check| check.id));
+            found.push(names.join(" "));
+        }
+        found
+    };
+    let host = Node {
+        address: "192.0.2.1".into(),
+        ..node("a")
+    };
+    let checks = vec![check("bad", "1", "critical"), check("good", "1", "passing")];
+    log.ok(register(
+        host.clone(),
+        Some(at("1", "2001:DB8::0:1")),
+        checks,
+    ));
+    log.ok(register(host.clone(), Some(at("2", "2001:db8::1")), vec![]));
+    log.ok(register(node("b"), Some(at("3", "192.0.2.1")), vec![]));
+    assert_eq!(holders(&log, "192.0.2.1"), ["a", "b 3"]);
+    assert_eq!(holders(&log, "2001:db8::1"), ["a 1 2 bad"]);
+    assert!(holders(&log, "192.0.2.2").is_empty());
+
+    log.ok(register(host, Some(at("1", "192.0.2.2")), vec![]));
+    assert_eq!(holders(&log, "2001:db8::1"), ["a 2"]);
+    log.ok(deregister("a", "", ""));
+    assert_eq!(holders(&log, "192.0.2.1"), ["b 3"]);
+    assert!(holders(&log, "2001:db8::1").is_empty());
+}

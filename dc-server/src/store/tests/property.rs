@@ -42,8 +42,17 @@ fn any_node() -> impl Strategy<Value = Node> {
 }
 
 fn any_service() -> impl Strategy<Value = Service> {
-    (one_of(&SERVICE_IDS), one_of(&SERVICES), 0..=2_usize)
-        .prop_map(|(id, name, tags)| service(id, name, &["t", "u"][..tags]))
+    let address = one_of(&["", "", "10.0.0.1", "10.0.0.9", "db.example"]);
+    let fields = (
+        one_of(&SERVICE_IDS),
+        one_of(&SERVICES),
+        0..=2_usize,
+        address,
+    );
+    fields.prop_map(|(id, name, tags, address)| Service {
+        address: address.to_owned(),
+        ..service(id, name, &["t", "u"][..tags])
+    })
 }
 
 fn any_registration() -> impl Strategy<Value = RegisterRequest> {

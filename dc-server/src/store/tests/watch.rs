@@ -112,6 +112,44 @@ async fn who_is_woken_by_what() {
 }
 
 #[tokio::test]
+async fn only_checks_that_have_or_had_a_status_wake_its_watchers() {
+    let mut log = setup();
+    let set = |id, status| register(node("a"), None, vec![check(id, "", status)]);
+    for (command, is_woken) in [
+        (set("one", "passing"), false),
+        (set("one", "warning"), false),
+        (set("one", "critical"), true),
+        (set("other", "passing"), false),
+        (set("one", "passing"), true),
+        (set("other", "critical"), true),
+        (deregister("a", "", "one"), false),
+        (deregister("a", "", ""), true),
+    ] {
+        let mut watch = log.store.watch(&[Topic::Status("critical".into())]);
+        log.ok(command.clone());
+        assert_eq!(woken(&mut watch).await, is_woken, "{command:?}");
+    }
+}
+
+#[tokio::test]
+async fn only_sessions_of_a_node_wake_its_watchers() {
+    let mut log = setup();
+    let create = |id, node| command::Command::SessionCreate(session(&uuid(id), node));
+    let destroy = |id| command::Command::SessionDestroy(DestroyRequest { id: uuid(id) });
+    for (command, is_woken) in [
+        (create(2, "b"), false),
+        (create(3, "a"), true),
+        (destroy(2), false),
+        (destroy(3), true),
+        (deregister("a", "", ""), true),
+    ] {
+        let mut watch = log.store.watch(&[Topic::sessions_of("A")]);
+        log.ok(command.clone());
+        assert_eq!(woken(&mut watch).await, is_woken, "{command:?}");
+    }
+}
+
+#[tokio::test]
 async fn a_change_between_reading_and_waiting_is_not_lost() {
     let mut log = setup();
     let mut watch = log

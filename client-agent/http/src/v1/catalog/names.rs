@@ -121,7 +121,7 @@ async fn by_instance(
     let request = InventoryRequest {
         node: String::new(),
         counts: false,
-        brief: false,
+        ..InventoryRequest::default()
     };
     options.meta.filter = call.filter_text();
     let (reply, answer) = read!(call, options, CatalogClient<_>, inventory, request)?;

@@ -3,6 +3,20 @@
 use super::*;
 
 #[test]
+fn a_forecast_gets_no_numbers_that_include_unexported_services() {
+    use causeway_proto::verdict::{Outlook, ReportReply};
+    let report = ReportReply {
+        outlook: Some(Outlook {
+            counts: Some(catalog::ServiceCounts::default()),
+            ..Outlook::default()
+        }),
+        ..ReportReply::default()
+    };
+    let seen: ReportReply = left(Filter::Verdict, Family::Health, &report).unwrap();
+    assert_eq!(seen.outlook, Some(Outlook::default()));
+}
+
+#[test]
 fn answers_lose_what_is_not_exported() {
     let node = |name: &str| Node {
         name: name.into(),
@@ -75,6 +89,7 @@ fn answers_lose_what_is_not_exported() {
             .collect(),
     };
     let all = catalog::InventoryReply {
+        is_by_address: false,
         nodes: vec![on("n1", &["db", "web"]), on("n2", &["db"]), on("n3", &[])],
         counts: None,
     };
