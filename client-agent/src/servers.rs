@@ -5,5 +5,6 @@ pub mod choose;
 mod floor;
 mod laggards;
 mod pool;
+mod shortcut;
 
 pub use pool::Servers;

@@ -299,6 +299,7 @@ impl<L: Log> Handlers<L> {
             known_leader,
             last_contact,
             filtered: false,
+            token_version: None,
         }
     }
 
@@ -310,6 +311,28 @@ impl<L: Log> Handlers<L> {
         read: impl Fn(&State) -> (T, u64),
     ) -> Result<Response<T>, Status> {
         self.read_beside(request, topics, &|_| None, read).await
+    }
+
+    /// Reads a part of what the topics cover. Changes of the rest do not end a blocking query.
+    async fn read_part<Q, T: prost::Message>(
+        &self,
+        request: &Request<Q>,
+        topics: &[Topic],
+        read: impl Fn(&State) -> (T, u64),
+    ) -> Result<Response<T>, Status> {
+        let known_index = Meta::read(request.metadata().as_ref()).min_index;
+        if known_index == 0 {
+            return self.read(request, topics, read).await;
+        }
+        let unchanged = blocking::Unchanged::new(known_index);
+        let read = |state: &State| {
+            let (result, index) = read(state);
+            let index = unchanged.index_of(&result, index, state);
+            (result, index)
+        };
+        let response = self.read(request, topics, read).await?;
+        let index = unchanged.true_index(ResponseMeta::from_response(&response).index);
+        Ok(self.answer(index).response(response.into_inner()))
     }
 
     /// Reads data that may not exist yet; see [`blocking::WakeTopic`].

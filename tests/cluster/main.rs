@@ -37,6 +37,7 @@ mod lost_quorum;
 mod machine_restarts;
 mod malformed_input;
 mod malicious_datacenter;
+mod needless_work;
 mod observability;
 mod operator;
 mod options;

@@ -484,6 +484,7 @@ pub(super) fn response_meta(head: &Parts) -> ResponseMeta {
             .is_none_or(|known| known == "true"),
         last_contact: Duration::from_millis(number("x-consul-lastcontact")),
         filtered: false,
+        token_version: None,
     }
 }
 

@@ -119,6 +119,23 @@ pub(super) fn is_stale_read(plan: Plan, headers: &HeaderMap, datacenter: &str) -
         && target.is_none_or(|it| it == datacenter)
 }
 
+/// Whether a call is a short one that only the leader of this datacenter can answer. Blocking
+/// queries stay spread over the servers.
+pub(super) fn is_for_leader(plan: Plan, headers: &HeaderMap, datacenter: &str) -> bool {
+    let consistency = headers.get(meta::CONSISTENCY);
+    let target = headers.get(meta::DATACENTER);
+    matches!(plan.kind, Some(Kind::Read | Kind::Write))
+        && !plan.is_blocking
+        && consistency.is_none_or(|named| named != meta::Consistency::Stale.as_str())
+        && target.is_none_or(|named| named == datacenter)
+        && !headers.contains_key(meta::FROM)
+}
+
+/// The leader that has answered, if the response came through a follower.
+pub(super) fn named_leader(headers: &HeaderMap) -> Option<SocketAddr> {
+    headers.get(meta::LEADER)?.to_str().ok()?.parse().ok()
+}
+
 /// Whether the response says that the server is shutting down and did nothing, so that another one
 /// should be asked.
 pub fn is_draining(headers: &HeaderMap) -> bool {

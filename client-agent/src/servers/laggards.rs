@@ -251,7 +251,7 @@ async fn is_any_current(servers: Vec<(ServerKey, Channel)>) -> bool {
 }
 
 /// Whether a server has a leader with a majority, or `None` if it does not answer.
-async fn has_leader(channel: Channel) -> Option<bool> {
+pub(super) async fn has_leader(channel: Channel) -> Option<bool> {
     let mut client = StatusClient::new(channel);
     let reply = timeout(ANSWER_TIMEOUT, client.leader(LeaderRequest {})).await;
     Some(!reply.ok()?.ok()?.get_ref().address.is_empty())

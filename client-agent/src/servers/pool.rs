@@ -27,7 +27,7 @@ use futures::{FutureExt, StreamExt};
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -35,7 +35,8 @@ use tonic::body::Body;
 
 use super::answers::{self, AnswerBytes};
 use super::choose::{self, MAX_ATTEMPTS, Order, Plan};
-use super::laggards::Laggards;
+use super::laggards::{Laggards, has_leader};
+use super::shortcut::Shortcut;
 
 /// Largest request, in bytes. Requests are buffered for retries.
 const MAX_REQUEST_BYTES: usize = 8 << 20;
@@ -57,6 +58,9 @@ struct Inner {
     local: Option<Channel>,
     order: Mutex<Order>,
     laggards: Laggards,
+    shortcut: Mutex<Shortcut>,
+    /// Asks [`Inner::probe_leaders`] for a probe.
+    probe_due: Notify,
     dial: Box<dyn Fn(SocketAddr) -> Channel + Send + Sync>,
     /// Requests in flight from other datacenters, which a gateway in this process forwards.
     foreign: RequestBytes<String>,
@@ -108,6 +112,8 @@ impl Servers {
             local,
             order: Mutex::default(),
             laggards: Laggards::default(),
+            shortcut: Mutex::default(),
+            probe_due: Notify::new(),
             dial: Box::new(dial),
             foreign: RequestBytes::default(),
             answers: AnswerBytes::default(),
@@ -129,8 +135,11 @@ impl Servers {
                     follower.update(&now, &datacenter, &mut rng);
                 }
             };
-            stop.run_until_cancelled(futures::future::join(update, leave))
-                .await;
+            tokio::select! {
+                () = stop.cancelled() => {}
+                _ = futures::future::join(update, leave) => {}
+                () = follower.probe_leaders() => {}
+            }
         });
         Self { inner }
     }
@@ -190,7 +199,33 @@ impl Inner {
         }
     }
 
+    /// Finds out whether this agent reaches the leader, so that no call has to. It never returns.
+    async fn probe_leaders(&self) {
+        loop {
+            self.probe_due.notified().await;
+            let named = self.shortcut.lock().named();
+            let servers = self.channels.load_full();
+            if let Some((leader, channel)) = servers.iter().find(|(addr, _)| Some(*addr) == named) {
+                let is_reachable = has_leader(channel.clone()).await == Some(true);
+                self.shortcut.lock().set_reachable(*leader, is_reachable);
+            }
+        }
+    }
+
+    /// Learns from a server's response to a call for the leader.
+    fn note_leader(&self, server: SocketAddr, response: &Response) {
+        let now = Instant::now();
+        if let Some(leader) = choose::named_leader(response.headers()) {
+            if self.shortcut.lock().on_forwarded(leader, now) {
+                self.probe_due.notify_one();
+            }
+        } else if !response.headers().contains_key(meta::REASON) {
+            self.shortcut.lock().on_answer(server, now);
+        }
+    }
+
     fn broke(&self, server: SocketAddr) {
+        self.shortcut.lock().set_reachable(server, false);
         let mut order = self.order.lock();
         if order.broke(server) {
             self.publish(&order);
@@ -252,11 +287,15 @@ impl Inner {
                 Err(refused) => return Ok(refused.into_http()),
             };
             let is_stale_read = choose::is_stale_read(plan, &parts.headers, &self.datacenter);
+            // The server in this process forwards a call in as few steps as the agent could.
+            let is_for_leader = self.local.is_none()
+                && choose::is_for_leader(plan, &parts.headers, &self.datacenter);
             let template = Template {
                 parts,
                 body,
                 start,
                 is_stale_read,
+                is_for_leader,
             };
             self.persist(&template, plan).await
         };
@@ -386,7 +425,11 @@ impl Inner {
             true => self.laggards.server_ahead().await,
             false => None,
         };
-        let mut candidates = self.candidates(plan.kind, ahead);
+        let first = match template.is_for_leader {
+            true => self.shortcut.lock().target(Instant::now()),
+            false => ahead,
+        };
+        let mut candidates = self.candidates(plan.kind, first);
         candidates.truncate(MAX_ATTEMPTS);
         let mut candidates = candidates.into_iter();
         let mut running: FuturesUnordered<BoxFuture<'static, Attempt>> = FuturesUnordered::new();
@@ -454,6 +497,11 @@ impl Inner {
                             let index = ResponseMeta::read(response.headers()).index;
                             self.laggards.raise_floor(addr, index);
                         }
+                        if let (Some(addr), Ok(response)) = (addr, &answer)
+                            && template.is_for_leader
+                        {
+                            self.note_leader(addr, response);
+                        }
                         return answer;
                     }
                     if let Some(addr) = addr {
@@ -476,6 +524,7 @@ struct Template {
     body: Bytes,
     start: Instant,
     is_stale_read: bool,
+    is_for_leader: bool,
 }
 
 impl Template {

@@ -174,6 +174,42 @@ pub fn holdings(state: &State, token: &Token) -> Holdings {
     out
 }
 
+/// A token's policies and identities as agents get them, without the time that it has left.
+pub fn describe(state: &State, identity: &Identity, default: DefaultPolicy) -> ResolveReply {
+    let mut reply = match &identity.primary_reply {
+        Some(reply) => ResolveReply::clone(reply),
+        None => describe_stored(state, identity),
+    };
+    reply.expires_in_ms = 0;
+    reply.default_allow = default == DefaultPolicy::Allow;
+    reply.enabled = true;
+    reply
+}
+
+fn describe_stored(state: &State, identity: &Identity) -> ResolveReply {
+    let mut reply = ResolveReply {
+        accessor_id: identity.accessor.clone(),
+        local: identity.local,
+        ..ResolveReply::default()
+    };
+    let Some(token) = state.acl_token(&identity.accessor) else {
+        return reply;
+    };
+    let grants = holdings(state, token);
+    reply.service_identities = grants.services;
+    reply.node_identities = grants.nodes;
+    for policy in &grants.policies {
+        reply.policies.push(Policy::clone(policy));
+    }
+    reply.modify_index = token.modify_index;
+    for link in &token.roles {
+        if let Some(role) = state.acl_role(&link.id) {
+            reply.modify_index = reply.modify_index.max(role.modify_index);
+        }
+    }
+    reply
+}
+
 /// Compiles [`Identity::authorizer`] and [`Identity::replicator`].
 fn authorizers<'a>(
     all: Vec<&'a Policy>,

@@ -482,12 +482,7 @@ impl Router {
             tracing::debug!(verdict = ?route, "call routed");
             let attempt = match route {
                 Route::Refuse(reason, text) => return Err(reason.status(text)),
-                Route::Away(to) => {
-                    if let Some(acls) = &self.acls {
-                        Box::pin(acls.check_body(&to, call.method.path, &call.body)).await?;
-                    }
-                    return Box::pin(self.forward_to_gateway(call)).await;
-                }
+                Route::Away(to) => return Box::pin(self.forward_away(call, &to)).await,
                 Route::Gateway => {
                     Box::pin(self.check_token(call)).await?;
                     return Box::pin(self.forward_to_gateway(call)).await;

@@ -1,7 +1,7 @@
 //! Service `Acl`. The router has authorised the caller ([`crate::access::acl::authorize`]).
 
 use causeway_proto::access::{
-    ANONYMOUS_SECRET, DENIED, DefaultPolicy, DerivedToken, HIDDEN, NOT_FOUND, ResolvedToken,
+    ANONYMOUS_SECRET, DENIED, DerivedToken, HIDDEN, NOT_FOUND, ResolvedToken,
 };
 use causeway_proto::acl::acl_server::Acl;
 use causeway_proto::acl::item::Item as AclItem;
@@ -22,7 +22,7 @@ use crate::access::acl::copies::copy_for_datacenter;
 use crate::access::acl::primary::published;
 use crate::access::acl::resolver::{delete_reset_file, now_ms, now_ns, read_reset_index};
 use crate::access::acl::write::{ItemSeed, WriteError};
-use crate::access::acl::{Acls, Credential, holdings, write};
+use crate::access::acl::{Acls, Credential, describe, write};
 use crate::access::login;
 use crate::access::login::LoginError;
 use crate::access::login::config::Config;
@@ -143,44 +143,9 @@ impl<L: Log> Service<L> {
         } else {
             identity.expires_ms.saturating_sub(now_ms()).max(1)
         };
-        let default_allow = acls.settings().default == DefaultPolicy::Allow;
-        if let Some(reply) = &identity.primary_reply {
-            return Ok(ResolveReply {
-                expires_in_ms,
-                default_allow,
-                enabled: true,
-                ..ResolveReply::clone(reply)
-            });
-        }
-
-        let state = self.store.state();
-        let token = state.acl_token(&identity.accessor);
-        let grants = token
-            .map(|token| holdings(&state, token))
-            .unwrap_or_default();
-        let modify_index = token.map_or(0, |token| {
-            let roles = token
-                .roles
-                .iter()
-                .filter_map(|link| state.acl_role(&link.id));
-            roles
-                .map(|role| role.modify_index)
-                .fold(token.modify_index, u64::max)
-        });
         Ok(ResolveReply {
-            accessor_id: identity.accessor.clone(),
-            local: identity.local,
-            service_identities: grants.services,
-            node_identities: grants.nodes,
             expires_in_ms,
-            default_allow,
-            enabled: true,
-            policies: grants
-                .policies
-                .iter()
-                .map(|it| causeway_proto::acl::Policy::clone(it))
-                .collect(),
-            modify_index,
+            ..describe(&self.store.state(), &identity, acls.settings().default)
         })
     }
 
@@ -418,7 +383,7 @@ impl<L: Log> Acl for Service<L> {
         }
 
         let mut reply = self
-            .read(&request, &[Topic::Acls], |state| {
+            .read_part(&request, &[Topic::Acls], |state| {
                 let (item, index) = state.acl(kind, id, name);
                 (ItemReply { item }, index)
             })

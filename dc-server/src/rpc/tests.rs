@@ -321,7 +321,8 @@ async fn catalog_and_health() {
             index: 1,
             known_leader: true,
             last_contact: Duration::from_millis(3),
-            filtered: false
+            filtered: false,
+            token_version: None,
         }
     );
     assert_eq!(nodes.into_inner().nodes.len(), 1);
@@ -360,7 +361,7 @@ async fn catalog_and_health() {
             .inventory(InventoryRequest {
                 node: name.into(),
                 counts: false,
-                brief: false,
+                ..InventoryRequest::default()
             })
             .await
             .unwrap();

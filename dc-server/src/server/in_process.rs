@@ -137,6 +137,7 @@ impl InProcess for InProcessCalls {
                     known_leader,
                     last_contact,
                     filtered: false,
+                    token_version: None,
                 },
             ))
         })
@@ -173,6 +174,7 @@ impl InProcess for InProcessCalls {
                     known_leader,
                     last_contact,
                     filtered,
+                    token_version: None,
                 },
             ))
         })

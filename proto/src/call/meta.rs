@@ -52,6 +52,10 @@ pub const KNOWN_LEADER: HeaderName = HeaderName::from_static("causeway-known-lea
 pub const LAST_CONTACT: HeaderName = HeaderName::from_static("causeway-last-contact-ms");
 /// Response: `true` if entries were removed that the token may not see.
 pub const FILTERED: HeaderName = HeaderName::from_static("causeway-filtered");
+/// Response: the RPC address of the leader, if a follower has forwarded the call to it.
+pub const LEADER: HeaderName = HeaderName::from_static("causeway-leader");
+/// Response: see [`ResponseMeta::token_version`].
+pub const TOKEN_VERSION: HeaderName = HeaderName::from_static("causeway-token-version");
 /// Response or error: the reason, as [`super::rejection::Reason`] spells it.
 pub const REASON: HeaderName = HeaderName::from_static("causeway-reason");
 
@@ -347,6 +351,9 @@ pub struct ResponseMeta {
     pub last_contact: Duration,
     /// Whether entries were removed that the token may not see.
     pub filtered: bool,
+    /// The [version](crate::access::ResolvedToken::version) of the caller's token when a server of
+    /// its own datacenter passed on this response of another one. Only that server writes it.
+    pub token_version: Option<u64>,
 }
 
 impl ResponseMeta {
@@ -368,6 +375,7 @@ impl ResponseMeta {
             index: text(&INDEX).and_then(|v| v.parse().ok()).unwrap_or(0),
             known_leader: text(&KNOWN_LEADER) == Some("true"),
             filtered: text(&FILTERED) == Some("true"),
+            token_version: text(&TOKEN_VERSION).and_then(|v| v.parse().ok()),
             last_contact: Duration::from_millis(
                 text(&LAST_CONTACT)
                     .and_then(|v| v.parse().ok())

@@ -174,6 +174,7 @@ impl Read<'_> {
                 known_leader: age.is_none(),
                 last_contact: age.unwrap_or_default(),
                 filtered,
+                token_version: None,
             },
             consistency: self.options.meta.consistency,
             corrections: live.corrections,

@@ -28,6 +28,8 @@ pub(crate) struct Reply {
     /// The compressed body, if many clients share the response. The first client that accepts
     /// compression creates it.
     pub(crate) compressed: Option<Arc<OnceCell<Bytes>>>,
+    /// See [`ResponseMeta::token_version`]. The client does not get it.
+    pub(crate) token_version: Option<u64>,
 }
 
 /// Completes when a stream must end.
@@ -74,6 +76,7 @@ impl Reply {
             lines: None,
             until: None,
             compressed: None,
+            token_version: None,
         }
     }
 
@@ -146,6 +149,7 @@ impl Reply {
             .insert(INDEX, HeaderValue::from(meta.index.max(1)));
         self.headers
             .insert(BACKEND, HeaderValue::from_static("blocking-query"));
+        self.token_version = meta.token_version;
         self.contact(meta)
     }
 

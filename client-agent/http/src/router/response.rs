@@ -38,6 +38,7 @@ pub(super) async fn of(
         lines,
         until,
         compressed: shared,
+        token_version: _,
     } = reply;
     headers.insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
 

@@ -1,3 +1,4 @@
+mod shortcut;
 mod stale_reads;
 
 use std::collections::BTreeMap;

@@ -1,7 +1,9 @@
 //! Forwards calls to the leader and to other datacenters.
 
+use causeway_proto::access::ResolvedToken;
 use causeway_proto::channel::{Channel, Response};
 use causeway_proto::federation::DirectoryRequest;
+use causeway_proto::meta::{LEADER, TOKEN_VERSION};
 use causeway_proto::method::{Kind, LIST_DATACENTERS};
 use causeway_proto::rejection::{NO_PATH, Reason, UNREACHABLE};
 use causeway_rpc::dial::CONNECT_TIMEOUT;
@@ -10,6 +12,7 @@ use tonic::Status;
 
 use super::Router;
 use super::call::{Attempt, Call, classify, refusal, timed_out};
+use crate::access::acl::{Credential, describe};
 use crate::access::frame::message;
 use crate::gateways::{may_try_another, priority};
 use crate::route::decide::may_repeat;
@@ -27,15 +30,21 @@ impl Router {
         leader: u64,
     ) -> Result<Attempt, Status> {
         let membership = self.consensus.membership();
-        let Some(channel) = self
-            .consensus
-            .network()
-            .channel(leader, membership.get_node(&leader))
-        else {
+        let network = self.consensus.network();
+        let Some(address) = network.address(leader, membership.get_node(&leader)) else {
             return Ok(Attempt::Retry);
         };
+        let channel = network.channel_at(address);
         match timeout_at(call.deadline, channel.call(call.next_hop())).await {
-            Ok(Ok(response)) => Ok(classify(call, response, false)),
+            Ok(Ok(mut response)) => {
+                // A busy agent then calls the leader itself. Other datacenters cannot.
+                if call.meta.from.is_none()
+                    && let Ok(address) = address.to_string().try_into()
+                {
+                    response.headers_mut().entry(LEADER).or_insert(address);
+                }
+                Ok(classify(call, response, false))
+            }
             Ok(Err(error)) if call.method.kind != Kind::Write || !error.sent => Ok(Attempt::Retry),
             Ok(Err(error)) => Ok(Attempt::InDoubt(Reason::OutcomeUnknown.status(format!(
                 "the connection to the leader failed while the write was under way ({error}); it \
@@ -43,6 +52,27 @@ impl Router {
             )))),
             Err(_) => Err(timed_out()),
         }
+    }
+
+    /// Forwards a call to another datacenter.
+    ///
+    /// An agent keeps the response to a read for an outage, together with the version of its token.
+    /// The response names that version, so that the agent need not ask for it with a second call.
+    pub(super) async fn forward_away(&self, call: &Call, to: &str) -> Result<Response, Status> {
+        let Some(acls) = &self.acls else {
+            return self.forward_to_gateway(call).await;
+        };
+        Box::pin(acls.check_body(to, call.method.path, &call.body)).await?;
+        let mut response = self.forward_to_gateway(call).await?;
+        response.headers_mut().remove(TOKEN_VERSION);
+        if call.method.kind == Kind::Read
+            && let Some(identity) = acls.local_identity(Credential::of(&call.meta))
+        {
+            let reply = describe(&self.store.state(), &identity, acls.settings().default);
+            let version = ResolvedToken::new(reply).version();
+            response.headers_mut().insert(TOKEN_VERSION, version.into());
+        }
+        Ok(response)
     }
 
     /// The gateways of this datacenter, in the order to try them.

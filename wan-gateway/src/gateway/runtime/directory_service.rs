@@ -193,6 +193,7 @@ fn answer(index: u64, reply: DirectoryReply) -> Response<DirectoryReply> {
         known_leader: true,
         last_contact: Duration::ZERO,
         filtered: false,
+        token_version: None,
     }
     .response(reply)
 }

@@ -11,7 +11,7 @@ use super::{Answers, saved};
 use crate::call::coalesce::QueryKey;
 use crate::call::{Call, view};
 use crate::message::failure::Failure;
-use crate::message::reply::Reply;
+use crate::message::reply::{BufferedReply, Reply};
 
 /// The endpoints whose last known instances are in views. Only release 0.5.0 saved their responses.
 const WITH_VIEWS: [&str; 2] = ["/v1/health/service/", "/v1/catalog/service/"];
@@ -50,16 +50,8 @@ impl LastAnswers {
                 let Some(whole) = reply.whole().filter(|_| reply.is_current()) else {
                     return Ok(reply);
                 };
-                // New content may be due to new permissions, which the agent's cache of tokens does
-                // not have yet.
-                let stored = call.ctx.acls.as_ref().and_then(|_| answers().peek(&read));
-                let is_repeated = stored.is_some_and(|stored| stored.has_same_body(&whole));
-                let max_age = if is_repeated {
-                    Duration::MAX
-                } else {
-                    Duration::ZERO
-                };
-                if let Ok(permissions) = current_permissions(call, &read, max_age).await {
+                let permissions = self.permissions_of(call, &read, &whole, reply.token_version);
+                if let Ok(permissions) = permissions.await {
                     // A response that is saved is kept current, so that an answer never goes back.
                     if !oldest.is_zero() || saved::get(call, &read).is_some() {
                         saved::keep(call, &read, &reply, saved::version(permissions.as_ref()));
@@ -104,6 +96,31 @@ impl LastAnswers {
                 Err(failure)
             }
         }
+    }
+
+    /// The permissions that a response was read with; `None`: access control is off.
+    async fn permissions_of(
+        &self,
+        call: &Call<'_>,
+        read: &QueryKey,
+        whole: &BufferedReply,
+        token_version: Option<u64>,
+    ) -> Result<Option<Permissions>, AclError> {
+        let began = Instant::now();
+        let Some(cached) = current_permissions(call, read, Duration::MAX).await? else {
+            return Ok(None);
+        };
+        // A local token reads other datacenters as the anonymous one, whose version no server names.
+        if token_version == Some(cached.here.version()) && !cached.here.is_local() {
+            return Ok(Some(cached));
+        }
+        let stored = self.0.lock().peek(read);
+        if stored.is_some_and(|stored| stored.has_same_body(whole)) {
+            return Ok(Some(cached));
+        }
+        // New content may be due to new permissions, which the cache does not have unless it has
+        // just been filled.
+        current_permissions(call, read, began.elapsed()).await
     }
 }
 
