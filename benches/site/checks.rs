@@ -9,8 +9,8 @@ use causeway_testkit::usage;
 use serde_json::json;
 use tokio::runtime::Runtime;
 
-use crate::client::{Conn, put_all};
 use crate::subject::Datacenter;
+use causeway_testkit::client::{Conn, put_all};
 
 /// Changes of a check's status for one figure.
 const CHANGES: usize = 500;

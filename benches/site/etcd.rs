@@ -8,7 +8,7 @@ use causeway_testkit::load;
 use tokio::runtime::Runtime;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::client::at_once;
+use causeway_testkit::client::at_once;
 
 /// `etcdserverpb.PutRequest`, with only the fields that are needed.
 #[derive(Clone, PartialEq, prost::Message)]

@@ -6,9 +6,9 @@ use causeway_testkit::table::{Table, quantile};
 use serde_json::json;
 use tokio::runtime::Runtime;
 
-use crate::client::{Conn, at_once, put_all};
 use crate::setting;
 use crate::subject::Datacenter;
+use causeway_testkit::client::{Conn, at_once, put_all};
 
 /// Concurrent clients.
 const CLIENTS: usize = 50;

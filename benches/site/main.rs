@@ -18,7 +18,6 @@
 #![allow(unreachable_pub, reason = "a benchmark is a crate of its own")]
 
 mod checks;
-mod client;
 mod etcd;
 mod lists;
 mod names;

@@ -13,9 +13,9 @@ use causeway_testkit::usage;
 use serde_json::json;
 use tokio::runtime::Runtime;
 
-use crate::client::put_all;
 use crate::paced::{self, Echo};
 use crate::subject::Datacenter;
+use causeway_testkit::client::put_all;
 
 /// Instances of the large service.
 const LARGE_SERVICE_INSTANCES: usize = 5_000;

@@ -12,9 +12,9 @@ use serde_json::json;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
-use crate::client::{Conn, put_all};
 use crate::setting;
 use crate::subject::Datacenter;
+use causeway_testkit::client::{Conn, put_all};
 
 const SINGLE_WAITER_ROW: &str = "14 memory of one who waits for a key of its own, at all servers";
 

@@ -8,8 +8,8 @@ use causeway_testkit::usage;
 use serde_json::json;
 use tokio::runtime::Runtime;
 
-use crate::client::{put_all, puts};
 use crate::subject::Datacenter;
+use causeway_testkit::client::{put_all, puts};
 
 const KEYS: usize = 25_000;
 const VALUE_BYTES: usize = 4000;

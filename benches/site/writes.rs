@@ -9,10 +9,10 @@ use causeway_testkit::table::{Table, quantile};
 use causeway_testkit::usage;
 use tokio::runtime::Runtime;
 
-use crate::client::{Conn, put_all, puts};
 use crate::etcd::Etcd;
 use crate::subject::Datacenter;
 use crate::{quorum, setting};
+use causeway_testkit::client::{Conn, put_all, puts};
 
 fn key(n: usize) -> (String, Vec<u8>) {
     (format!("/v1/kv/bench/{n}"), vec![b'v'; 256])

@@ -7,8 +7,8 @@
 //! * [`peer`] plays a gateway that sends whatever a test wants.
 //! * [`lab`] builds network namespaces with NATs, and [`wan`] emulates a wide-area network on
 //!   loopback.
-//! * [`floods`], [`load`], [`bare`] and [`recursor`] generate and answer traffic; [`usage`] and
-//!   [`table`] measure and report.
+//! * [`floods`], [`load`], [`client`], [`bare`] and [`recursor`] generate and answer traffic;
+//!   [`usage`] and [`table`] measure and report.
 //! * [`disturbance`] repeats a test that a busy machine disturbed.
 //! * [`manual`] finds the code blocks of the manual by name.
 //! * [`slips`] misspells, capitalises, repeats and misplaces the keys of a document.
@@ -21,6 +21,7 @@
 )]
 
 pub mod bare;
+pub mod client;
 #[cfg(target_os = "linux")]
 pub mod company;
 pub mod corpus;

@@ -81,15 +81,12 @@ impl Conn {
         let whole = match field("content-length").and_then(|v| v.parse::<usize>().ok()) {
             Some(length) => end + length,
             // Chunked encoding. The response bodies of the benchmarks do not contain these bytes.
-            None => loop {
-                match self.buffered[end..]
-                    .windows(5)
-                    .position(|w| w == b"0\r\n\r\n")
-                {
-                    Some(at) => break end + at + 5,
-                    None => self.more().await?,
+            None => {
+                while !self.buffered[end..].ends_with(b"0\r\n\r\n") {
+                    self.more().await?;
                 }
-            },
+                self.buffered.len()
+            }
         };
         while self.buffered.len() < whole {
             self.more().await?;
