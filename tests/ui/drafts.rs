@@ -28,7 +28,7 @@ fn value(agent: &Node, key: &str) -> String {
     String::from_utf8(bytes.unwrap()).unwrap()
 }
 
-fn edit(browser: &Browser) {
+pub(super) fn edit(browser: &Browser) {
     browser.press("Edit");
     browser.see("document.activeElement.matches('textarea')");
 }
@@ -39,7 +39,7 @@ fn save(browser: &Browser) {
     browser.see("document.querySelector('pre.value:not(.diff)')");
 }
 
-fn has_draft(browser: &Browser, text: &str) {
+pub(super) fn has_draft(browser: &Browser, text: &str) {
     browser.see(&format!(
         "document.activeElement.matches('textarea') && document.activeElement.value.includes({})",
         json!(text)
@@ -58,6 +58,7 @@ fn typed_text_and_stored_bytes_are_kept() {
     a_dialog_acts_on_what_it_showed(&browser, agent);
     large_values_and_flags_are_copied_whole(&browser, agent);
     a_rename_shows_its_progress_and_keeps_locks(&browser, agent);
+    an_export_has_the_exact_flags(&browser, agent);
     an_outage_leaves_the_draft(&browser, &mut federation);
 }
 
@@ -276,6 +277,23 @@ fn a_rename_shows_its_progress_and_keeps_locks(browser: &Browser, agent: &Node) 
     browser.read("Moved 65 keys from old/ to new/");
     assert_eq!(entry(agent, "old/0"), Value::Null);
     assert_eq!(entry(agent, "new/0")["Flags"], LOCK_FLAGS);
+}
+
+fn an_export_has_the_exact_flags(browser: &Browser, agent: &Node) {
+    put(agent, &format!("flagged/lock?flags={LOCK_FLAGS}"), "");
+    browser.go(&address(agent, "dc1/kv/flagged/"));
+    assert_eq!(export(browser)[0]["flags"], LOCK_FLAGS);
+}
+
+/// Presses "Export", and returns the content of the file that the page offers.
+pub(super) fn export(browser: &Browser) -> Value {
+    browser.run(
+        "const offer = URL.createObjectURL; URL.createObjectURL = (file) => offer(window.offered = file)",
+    );
+    browser.press("Export");
+    browser.read("The file has");
+    let text = browser.run("return offered.text()");
+    serde_json::from_str(text.as_str().unwrap()).unwrap()
 }
 
 fn an_outage_leaves_the_draft(browser: &Browser, federation: &mut Federation) {

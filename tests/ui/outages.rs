@@ -171,6 +171,9 @@ fn every_page_agrees_with_health_while_its_own_datacenter_fails() {
         await_health(stage.federation.node(name), "dc1 healthy, dc2 healthy");
     }
     stage.without(&["dc1-gateway"], "dc1 failing, gateways, dc2 unavailable");
+    // The time without that gateway must not appear as one in which dc2 was linked.
+    stage.browser.follow("~datacenters/dc2");
+    stage.browser.read("was not watched for");
     stage.without(&["dc1-server-2"], "dc1 unavailable, servers, dc2 healthy");
     stage.without(
         &["dc1-server-1", "dc1-server-2"],

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::address;
 use super::browser::{Browser, PROXY_HOST, UNNAMED_HOST};
+use super::drafts::{edit, export, has_draft};
 
 const ROOT: &str = "6a1253d2-1785-24fd-91c2-f8e78c745511";
 
@@ -91,6 +92,7 @@ fn rights_are_those_of_the_datacenter_on_the_page() {
     buttons_follow_the_datacenter(&browser, one, &operators);
     a_secondary_offers_only_local_tokens(&browser, federation.node("dc2-server-1"), &operators);
     a_proxy_over_plain_http_is_enough(&browser, one);
+    a_deleted_token_leaves_the_draft(&browser, &federation);
     a_token_says_where_it_has_rights(&browser, one, &operators);
 
     // An agent that is down has not said "no".
@@ -158,6 +160,11 @@ fn buttons_follow_the_datacenter(browser: &Browser, agent: &Node, operators: &Va
     browser.read(
         "Copied 1 key from app/ to copy/. Keys that your permissions hide are still only in app/",
     );
+
+    browser.follow("dc2/kv/app/");
+    browser.see("document.querySelector('.panel h2')?.innerText.startsWith('app/')");
+    assert_eq!(export(browser).as_array().map(Vec::len), Some(1));
+    browser.read("Keys that your permissions hide are missing from it");
 }
 
 fn a_secondary_offers_only_local_tokens(browser: &Browser, agent: &Node, operators: &Value) {
@@ -180,6 +187,29 @@ fn a_secondary_offers_only_local_tokens(browser: &Browser, agent: &Node, operato
     assert_eq!(made.json().unwrap()["Local"], true);
 }
 
+fn a_deleted_token_leaves_the_draft(browser: &Browser, federation: &Federation) {
+    let agent = federation.node("dc1-server-1");
+    let rules = r#"key_prefix "" { policy = "write" }"#;
+    let writer = token(federation, "writer", "dc1", rules);
+    put(agent, "/v1/kv/notes", &json!(1));
+    browser.go(&address(agent, "dc1/kv/notes/edit"));
+    sign_in(browser, writer["SecretID"].as_str().unwrap(), "writer");
+    edit(browser);
+    browser.keys("half an hour of work");
+
+    let path = format!("/v1/acl/token/{}", writer["AccessorID"].as_str().unwrap());
+    agent.request("DELETE", &path, ROOT, "").ok().unwrap();
+    browser.read("Your text is kept");
+    has_draft(browser, "half an hour of work");
+
+    sign_in(browser, ROOT, "Management");
+    browser.press("Review the change");
+    browser.press("Save");
+    browser.see("document.querySelector('pre.value:not(.diff)')");
+    let saved = agent.request("GET", "/v1/kv/notes?raw", ROOT, "").text();
+    assert!(saved.contains("half an hour of work"), "{saved}");
+}
+
 fn a_token_says_where_it_has_rights(browser: &Browser, agent: &Node, operators: &Value) {
     let accessor = operators["AccessorID"].as_str().unwrap();
     browser.go(&address(agent, &format!("dc1/acls/tokens/{accessor}")));
@@ -188,6 +218,12 @@ fn a_token_says_where_it_has_rights(browser: &Browser, agent: &Node, operators: 
     browser.screenshot("token");
     browser.press("dc2-operators");
     browser.read("Applies in\ndc2");
+
+    let role = json!({"Name": "shift", "Policies": [{"Name": "dc2-operators"}]});
+    let role = put(agent, "/v1/acl/role", &role);
+    browser.follow(&format!("dc1/acls/roles/{}", role["ID"].as_str().unwrap()));
+    browser.read("All roles");
+    browser.read("Has rights in\ndc2");
 
     browser.follow("dc1/acls/tokens/11111111-2222-3333-4444-555555555555");
     browser.read("There is no such token in dc1");
