@@ -21,6 +21,7 @@ pub mod fuzz;
 mod hashes;
 mod health;
 pub(crate) mod history;
+mod holders;
 #[cfg(test)]
 mod invariants;
 mod journal;

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use super::lookup::Lookup;
 use super::state::{State, fold};
 
 impl State {
@@ -63,7 +62,7 @@ impl State {
             self.services.keys().eq(self.names.keys()),
             "the list of names differs from the services"
         );
-        assert_eq!(self.lookup, Lookup::of(&self.nodes), "an index is stale");
+        assert_eq!(self.lookup, self.build_lookup(), "an index is stale");
         for (id, node) in &self.node_ids {
             let found = self.nodes.get(node).map(|row| row.node.id.as_str());
             assert_eq!(found, Some(&**id), "the index of node IDs points to {node}");

@@ -21,7 +21,6 @@ use imbl::{OrdMap, OrdSet};
 use prost::Message;
 
 use super::journal::{self, Journal};
-use super::lookup::Lookup;
 use super::state::{Name, NodeRow, State, Writer, fold};
 use crate::feature::{FIRST, KNOWN};
 
@@ -492,7 +491,7 @@ pub(super) fn read(input: &mut impl Read, datacenter: &Name) -> Result<State, Re
 /// Rebuilds the rows of services and the indexes, which a snapshot does not contain, from nodes,
 /// services and checks.
 fn join_all(state: &mut State) {
-    state.lookup = Lookup::of(&state.nodes);
+    state.lookup = state.build_lookup();
     let index = state.index;
     let nodes: Vec<Name> = state.nodes.keys().cloned().collect();
     let mut writer = Writer::new(state, index, 0);

@@ -438,6 +438,21 @@ pub struct State {
 }
 
 impl State {
+    /// The indexes that follow from the nodes' rows.
+    pub(super) fn build_lookup(&self) -> Lookup {
+        let mut lookup = Lookup::default();
+        for (node, row) in &self.nodes {
+            lookup.add_address(node, &row.node.address);
+            for service in row.services() {
+                lookup.add_address(node, &service.address);
+            }
+            for (id, check) in &row.checks {
+                lookup.add_check(node, id, &check.status);
+            }
+        }
+        lookup
+    }
+
     /// An empty state of this datacenter.
     pub(super) fn of(datacenter: Name) -> Self {
         let mut state = Self::default();
