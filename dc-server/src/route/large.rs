@@ -50,12 +50,15 @@ pub(super) fn is_large(method: &Method, request: &Bytes, state: &State) -> bool 
         | "/causeway.session.v1.Sessions/List"
         | "/causeway.txn.v1.Txn/Read" => true,
         "/causeway.catalog.v1.Catalog/Inventory" => {
-            message::<InventoryRequest>(request).is_ok_and(|decoded| decoded.address.is_empty())
+            let query = message::<InventoryRequest>(request).unwrap_or_default();
+            query.address.is_empty()
         }
-        "/causeway.health.v1.Health/ChecksInState" => message::<ChecksInStateRequest>(request)
-            .is_ok_and(|decoded| {
-                state.may_have_more_checks(&CheckStatus::parse(&decoded.state), LARGE_RESPONSE_ROWS)
-            }),
+        "/causeway.health.v1.Health/ChecksInState" => {
+            let Ok(query) = message::<ChecksInStateRequest>(request) else {
+                return true;
+            };
+            state.may_have_more_checks(&CheckStatus::parse(&query.state), LARGE_RESPONSE_ROWS)
+        }
         "/causeway.catalog.v1.Catalog/ServiceNodes" => {
             message::<ServiceNodesRequest>(request).is_ok_and(|decoded| service(&decoded.service))
         }
