@@ -168,7 +168,7 @@ fn add_report(federation: &mut Federation, name: &str, report: ReportReply) -> R
         }
     }
     if !is_known || is_hidden {
-        let cause = "it has no working gateway, or a node runs a release before 0.7.0";
+        let cause = "it runs Consul or a release before 0.7.0, or has no working gateway";
         return Err(incomplete.unwrap_or_else(|| cause.to_owned()));
     }
     if !gaps.is_empty() {
