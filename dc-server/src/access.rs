@@ -11,3 +11,8 @@ pub mod machines;
 pub mod names;
 pub(crate) mod neighbour;
 pub mod signing;
+
+/// Marks a blocking query whose token or exports have changed while it waited. The same data may now
+/// give its caller another result, so it returns as soon as there is a higher index to go with that.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RightsChanged;

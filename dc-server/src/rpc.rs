@@ -65,6 +65,7 @@ pub use publishers::ViewPublishers;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
+use crate::access::RightsChanged;
 use crate::access::acl::Acls;
 use crate::access::exports::Sharing;
 use crate::access::exports::enforcer::Exports;
@@ -321,7 +322,7 @@ impl<L: Log> Handlers<L> {
         read: impl Fn(&State) -> (T, u64),
     ) -> Result<Response<T>, Status> {
         let known_index = Meta::read(request.metadata().as_ref()).min_index;
-        if known_index == 0 {
+        if known_index == 0 || request.extensions().get::<RightsChanged>().is_some() {
             return self.read(request, topics, read).await;
         }
         let unchanged = blocking::Unchanged::new(known_index);
@@ -351,6 +352,12 @@ impl<L: Log> Handlers<L> {
         } else {
             0.0
         };
+        let tables;
+        let mut topics = topics;
+        if request.extensions().get::<RightsChanged>().is_some() {
+            tables = Vec::from_iter(topics.iter().map(Topic::of_index));
+            topics = &tables;
+        }
         let (value, index) = blocking::block(
             &self.store,
             &meta,

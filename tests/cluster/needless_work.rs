@@ -177,3 +177,52 @@ fn an_unrelated_change_answers_no_blocking_query() {
         });
     }
 }
+
+#[test]
+fn a_blocking_query_follows_new_rights_at_the_next_index() {
+    let mut federation = Federation::prepare("new-rights", 1, 1);
+    federation.configure(|_| {
+        let tokens = json!({"master": ROOT, "agent": ROOT, "default": ROOT});
+        json!({"acl": {"enabled": true, "default_policy": "deny", "tokens": tokens}})
+    });
+    federation.nodes.iter_mut().for_each(Node::start);
+    federation.settle();
+    let agent = federation.agent("dc1");
+    let server = federation.node("dc1-server-1");
+    let put =
+        |path: &str, body: serde_json::Value| agent.put(path, &body.to_string()).json().unwrap();
+    let register = |node: &str, status: &str| {
+        let check = json!({"CheckID": "c", "Name": "c", "Status": status});
+        let body = json!({"Node": node, "Address": "10.8.0.1", "Check": check});
+        put("/v1/catalog/register", body);
+    };
+    register("broken", "critical");
+    let policy = put("/v1/acl/policy", json!({"Name": "alerts"}));
+    let token = put("/v1/acl/token", json!({"Policies": [{"Name": "alerts"}]}));
+    let read = |query: &str| {
+        let path = format!("/v1/health/state/critical{query}");
+        agent.request("GET", &path, token["SecretID"].as_str().unwrap(), "")
+    };
+    let hidden = read("");
+    assert_eq!(hidden.json().unwrap(), json!([]));
+
+    let before = server.calls("ChecksInState");
+    std::thread::scope(|scope| {
+        let query = scope.spawn(|| read(&format!("?index={}&wait=10m", hidden.index())));
+        wait("the query to wait", TEST_TIMEOUT, || {
+            match server.calls("ChecksInState") > before {
+                true => Ok(()),
+                false => Err("it has not arrived".to_owned()),
+            }
+        });
+        let path = format!("/v1/acl/policy/{}", policy["ID"].as_str().unwrap());
+        let rules = r#"node_prefix "" { policy = "read" }"#;
+        put(&path, json!({"Name": "alerts", "Rules": rules}));
+        register("healthy", "passing");
+        wait("the response", TEST_TIMEOUT, || match query.is_finished() {
+            true => Ok(()),
+            false => Err("it still waits".to_owned()),
+        });
+        assert_eq!(query.join().unwrap().json().unwrap()[0]["Node"], "broken");
+    });
+}

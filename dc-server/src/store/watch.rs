@@ -65,6 +65,15 @@ impl Topic {
         Self::Node(fold(name))
     }
 
+    /// The topic of all changes that raise the index of this one's queries.
+    pub fn of_index(&self) -> Self {
+        match self {
+            Self::Status(_) => Self::Checks,
+            Self::Session(_) | Self::SessionsOf(_) => Self::Sessions,
+            other => other.clone(),
+        }
+    }
+
     /// The sessions of a node, whose name is case-insensitive.
     pub fn sessions_of(node: &str) -> Self {
         Self::SessionsOf(fold(node))

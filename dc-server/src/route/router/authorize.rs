@@ -15,6 +15,7 @@ use tonic::Status;
 use super::body::hold_until_sent;
 use super::call::{Attempt, Call, classify, refusal, timed_out};
 use super::{Router, filter, replication};
+use crate::access::RightsChanged;
 use crate::access::acl::authorize::{AccessDecision, Need, ReplyFilter};
 use crate::access::acl::{self, Acls, Credential, Identity, confinement};
 use crate::access::exports::enforcer::{filtered, follow};
@@ -181,6 +182,7 @@ impl Router {
         proof: Proof,
     ) -> Result<Attempt, Status> {
         self.check_has_data(call.method)?;
+        let mut has_changed = false;
         loop {
             let mut changes = self.exports.watch();
             let mut rights = self.exported(&changes.borrow_and_update(), call.method, from);
@@ -196,11 +198,17 @@ impl Router {
                 ..call.clone()
             };
             inner.meta.filter = None;
+            if has_changed {
+                inner.parts.extensions.insert(RightsChanged);
+            }
             let attempt = if call.method.kind == Kind::Read {
                 tokio::select! {
                     attempt = self.with_position(&inner, from, proof) => attempt?,
                     // `exports` changed: authorise the blocking query again.
-                    Ok(()) = changes.changed() => continue,
+                    Ok(()) = changes.changed() => {
+                        has_changed = true;
+                        continue;
+                    }
                 }
             } else {
                 self.with_token(&inner, proof).await?
@@ -262,7 +270,14 @@ impl Router {
         if need == Need::Open {
             return self.execute(call, proof, None).await;
         }
+        let mut has_changed = false;
         loop {
+            let mut marked = None;
+            if has_changed {
+                let copy = marked.insert(Box::new(call.clone()));
+                copy.parts.extensions.insert(RightsChanged);
+            }
+            let call = marked.as_deref().unwrap_or(call);
             let (token, foreign) = self.token_of(call);
             let credential = Credential::new(token.as_deref(), foreign);
             let identity = match &call.identity {
@@ -331,7 +346,10 @@ impl Router {
                 tokio::select! {
                     attempt = self.execute(call, proof, Some(&identity)) => attempt?,
                     // The token's rights changed: authorise the blocking query again.
-                    () = acls.until_changed(credential, &identity) => continue,
+                    () = acls.until_changed(credential, &identity) => {
+                        has_changed = true;
+                        continue;
+                    }
                 }
             } else {
                 self.execute(call, proof, Some(&identity)).await?
