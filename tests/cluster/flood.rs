@@ -42,6 +42,12 @@ fn floods_of_http2_frames_end_their_connection_and_nothing_else() {
 }
 
 #[test]
+fn calls_that_are_cancelled_together_do_not_end_their_connection() {
+    let target = Target::start_with("cancelled", &json!({}));
+    assert!(survives_cancelled_calls(&target, 1000));
+}
+
+#[test]
 fn thousands_of_idle_and_slow_connections_leave_room_for_others() {
     let mut target = Target::start_with("flood-idle", &json!({}));
     let (connections, seen) = during(&target, || {

@@ -2,7 +2,7 @@
 //! connections stay open until the returned value is dropped. Tests assert how the process behaves
 //! meanwhile, `benches/figures` measures how fast.
 
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -156,6 +156,32 @@ pub fn rapid_reset(target: &Target) -> Vec<TcpStream> {
         );
     }
     connections
+}
+
+/// Makes this many calls and cancels them, all in one write. Returns whether the server still
+/// answers a ping on that connection.
+pub fn survives_cancelled_calls(target: &Target, count: u32) -> bool {
+    const CANCEL: [u8; 4] = 8_u32.to_be_bytes();
+    let mut bytes = Vec::new();
+    for id in (0..count).map(|call| 2 * call + 1) {
+        bytes.extend(frame(HEADERS, END_HEADERS, id, &head()));
+        bytes.extend(frame(RST_STREAM, 0, id, &CANCEL));
+    }
+    bytes.extend(frame(PING, 0, 0, b"survived"));
+    let mut stream = open(target, TEST_TIMEOUT);
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+    if stream.write_all(&bytes).is_err() {
+        return false;
+    }
+    let mut received = Vec::<u8>::new();
+    let mut part = [0; 4096];
+    while let Ok(count @ 1..) = stream.read(&mut part) {
+        received.extend(&part[..count]);
+        if received.windows(8).any(|text| text == b"survived") {
+            return true;
+        }
+    }
+    false
 }
 
 /// Endless CONTINUATION frames (CVE-2024-27316): the server must close each connection within 16

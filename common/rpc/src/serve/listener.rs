@@ -60,8 +60,9 @@ const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 /// Limits for streams that a peer reset before they were processed, and for those reset for its
 /// errors: a peer that exceeds them attacks (rapid reset, CVE-2023-44487), and its connection is
-/// closed.
-const MAX_PENDING_RESETS: usize = 20;
+/// closed. An agent may cancel all the thousand calls of a connection at once, when they were hedged
+/// or their clients time out together.
+const MAX_PENDING_RESETS: usize = 1024;
 const MAX_ERROR_RESETS: usize = 1024;
 
 /// Accepts a connection. Under load it yields every few connections: tokio would accept 128 in a
