@@ -1,6 +1,7 @@
 //! Client connections to processes of the own datacenter.
 
 pub mod http1;
+mod one_task;
 mod pool;
 pub mod target;
 

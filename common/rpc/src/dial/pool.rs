@@ -25,12 +25,14 @@ use causeway_proto::rejection::Reason;
 use http::uri::{Authority, Scheme};
 use http_body_util::BodyExt;
 use hyper::client::conn::http2;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper::rt::Executor;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::error::Elapsed;
 use tonic::body::Body;
 
+use super::one_task::OneTask;
 use super::{PING_INTERVAL, Target, connect_from, handshake_hint};
 use crate::stream::AnyStream;
 
@@ -383,7 +385,8 @@ impl Connector {
         stream: AnyStream,
         revoked: impl Future<Output = ()> + Send + 'static,
     ) -> Result<Connection, TransportError> {
-        let built = http2::Builder::new(TokioExecutor::new())
+        let task = OneTask::default();
+        let built = http2::Builder::new(task.clone())
             .timer(TokioTimer::new())
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -407,7 +410,7 @@ impl Connector {
         let name = self.target.name.to_string();
         // Ends when the connection fails, or when no channel holds the sender and all responses are
         // complete.
-        tokio::spawn(async move {
+        task.execute(async move {
             tokio::select! {
                 ended = connection => if let Err(error) = ended {
                     tracing::debug!(%peer, %name, %error, "connection ended");
@@ -415,6 +418,7 @@ impl Connector {
                 () = revoked => tracing::warn!(%peer, %name, "closed a connection: the certificate of the peer is revoked"),
             }
         });
+        tokio::spawn(task.run());
         Ok(Connection {
             sender,
             has_responded: AtomicBool::new(false),
