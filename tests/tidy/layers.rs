@@ -283,16 +283,11 @@ const LAYERS: &[(&str, &str, &[&str])] = &[
     (
         "client-agent/http",
         "router",
-        &["records", "v1", "call", "web_ui", "cache", "message"],
+        &["records", "v1", "call", "web_ui", "message"],
     ),
-    (
-        "client-agent/http",
-        "v1",
-        &["call", "web_ui", "cache", "message"],
-    ),
-    ("client-agent/http", "call", &["web_ui", "cache", "message"]),
-    ("client-agent/http", "web_ui", &["cache", "message"]),
-    ("client-agent/http", "cache", &["message"]),
+    ("client-agent/http", "v1", &["call", "web_ui", "message"]),
+    ("client-agent/http", "call", &["web_ui", "message"]),
+    ("client-agent/http", "web_ui", &["message"]),
     ("client-agent/http", "message", &[]),
     (
         "client-agent/tunnel",

@@ -16,7 +16,6 @@ use causeway_config::plan::{Listen, Plan};
 use causeway_gateway::Gateway;
 use causeway_gossip::Gossip;
 use causeway_http as api;
-use causeway_http::cache::ResponseCache;
 use causeway_http::call::backend::{
     Action, BodyLimits, FederationBackend, FollowLog, LogLevel, Notice, OwnFinding,
 };
@@ -180,9 +179,8 @@ pub(super) async fn start(shared: &Shared, parts: Parts) -> Result<Api, StartErr
         own_finding: parts.own_finding,
         access: access(plan)?,
         monitor: Some(follow_log(parts.tap)),
-        response_cache: ResponseCache::default(),
         histories: Default::default(),
-        last_answers: Default::default(),
+        responses: Default::default(),
         noticed: Default::default(),
         body_limits: BodyLimits {
             kv_max_value_size: body_size(plan, &t::LIMITS_KV_MAX_VALUE_SIZE),

@@ -4,8 +4,8 @@ pub(crate) mod addresses;
 pub mod backend;
 pub(crate) mod coalesce;
 pub(crate) mod epochs;
-mod last_answers;
 mod noticed;
+pub(crate) mod responses;
 pub(crate) mod view;
 
 use std::net::IpAddr;

@@ -6,14 +6,12 @@
 //! v1/        handlers, each in the file of its URL
 //! call/      one request as its handler sees it, and interfaces to the agent's other parts
 //! web_ui/    files of the web interface
-//! cache/     responses kept for `?cached`
 //! message/   HTTP without JSON documents
 //! records    records of a snapshot as such documents
 //! ```
 //!
 //! Each module imports only what stands below it.
 
-pub mod cache;
 pub mod call;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]

@@ -39,7 +39,6 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-use super::cache::ResponseCache;
 use super::call::backend::{BackendError, BodyLimits, Context, Info, LocalMembers, LocalRegistry};
 use super::message::access::Access;
 
@@ -931,9 +930,8 @@ pub(crate) fn context(servers: &Servers) -> (Context, Arc<FakeRegistry>) {
         own_finding: Arc::default(),
         access: Access::default(),
         monitor: None,
-        response_cache: ResponseCache::default(),
         histories: Default::default(),
-        last_answers: Default::default(),
+        responses: Default::default(),
         noticed: Default::default(),
         body_limits: BodyLimits::default(),
         large_reads: None,

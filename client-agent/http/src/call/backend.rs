@@ -27,9 +27,8 @@ use futures::future::BoxFuture;
 use http::HeaderValue;
 
 pub use super::epochs::Histories;
-pub use super::last_answers::store::LastAnswers;
 pub use super::noticed::Noticed;
-use crate::cache::ResponseCache;
+pub use super::responses::Responses;
 use crate::message::access::Access;
 use crate::message::params::Reads;
 use crate::web_ui::WebUi;
@@ -357,12 +356,10 @@ pub struct Context {
     pub access: Access,
     /// The log; `None`: it cannot be followed.
     pub monitor: Option<FollowLog>,
-    /// Responses cached for `?cached`.
-    pub response_cache: ResponseCache,
     /// What the agent remembers of its responses, to compute the index of the next ones.
     pub histories: Histories,
-    /// Responses that stand in for datacenters which are unreachable.
-    pub last_answers: Arc<LastAnswers>,
+    /// The responses that serve `?cached`, or stand in for datacenters that are unreachable.
+    pub responses: Arc<Responses>,
     /// The dates of the findings that this agent adds to the verdict.
     pub noticed: Arc<Noticed>,
     /// Size limits of request bodies.

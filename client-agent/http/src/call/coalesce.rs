@@ -38,6 +38,9 @@ pub(crate) struct QueryKey {
     index: u64,
     /// Decides which addresses the response has.
     origin: Origin,
+    /// The version of the token, if the response is for `?cached`. Such a response is served without
+    /// a question to the servers, so it must not outlive the right to read it.
+    cached_for: Option<u64>,
 }
 
 impl QueryKey {
@@ -76,6 +79,7 @@ impl QueryKey {
                 token: meta.token,
                 index: meta.min_index,
                 origin,
+                cached_for: None,
             },
             wait,
         ))
@@ -111,9 +115,30 @@ impl QueryKey {
                 token,
                 index: 0,
                 origin,
+                cached_for: None,
             },
             oldest,
         ))
+    }
+
+    /// The key of a response for `?cached` that has no addresses. `applied_later`: the parameters
+    /// that are applied to the response after it has been found.
+    pub(crate) fn of_cached(
+        call: &Call<'_>,
+        endpoint: &'static str,
+        applied_later: &[&str],
+        token: Option<String>,
+        token_version: u64,
+    ) -> Self {
+        Self {
+            endpoint,
+            rest: String::new(),
+            params: call.params.without(applied_later),
+            token,
+            index: 0,
+            origin: Origin::Elsewhere,
+            cached_for: Some(token_version),
+        }
     }
 
     /// Names the read in a file, without revealing its token.
@@ -146,6 +171,7 @@ impl QueryKey {
             token: None,
             index: 0,
             origin: Origin::Elsewhere,
+            cached_for: None,
         }
     }
 

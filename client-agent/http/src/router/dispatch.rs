@@ -296,7 +296,7 @@ async fn read(
     shared.large.learn(path, &answer);
     let answer = call
         .ctx
-        .last_answers
+        .responses
         .or_last(call, endpoint.path, answer)
         .await;
     if !call.discovery || !call.params.is_of_peer() {

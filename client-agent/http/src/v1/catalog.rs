@@ -19,7 +19,7 @@ use causeway_tunnel::host::Host;
 use serde::Serialize;
 
 use super::no_effect;
-use crate::cache;
+use crate::call::coalesce::QueryKey;
 use crate::call::view::{Found, Read, now};
 use crate::call::{
     Call, MAX_RESPONSE_BYTES, call_once, filtered_by_name, headed, once, read, view,
@@ -172,25 +172,17 @@ pub(crate) async fn datacenters(call: &Call<'_>) -> Result<Reply, Failure> {
         ..call.meta()?
     };
     let fresh = async {
-        Ok(call_once!(
-            call,
-            meta,
-            CatalogClient<_>,
-            datacenters,
-            DatacentersRequest {}
-        )?
-        .0
-        .datacenters)
+        let request = DatacentersRequest {};
+        let (reply, _) = call_once!(call, meta, CatalogClient<_>, datacenters, request)?;
+        call.json(&reply.datacenters)
     };
     if !call.params.has("cached") {
-        return call.json(&fresh.await?);
+        return fresh.await;
     }
-    let (datacenters, age) = call
-        .ctx
-        .response_cache
-        .datacenters(call.now, call.headers, fresh)
-        .await?;
-    Ok(cache::headed(call.json(&*datacenters)?, age))
+    // The list needs no permission, so all tokens share it.
+    let read = QueryKey::of_cached(call, "/v1/catalog/datacenters", &["token"], None, 0);
+    let responses = &call.ctx.responses;
+    responses.recent(call.now, read, call.headers, fresh).await
 }
 
 pub(crate) async fn nodes(call: &Call<'_>) -> Result<Reply, Failure> {

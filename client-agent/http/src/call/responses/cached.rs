@@ -1,177 +1,174 @@
-//! Refreshes cached responses in the background while clients ask for them, as Consul's cache does:
-//! a blocking read waits for the next change. While it fails, the cached response is still served,
-//! with its age, unless the read is denied.
+//! Serves `?cached` on the endpoints that have no view. Responses carry their age.
+//!
+//! A blocking query refreshes the services of a datacenter while clients ask for them, as in Consul.
+//! While it fails, they are still served, unless the read is denied. The list of datacenters cannot
+//! be waited for, so it is kept for a few seconds.
 #![allow(
     clippy::disallowed_methods,
-    reason = "the clock, chance and tasks of answers that are renewed"
+    reason = "the clock, chance and tasks of responses that are refreshed"
 )]
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use causeway_agent::views::view::backoff;
+use causeway_proto::catalog::ServicesReply;
 use causeway_proto::meta::ResponseMeta;
 use causeway_proto::rejection::Reason;
 use futures::future::BoxFuture;
-use lru::LruCache;
-use parking_lot::{Mutex, MutexGuard};
-use tokio::task::{AbortHandle, JoinSet};
+use http::{HeaderMap, HeaderName, header};
 use tokio::time::sleep;
+use tokio_util::task::AbortOnDropHandle;
 
+use super::table::{Content, Entry, Responses, ServiceList};
+use crate::call::coalesce::QueryKey;
 use crate::message::failure::Failure;
+use crate::message::reply::Reply;
 
-/// A response that no client requested for this long is no longer refreshed.
+const CACHE: HeaderName = HeaderName::from_static("x-cache");
+/// The time for which a response that nothing refreshes is served.
+const RESPONSE_TTL: Duration = Duration::from_secs(3);
+/// A response that no client has requested for this long is dropped.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Maximum number of refreshed responses. The one not requested for the longest time is evicted.
-const MAX_RESPONSES: usize = 64;
-/// Pause between refreshes, for data that changes constantly.
+/// The pause between refreshes, for data that changes constantly.
 const REFRESH_DELAY: Duration = Duration::from_millis(25);
 
-/// Reads the response: at once if the index is 0, else as soon as the data has a newer index.
-pub(crate) type Fetch<T> =
-    Arc<dyn Fn(u64) -> BoxFuture<'static, Result<(T, ResponseMeta), Failure>> + Send + Sync>;
+/// Reads the services: at once if the index is 0, and otherwise as soon as they have a newer index.
+pub(crate) type Fetch = Arc<
+    dyn Fn(u64) -> BoxFuture<'static, Result<(ServicesReply, ResponseMeta), Failure>> + Send + Sync,
+>;
 
-struct CachedResponse<T> {
-    value: Arc<(T, ResponseMeta)>,
-    /// Since when refreshing it has failed.
-    failing_since: Option<Instant>,
-    /// When a client last requested it.
-    last_requested: Instant,
-    task: Option<AbortHandle>,
+/// The age that a request accepts by `Cache-Control: max-age=N`, up to a limit.
+pub(crate) fn max_age(headers: &HeaderMap, limit: Duration) -> Duration {
+    let control = headers.get(header::CACHE_CONTROL);
+    let control = control.and_then(|value| value.to_str().ok());
+    for part in control.unwrap_or_default().split(',') {
+        if let Some(Ok(seconds)) = part.trim().strip_prefix("max-age=").map(str::parse) {
+            return limit.min(Duration::from_secs(seconds));
+        }
+    }
+    limit
 }
 
-struct Entries<T>(Mutex<LruCache<String, CachedResponse<T>>>);
-
-impl<T> Entries<T> {
-    fn lock(&self) -> MutexGuard<'_, LruCache<String, CachedResponse<T>>> {
-        self.0.lock()
+/// Adds Consul's headers of a cached response. `age`: `None` if it has just been fetched.
+pub(crate) fn headed(reply: Reply, age: Option<Duration>) -> Reply {
+    match age {
+        Some(age) => reply
+            .header(CACHE, "HIT")
+            .header(header::AGE, &age.as_secs().to_string()),
+        None => reply.header(CACHE, "MISS"),
     }
+}
 
-    /// The cached response and how long refreshing it has failed; `None`: nothing is cached, or it
-    /// is too old.
-    fn get(
+impl Responses {
+    /// A response that is younger than `max_age`, which it never is if that is zero.
+    fn younger(
         &self,
-        key: &str,
         now: Instant,
-        max_age: Option<Duration>,
-    ) -> Option<(Arc<(T, ResponseMeta)>, Duration)> {
-        let mut entries = self.lock();
-        let entry = entries.get_mut(key)?;
-        entry.last_requested = now;
-        let age = entry.failing_since.map_or(Duration::ZERO, |failing_since| {
-            now.saturating_duration_since(failing_since)
-        });
-        // `max-age=0` bypasses the cache.
-        max_age
-            .is_none_or(|max_age| age < max_age)
-            .then(|| (Arc::clone(&entry.value), age))
+        read: &QueryKey,
+        max_age: Duration,
+    ) -> Option<(Content, Duration)> {
+        let found = self.lock().get(now, read, None, max_age);
+        found.filter(|(_, age)| *age < max_age)
     }
 
-    /// The index to wait on; `None`: no client has requested the response for [`IDLE_TIMEOUT`], and
-    /// it is dropped.
-    fn index_to_await(&self, key: &str, now: Instant) -> Option<u64> {
-        let mut entries = self.lock();
-        let entry = entries.peek(key)?;
-        if now.saturating_duration_since(entry.last_requested) < IDLE_TIMEOUT {
-            return Some(entry.value.1.index);
+    /// A response of the last few seconds, or else the one of `fetch`.
+    pub(crate) async fn recent(
+        &self,
+        now: Instant,
+        read: QueryKey,
+        headers: &HeaderMap,
+        fetch: impl Future<Output = Result<Reply, Failure>>,
+    ) -> Result<Reply, Failure> {
+        let max_age = max_age(headers, RESPONSE_TTL);
+        if let Some((Content::Reply(reply), age)) = self.younger(now, &read, max_age) {
+            return Ok(headed(reply.into(), Some(age)));
         }
-        entries.pop(key);
+        let reply = fetch.await?;
+        if let Some(whole) = reply.whole() {
+            self.lock().keep(read, Entry::new(whole, None, now));
+        }
+        Ok(headed(reply, None))
+    }
+
+    /// The kept services with their age, or else those of `fetch`, which are refreshed from then on.
+    pub(crate) async fn services(
+        self: &Arc<Self>,
+        read: &QueryKey,
+        max_age: Duration,
+        fetch: &Fetch,
+    ) -> Result<(ServiceList, Option<Duration>), Failure> {
+        if let Some((Content::Services(list), age)) = self.younger(Instant::now(), read, max_age) {
+            return Ok((list, Some(age)));
+        }
+        let list = Arc::new(fetch(0).await?);
+        let content = Content::Services(Arc::clone(&list));
+        // The lock also keeps a new task from looking for its entry before that exists.
+        let mut table = self.lock();
+        let entry = match table.remove(read) {
+            // Another request was first, or the refresh fails. Its task continues.
+            Some(entry) => Entry { content, ..entry },
+            None => {
+                let task = refresh(Arc::downgrade(self), read.clone(), Arc::clone(fetch));
+                Entry {
+                    content,
+                    permissions: None,
+                    current_at: None,
+                    requested_at: Instant::now(),
+                    refresh: Some(AbortOnDropHandle::new(tokio::spawn(task))),
+                }
+            }
+        };
+        table.keep(read.clone(), entry);
+        Ok((list, None))
+    }
+
+    /// The index that a refresh waits on; `None`: nobody asks any more, and the entry is dropped.
+    fn index_to_await(&self, read: &QueryKey, now: Instant) -> Option<u64> {
+        let mut table = self.lock();
+        let entry = table.peek(read)?;
+        if let Content::Services(list) = &entry.content
+            && now.saturating_duration_since(entry.requested_at) < IDLE_TIMEOUT
+        {
+            return Some(list.1.index);
+        }
+        table.remove(read);
         None
     }
 
-    fn renewed(&self, key: &str, answer: Result<Arc<(T, ResponseMeta)>, Instant>) {
-        let mut entries = self.lock();
-        let Some(entry) = entries.peek_mut(key) else {
-            return;
+    /// Records the result of a refresh, and returns whether it has succeeded.
+    fn refreshed(&self, read: &QueryKey, result: Result<ServiceList, Failure>) -> bool {
+        let mut table = self.lock();
+        let Some(mut entry) = table.remove(read) else {
+            return false;
         };
-        match answer {
-            Ok(value) => (entry.value, entry.failing_since) = (value, None),
-            Err(now) => entry.failing_since = entry.failing_since.or(Some(now)),
-        }
-    }
-}
-
-/// Responses of one endpoint, by request, refreshed in the background.
-pub(crate) struct Refreshed<T> {
-    entries: Arc<Entries<T>>,
-    /// Aborted when this is dropped.
-    tasks: Mutex<JoinSet<()>>,
-}
-
-impl<T> Default for Refreshed<T> {
-    fn default() -> Self {
-        Self {
-            entries: Arc::new(Entries(Mutex::new(LruCache::unbounded()))),
-            tasks: Mutex::default(),
-        }
-    }
-}
-
-impl<T: Send + Sync + 'static> Refreshed<T> {
-    /// The cached response if it is not older than `max_age`, with its age; otherwise a response
-    /// from `fetch`, which is cached and refreshed from then on.
-    pub(crate) async fn get(
-        &self,
-        key: String,
-        max_age: Option<Duration>,
-        fetch: Fetch<T>,
-    ) -> Result<(Arc<(T, ResponseMeta)>, Option<Duration>), Failure> {
-        if let Some((value, age)) = self.entries.get(&key, Instant::now(), max_age) {
-            return Ok((value, Some(age)));
-        }
-        let value = Arc::new(fetch(0).await?);
-        self.keep(key, Arc::clone(&value), fetch);
-        Ok((value, None))
-    }
-
-    fn keep(&self, key: String, value: Arc<(T, ResponseMeta)>, fetch: Fetch<T>) {
-        let now = Instant::now();
-        let mut entries = self.entries.lock();
-        if let Some(entry) = entries.get_mut(&key) {
-            // Another request cached it first, or refreshing it fails: its task continues.
-            (entry.value, entry.last_requested) = (value, now);
-            return;
-        }
-        if entries.len() >= MAX_RESPONSES
-            && let Some((_, oldest)) = entries.pop_lru()
-            && let Some(task) = oldest.task
-        {
-            task.abort();
-        }
-        let mut tasks = self.tasks.lock();
-        while tasks.try_join_next().is_some() {}
-        let task = tasks.spawn(renew(Arc::clone(&self.entries), key.clone(), fetch));
-        entries.put(
-            key,
-            CachedResponse {
-                value,
-                failing_since: None,
-                last_requested: now,
-                task: Some(task),
-            },
-        );
-    }
-}
-
-async fn renew<T>(entries: Arc<Entries<T>>, key: String, fetch: Fetch<T>) {
-    let mut failures = 0;
-    while let Some(index) = entries.index_to_await(&key, Instant::now()) {
-        match fetch(index).await {
-            Ok(answer) => {
-                failures = 0;
-                entries.renewed(&key, Ok(Arc::new(answer)));
-                sleep(REFRESH_DELAY).await;
+        let has_succeeded = result.is_ok();
+        match result {
+            Ok(list) => {
+                entry.content = Content::Services(list);
+                entry.current_at = None;
             }
             // The next request gets the refusal itself.
-            Err(failure) if failure.reason == Some(Reason::Denied.as_str()) => {
-                entries.lock().pop(&key);
-                return;
-            }
-            Err(_) => {
-                failures += 1;
-                entries.renewed(&key, Err(Instant::now()));
-                sleep(backoff(failures, rand::random())).await;
-            }
+            Err(failure) if failure.reason == Some(Reason::Denied.as_str()) => return false,
+            Err(_) => entry.current_at = entry.current_at.or(Some(Instant::now())),
+        }
+        table.keep(read.clone(), entry);
+        has_succeeded
+    }
+}
+
+/// Runs until its entry is dropped. It holds the table weakly, because the table owns it.
+async fn refresh(responses: Weak<Responses>, read: QueryKey, fetch: Fetch) -> Option<()> {
+    let mut failures = 0;
+    loop {
+        let index = responses.upgrade()?.index_to_await(&read, Instant::now())?;
+        let result = fetch(index).await.map(Arc::new);
+        if responses.upgrade()?.refreshed(&read, result) {
+            failures = 0;
+            sleep(REFRESH_DELAY).await;
+        } else {
+            failures += 1;
+            sleep(backoff(failures, rand::random())).await;
         }
     }
 }
@@ -183,24 +180,57 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
+    use crate::message::params::Params;
 
-    fn answer(index: u64) -> (u64, ResponseMeta) {
-        (
-            index,
-            ResponseMeta {
-                index,
-                known_leader: true,
-                ..ResponseMeta::default()
-            },
-        )
+    fn read(name: usize) -> QueryKey {
+        QueryKey::test("/v1/catalog/services", &name.to_string(), Params::default())
     }
 
-    async fn until<F: Future<Output = bool>>(what: &str, mut good: impl FnMut() -> F) {
+    fn answer(index: u64) -> (ServicesReply, ResponseMeta) {
+        let meta = ResponseMeta {
+            index,
+            known_leader: true,
+            ..ResponseMeta::default()
+        };
+        (ServicesReply::default(), meta)
+    }
+
+    /// Answers the first read, and lets each refresh wait.
+    fn unchanging() -> Fetch {
+        Arc::new(|index| {
+            Box::pin(async move {
+                if index > 0 {
+                    std::future::pending::<()>().await;
+                }
+                Ok(answer(7))
+            })
+        })
+    }
+
+    async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
         let end = Instant::now() + crate::TEST_TIMEOUT;
-        while !good().await {
+        while !holds().await {
             assert!(Instant::now() < end, "{what}");
             tokio::task::yield_now().await;
         }
+    }
+
+    #[tokio::test]
+    async fn datacenters_are_kept_for_a_moment() {
+        let (responses, began) = (Responses::default(), Instant::now());
+        let age_at = async |seconds, control| {
+            let control = http::HeaderValue::from_static(control);
+            let headers = HeaderMap::from_iter([(header::CACHE_CONTROL, control)]);
+            let now = began + Duration::from_secs(seconds);
+            let reply = responses.recent(now, read(0), &headers, async { Ok(Reply::empty()) });
+            let age = reply.await.unwrap().headers.remove(header::AGE)?;
+            age.to_str().unwrap().parse::<u64>().ok()
+        };
+        assert_eq!(age_at(0, "").await, None);
+        assert_eq!(age_at(2, "").await, Some(2));
+        assert_eq!(age_at(2, "x, max-age=1").await, None);
+        assert_eq!(age_at(4, "max-age=60").await, Some(2));
+        assert_eq!(age_at(5, "max-age=60").await, None);
     }
 
     #[tokio::test]
@@ -208,7 +238,7 @@ mod tests {
         let (change, now) = watch::channel(1_u64);
         let reads = Arc::new(AtomicUsize::new(0));
         let broken = Arc::new(AtomicBool::new(false));
-        let fetch: Fetch<u64> = {
+        let fetch: Fetch = {
             let reads = Arc::clone(&reads);
             let broken = Arc::clone(&broken);
             Arc::new(move |index| {
@@ -225,117 +255,77 @@ mod tests {
                 })
             })
         };
-        let cache = Refreshed::default();
-        let get = |max_age| cache.get("k".into(), max_age, Arc::clone(&fetch));
-        assert!(
-            matches!(get(None).await.unwrap(), (value, None) if value.0 == 1),
-            "the first is no hit"
-        );
-        assert!(
-            matches!(get(None).await.unwrap(), (value, Some(age)) if value.0 == 1 && age.is_zero())
-        );
+        let responses = Arc::new(Responses::default());
+        let get_within = async |max_age| {
+            let (list, age) = responses.services(&read(0), max_age, &fetch).await.ok()?;
+            Some((list.1.index, age))
+        };
+        let get = async || get_within(Duration::MAX).await.unwrap();
+        const CURRENT: Option<Duration> = Some(Duration::ZERO);
+        assert_eq!(get().await, (1, None), "the first is no hit");
+        assert_eq!(get().await, (1, CURRENT));
         change.send_replace(2);
-        until("the change", || async {
-            matches!(get(None).await.unwrap(), (value, Some(_)) if value.0 == 2)
-        })
-        .await;
-        assert!(
-            matches!(get(Some(Duration::ZERO)).await.unwrap(), (value, None) if value.0 == 2),
-            "max-age=0 asks"
-        );
-        // The first read, its refresh, the refresh after the change, and the one that `max-age=0`
-        // made.
-        until("the next wait", || async {
-            reads.load(Ordering::SeqCst) == 4
-        })
-        .await;
+        until("the change", async || get().await == (2, CURRENT)).await;
+        assert_eq!(get_within(Duration::ZERO).await, Some((2, None)));
+        // The first read, its refresh, the refresh after the change, and the one of `max-age=0`.
+        until("the next wait", async || reads.load(Ordering::SeqCst) == 4).await;
 
         broken.store(true, Ordering::SeqCst);
         change.send_replace(3);
-        until("an age", || async {
-            get(None).await.unwrap().1.is_some_and(|age| !age.is_zero())
-        })
-        .await;
-        assert_eq!(
-            get(None).await.unwrap().0.0,
-            2,
-            "what was known goes on being given"
-        );
-        assert!(
-            get(Some(Duration::from_nanos(1))).await.is_err(),
-            "but not to whom it is too old"
-        );
+        until("an age", async || get().await.1 > CURRENT).await;
+        assert_eq!(get().await.0, 2, "the last list is still served");
+        assert_eq!(get_within(Duration::from_nanos(1)).await, None);
         broken.store(false, Ordering::SeqCst);
-        until("the end of it", || async {
-            matches!(get(None).await.unwrap(), (value, Some(age)) if value.0 == 3 && age.is_zero())
-        })
-        .await;
+        until("the end of it", async || get().await == (3, CURRENT)).await;
     }
 
     #[tokio::test]
     async fn a_denied_refresh_ends_the_cached_response() {
-        let fetch: Fetch<u64> = Arc::new(|index| {
+        let fetch: Fetch = Arc::new(|index| {
             let denied = Failure::of(Reason::Denied, "no");
-            Box::pin(std::future::ready(
-                (index == 0).then(|| answer(1)).ok_or(denied),
-            ))
+            let result = (index == 0).then(|| answer(1)).ok_or(denied);
+            Box::pin(std::future::ready(result))
         });
-        let cache = Refreshed::default();
-        cache.get("k".into(), None, fetch).await.unwrap();
-        until("its end", || async { cache.entries.lock().is_empty() }).await;
-    }
-
-    #[tokio::test]
-    async fn there_is_a_bound() {
-        let fetch: Fetch<u64> = Arc::new(|index| {
-            Box::pin(async move {
-                if index > 0 {
-                    std::future::pending::<()>().await;
-                }
-                Ok(answer(1))
-            })
-        });
-        let cache = Refreshed::default();
-        for n in 0..MAX_RESPONSES + 3 {
-            cache
-                .get(format!("{n:03}"), None, Arc::clone(&fetch))
-                .await
-                .unwrap();
-        }
-        assert_eq!(cache.entries.lock().len(), MAX_RESPONSES);
-        assert!(
-            !cache.entries.lock().contains("000"),
-            "the one asked for longest ago went"
-        );
-        until("their tasks went", || async {
-            let mut tasks = cache.tasks.lock();
-            while tasks.try_join_next().is_some() {}
-            tasks.len() == MAX_RESPONSES
+        let responses = Arc::new(Responses::default());
+        responses
+            .services(&read(0), Duration::MAX, &fetch)
+            .await
+            .unwrap();
+        until("its end", async || {
+            responses.lock().peek(&read(0)).is_none()
         })
         .await;
     }
 
     #[tokio::test]
-    async fn nobody_asks_any_more() {
-        let entries = Entries(Mutex::new(LruCache::unbounded()));
-        let last_requested = Instant::now();
-        entries.lock().put(
-            "k".into(),
-            CachedResponse {
-                value: Arc::new(answer(7)),
-                failing_since: None,
-                last_requested,
-                task: None,
-            },
-        );
-        assert_eq!(
-            entries.index_to_await("k", last_requested + IDLE_TIMEOUT / 2),
-            Some(7)
-        );
-        assert_eq!(
-            entries.index_to_await("k", last_requested + IDLE_TIMEOUT),
-            None
-        );
-        assert!(entries.lock().is_empty());
+    async fn a_refresh_ends_with_its_entry() {
+        let fetch = unchanging();
+        let responses = Arc::new(Responses::default());
+        for name in 0..300 {
+            responses
+                .services(&read(name), Duration::MAX, &fetch)
+                .await
+                .unwrap();
+        }
+        assert!(responses.lock().peek(&read(0)).is_none());
+        // Each task holds the function.
+        let tasks = || Arc::strong_count(&fetch) - 1;
+        until("the tasks of evicted lists", async || tasks() == 256).await;
+        drop(responses);
+        until("the other tasks", async || tasks() == 0).await;
+    }
+
+    #[tokio::test]
+    async fn a_list_that_nobody_requests_is_dropped() {
+        let responses = Arc::new(Responses::default());
+        responses
+            .services(&read(0), Duration::MAX, &unchanging())
+            .await
+            .unwrap();
+        let now = Instant::now();
+        let index_after = |time| responses.index_to_await(&read(0), now + time);
+        assert_eq!(index_after(IDLE_TIMEOUT / 2), Some(7));
+        assert_eq!(index_after(IDLE_TIMEOUT), None);
+        assert!(responses.lock().peek(&read(0)).is_none());
     }
 }

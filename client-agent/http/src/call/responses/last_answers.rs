@@ -1,13 +1,16 @@
-//! Stores responses, and serves them in place of refusals.
+//! Serves the last response of another datacenter to `?stale` reads while it cannot be reached.
+//!
+//! Programs that follow another datacenter use blocking queries with `?stale`. They accept old data
+//! but count errors, and some exit after a few. Reads that must be current are refused at once.
 #![allow(clippy::disallowed_methods, reason = "the clock of last answers")]
 
 use std::time::{Duration, Instant};
 
 use causeway_agent::acl::{AclError, Permissions};
 use causeway_proto::rejection::Reason;
-use parking_lot::Mutex;
 
-use super::{Answers, saved};
+use super::saved;
+use super::table::{Content, Entry, Responses};
 use crate::call::coalesce::QueryKey;
 use crate::call::{Call, view};
 use crate::message::failure::Failure;
@@ -16,11 +19,7 @@ use crate::message::reply::{BufferedReply, Reply};
 /// The endpoints whose last known instances are in views. Only release 0.5.0 saved their responses.
 const WITH_VIEWS: [&str; 2] = ["/v1/health/service/", "/v1/catalog/service/"];
 
-/// The last responses of other datacenters.
-#[derive(Default)]
-pub struct LastAnswers(Mutex<Answers>);
-
-impl LastAnswers {
+impl Responses {
     /// Returns the response unchanged, or the last one if the datacenter is unreachable and the
     /// client accepts a stale one.
     pub(crate) async fn or_last(
@@ -32,7 +31,6 @@ impl LastAnswers {
         let Some((read, oldest)) = QueryKey::of_remote(call, endpoint) else {
             return answer;
         };
-        let answers = || self.0.lock();
 
         // A filtered read that must be current opens no view.
         let has_view = || {
@@ -42,7 +40,7 @@ impl LastAnswers {
         // A token that this datacenter cannot resolve neither stores nor gets a response.
         match answer {
             Ok(reply) if has_view() => {
-                answers().remove(&read);
+                self.lock().remove(&read);
                 saved::forget(call, &read);
                 Ok(reply)
             }
@@ -56,14 +54,15 @@ impl LastAnswers {
                     if !oldest.is_zero() || saved::get(call, &read).is_some() {
                         saved::keep(call, &read, &reply, saved::version(permissions.as_ref()));
                     }
-                    answers().keep(Instant::now(), read, whole, permissions);
+                    self.lock()
+                        .keep(read, Entry::new(whole, permissions, Instant::now()));
                 }
                 Ok(reply)
             }
             Err(failure)
                 if !oldest.is_zero() && failure.reason == Some(Reason::Unreachable.as_str()) =>
             {
-                let is_in_memory = answers().peek(&read).is_some();
+                let is_in_memory = self.lock().peek(&read).is_some();
                 let saved = (!is_in_memory).then(|| saved::get(call, &read)).flatten();
                 if !is_in_memory && saved.is_none() {
                     return Err(failure);
@@ -73,24 +72,27 @@ impl LastAnswers {
                 };
                 let resolver = call.ctx.resolver.as_ref();
                 let limit = resolver.map_or(Duration::MAX, |it| it.views().stale_limit());
-                let last = answers().get(
+                let last = self.lock().get(
                     Instant::now(),
                     &read,
                     permissions.as_ref(),
                     oldest.min(limit),
                 );
+                if let Some((Content::Reply(whole), age)) = last {
+                    return Ok(view::aged(whole.into(), age));
+                }
                 let saved = saved.and_then(|(whole, age, version)| {
                     let may_read = version == saved::version(permissions.as_ref());
                     (may_read && age <= oldest.min(limit)).then_some((whole, age))
                 });
-                let (whole, age) = last.or(saved).ok_or(failure)?;
+                let (whole, age) = saved.ok_or(failure)?;
                 Ok(view::aged(whole.into(), age))
             }
             Err(failure) => {
                 // A later outage must not bring back what the other datacenter has refused.
                 let lasting = [Reason::Denied, Reason::NoPath].map(|reason| Some(reason.as_str()));
                 if lasting.contains(&failure.reason) {
-                    answers().remove(&read);
+                    self.lock().remove(&read);
                     saved::forget(call, &read);
                 }
                 Err(failure)
@@ -114,8 +116,8 @@ impl LastAnswers {
         if token_version == Some(cached.here.version()) && !cached.here.is_local() {
             return Ok(Some(cached));
         }
-        let stored = self.0.lock().peek(read);
-        if stored.is_some_and(|stored| stored.has_same_body(whole)) {
+        let stored = self.lock().peek(read).map(|entry| entry.content.clone());
+        if matches!(stored, Some(Content::Reply(stored)) if stored.has_same_body(whole)) {
             return Ok(Some(cached));
         }
         // New content may be due to new permissions, which the cache does not have unless it has

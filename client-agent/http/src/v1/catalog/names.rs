@@ -10,10 +10,10 @@ use causeway_api::render::ServiceNodeJson;
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::catalog::{InventoryRequest, ListServicesRequest, ServicesReply};
 use causeway_proto::meta::ResponseMeta;
-use futures::future::BoxFuture;
 use serde_json::json;
 
-use crate::cache;
+use crate::call::coalesce::QueryKey;
+use crate::call::responses::cached::{self, Fetch};
 use crate::call::{Call, MAX_RESPONSE_BYTES, headed, once, read};
 use crate::message::failure::Failure;
 use crate::message::filter::Filter;
@@ -106,7 +106,7 @@ impl Names {
         );
         let reply = headed(call.json(&all)?, &self.found.1, &self.options);
         Ok(match self.cached {
-            Some(age) => cache::headed(reply, age),
+            Some(age) => cached::headed(reply, age),
             None => reply,
         })
     }
@@ -176,7 +176,6 @@ pub(super) async fn read_names(
         node_meta: conditions.node_meta.clone(),
     };
 
-    // A cached response must not outlive the right to read it, so its key has the token's version.
     let permissions = match &call.ctx.resolver {
         _ if !options.cached || options.meta.min_index > 0 => None,
         Some(resolver) if call.ctx.acls.is_some() => {
@@ -191,12 +190,11 @@ pub(super) async fn read_names(
             trace: None,
             ..options.meta.clone()
         };
-        let key = format!(
-            "{permissions} {:?} {:?} {:?} {:?}",
-            meta.datacenter, meta.token, meta.consistency, request.node_meta
-        );
+        let later = ["filter", "index", "pretty", "wait"];
+        let token = meta.token.clone();
+        let key = QueryKey::of_cached(call, "/v1/catalog/services", &later, token, permissions);
         let channel = call.channel();
-        let fetch = Arc::new(move |min_index: u64| -> BoxFuture<'static, _> {
+        let fetch: Fetch = Arc::new(move |min_index| {
             // Bounded, so that a dead server is noticed.
             let wait = (min_index > 0).then_some(REFRESH_TIMEOUT);
             let meta = causeway_proto::meta::Meta {
@@ -210,10 +208,9 @@ pub(super) async fn read_names(
             Box::pin(async move { once(&meta, client.list_services(request)).await })
         });
         let resolver = call.ctx.resolver.as_ref().filter(|_| options.remote());
-        let stale_limit = resolver.map(|resolver| resolver.views().stale_limit());
-        let cache = &call.ctx.response_cache;
-        let get = |max_age| cache.services(key.clone(), call.headers, max_age, fetch.clone());
-        let (mut found, mut age) = get(stale_limit).await?;
+        let stale_limit = resolver.map_or(Duration::MAX, |resolver| resolver.views().stale_limit());
+        let get = |max_age| call.ctx.responses.services(&key, max_age, &fetch);
+        let (mut found, mut age) = get(cached::max_age(call.headers, stale_limit)).await?;
 
         // A change of `exports` ends no blocking query, but the view of the names follows it.
         if let (Some(resolver), Some(datacenter)) = (resolver, &options.meta.datacenter)
@@ -223,7 +220,7 @@ pub(super) async fn read_names(
             && differs(&found.0, &names.value, conditions)
         {
             let fresh = match names.age {
-                None => get(Some(Duration::ZERO)).await.ok(),
+                None => get(Duration::ZERO).await.ok(),
                 Some(_) => None,
             };
             (found, age) = fresh.unwrap_or_else(|| {

@@ -93,7 +93,7 @@ async fn ask(call: &Call<'_>, status: &DatacenterStatus) -> Answer {
         Box::pin(tallies::list(&read)).await
     };
     // An unreachable datacenter is judged by what this token last saw there.
-    let last = &call.ctx.last_answers;
+    let last = &call.ctx.responses;
     Answer {
         name: name.clone(),
         tallies: last.or_last(&read, "/v1/health/services", reply).await,
