@@ -2,7 +2,7 @@
 //! name, and through other tunnels, which require a route or an open port. The link has 100 Mbit/s,
 //! a round trip of 80 ms and a queue of 50 ms.
 //!
-//! The alternatives are routed TCP; HAProxy at both ends with mutual TLS; and rathole without
+//! The alternatives are routed TCP; two HAProxies at each end with mutual TLS; and rathole without
 //! encryption (`cargo install rathole`, `RATHOLE_BIN`). Those that are not installed are skipped
 //! with a message. Parts, to run only some of them: `connections bulk others idle ends faults
 //! refusals`. `IDLE=10000` sets the number of idle connections (`ulimit
@@ -305,7 +305,7 @@ fn bulk(subject: &Subject, route: &Route, flows: usize, loss: u32, table: &mut T
         );
         if !route.pids.is_empty() {
             table.add(
-                Goal(7, "3 times HAProxy"),
+                Goal(7, "1.25 times HAProxy"),
                 &format!("{scenario}: CPU-s for a GB, both ends"),
                 route,
                 used.cpu(),

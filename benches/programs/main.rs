@@ -83,7 +83,7 @@ fn measure(
 ) {
     for operation in operations {
         for subject in &mut *subjects {
-            if operation.is_first {
+            if operation.instances_per_name.is_some() {
                 subject.restart_agent();
             }
             let row = format!("{} ({})", operation.name, subject.size);

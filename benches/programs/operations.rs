@@ -1,6 +1,7 @@
 //! The requests whose cost is measured.
 
 use causeway_testkit::client::{Conn, at_once};
+use causeway_testkit::harness::{Node, http};
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 
@@ -32,8 +33,8 @@ enum Request {
     Get(fn(Turn) -> String),
     /// Returns the path and the body.
     Put(fn(Turn) -> (String, String)),
-    /// Returns the name.
-    Dns(RecordType, fn(Turn) -> String),
+    /// Does anything else, and checks its result.
+    Other(fn(&Node, Turn)),
 }
 
 pub struct Operation {
@@ -43,8 +44,11 @@ pub struct Operation {
     count: usize,
     clients: usize,
     target: Target,
-    /// Whether each request is the first for its name, which needs an agent that has seen none.
-    pub is_first: bool,
+    /// Set if each request is the first for its name, which needs an agent that has seen none: the
+    /// number of instances for each such name.
+    pub instances_per_name: Option<usize>,
+    /// Runs for each request before the measurement.
+    preparation: Option<fn(&Node, Turn)>,
 }
 
 #[derive(Clone, Copy)]
@@ -60,7 +64,8 @@ fn operation(name: &'static str, count: usize, request: Request) -> Operation {
         count,
         clients: 1,
         target: Target::Agent,
-        is_first: false,
+        instances_per_name: None,
+        preparation: None,
     }
 }
 
@@ -72,8 +77,14 @@ fn put(name: &'static str, count: usize, request: fn(Turn) -> (String, String)) 
     operation(name, count, Request::Put(request))
 }
 
-fn dns(name: &'static str, count: usize, query: fn(Turn) -> String) -> Operation {
-    operation(name, count, Request::Dns(RecordType::A, query))
+fn other(name: &'static str, count: usize, request: fn(&Node, Turn)) -> Operation {
+    operation(name, count, Request::Other(request))
+}
+
+/// Sends a DNS query, and checks whether it has an answer.
+fn dig(node: &Node, name: &str, kind: RecordType, exists: bool) {
+    let reply = node.dig(name, kind).unwrap();
+    assert_eq!(!reply.answers.is_empty(), exists, "{name}");
 }
 
 impl Operation {
@@ -86,32 +97,34 @@ impl Operation {
         Self { target, ..self }
     }
 
-    fn first(self) -> Self {
-        let is_first = true;
-        Self { is_first, ..self }
+    fn first(mut self, instances_per_name: usize) -> Self {
+        self.instances_per_name = Some(instances_per_name);
+        self
+    }
+
+    fn prepared_by(mut self, preparation: fn(&Node, Turn)) -> Self {
+        self.preparation = Some(preparation);
+        self
     }
 
     /// The CPU time of one request, in microseconds.
     pub fn cost(&self, subject: &Subject<'_>, round: usize) -> f64 {
         let size = subject.size;
-        let count = match self.is_first {
-            true => self.count.min(size / INSTANCES_PER_NODE),
-            false => self.count,
+        let count = match self.instances_per_name {
+            Some(instances) => self.count.min(size / instances),
+            None => self.count,
         };
         let numbers = round * count..(round + 1) * count;
         let node = match self.target {
             Target::Agent => subject.agent(),
             Target::Leader => subject.federation.node(&subject.federation.leader("dc1")),
         };
-        if let Request::Dns(kind, name) = self.request {
-            return subject.cost(count, || {
-                for number in numbers {
-                    let name = name(Turn { number, size });
-                    let reply = node.dig(&name, kind).unwrap();
-                    // The reverse lookups are for addresses that nothing has.
-                    assert_eq!(reply.answers.is_empty(), kind == RecordType::PTR, "{name}");
-                }
-            });
+        let turns = numbers.clone().map(|number| Turn { number, size });
+        if let Some(prepare) = self.preparation {
+            turns.clone().for_each(|turn| prepare(node, turn));
+        }
+        if let Request::Other(request) = self.request {
+            return subject.cost(count, || turns.for_each(|turn| request(node, turn)));
         }
 
         let client = |first: usize| {
@@ -133,7 +146,7 @@ async fn send(port: u16, request: Request, turns: impl Iterator<Item = Turn>) ->
         let (method, (path, body)) = match request {
             Request::Get(path) => ("GET", (path(turn), String::new())),
             Request::Put(request) => ("PUT", request(turn)),
-            Request::Dns(..) => unreachable!("queries are sent by UDP"),
+            Request::Other(_) => unreachable!("it makes its own connections"),
         };
         let answer = conn.call(method, &path, body.as_bytes()).await.unwrap();
         assert_eq!(answer.code, 200, "{path}");
@@ -154,11 +167,27 @@ pub fn remote() -> Vec<Operation> {
         get("Remote: the first health read of a name", 1000, |turn| {
             format!("/v1/health/service/service-{}?dc=dc2", turn.service())
         })
-        .first(),
-        dns("Remote: the first DNS query of a name", 1000, |turn| {
-            format!("service-{}.service.dc2.consul.", turn.service())
-        })
-        .first(),
+        .first(INSTANCES_PER_SERVICE),
+        other(
+            "Remote: the first DNS query of a name",
+            1000,
+            |agent, turn| {
+                let name = format!("service-{}.service.dc2.consul.", turn.service());
+                dig(agent, &name, RecordType::A, true);
+            },
+        )
+        .first(INSTANCES_PER_SERVICE),
+        other("Remote: a repeated DNS query", 2000, |agent, _| {
+            dig(agent, "service-1.service.dc2.consul.", RecordType::A, true);
+        }),
+        other(
+            "Remote: a DNS query of a missing name",
+            1500,
+            |agent, turn| {
+                let name = format!("missing-{}.service.dc2.consul.", turn.number);
+                dig(agent, &name, RecordType::A, false);
+            },
+        ),
         get("Remote: read a new key", 1500, read_new),
         get("Remote: read the same key", 1500, |_| {
             "/v1/kv/keys/0?dc=dc2".to_owned()
@@ -169,7 +198,14 @@ pub fn remote() -> Vec<Operation> {
         get("Remote: a repeated health read", 1000, |_| {
             "/v1/health/service/service-1?dc=dc2".to_owned()
         }),
-        get("Remote: health with ?stale", 1000, |_| {
+        get("Remote: health reads, 16 at once", 2000, |turn| {
+            format!("/v1/health/service/service-{}?dc=dc2", turn.number % 16)
+        })
+        .at_once(16),
+        get("Remote: health with ?cached", 4000, |_| {
+            "/v1/health/service/service-1?dc=dc2&cached".to_owned()
+        }),
+        get("Remote: health with ?stale", 1500, |_| {
             "/v1/health/service/service-1?dc=dc2&stale".to_owned()
         }),
         get("Remote: catalog/service", 1000, |_| {
@@ -184,23 +220,42 @@ pub fn remote() -> Vec<Operation> {
     ]
 }
 
+fn new_secret(turn: Turn) -> String {
+    format!("11111111-2222-4333-8444-{:012}", turn.number)
+}
+
+fn snapshot(agent: &Node) -> Vec<u8> {
+    let saved = agent.request("GET", "/v1/snapshot", MANAGEMENT_TOKEN, "");
+    saved.ok().unwrap().body
+}
+
 /// Requests in a datacenter with one server.
 pub fn local() -> Vec<Operation> {
-    let reverse = |turn: Turn| {
-        let number = turn.number;
-        format!("{}.{}.18.198.in-addr.arpa.", number % 250, number / 250)
-    };
     vec![
-        operation(
-            "A reverse lookup of a new, unknown address",
-            500,
-            Request::Dns(RecordType::PTR, reverse),
-        ),
-        dns("The first DNS query of a node", 1000, |turn| {
+        other("A reverse lookup of a new address", 500, |agent, turn| {
+            let (low, high) = (turn.number % 250, turn.number / 250);
+            let name = format!("{low}.{high}.18.198.in-addr.arpa.");
+            dig(agent, &name, RecordType::PTR, false);
+        }),
+        other("The first DNS query of a node", 1000, |agent, turn| {
             let node = turn.number % (turn.size / INSTANCES_PER_NODE);
-            format!("node-{node}.node.consul.")
+            dig(
+                agent,
+                &format!("node-{node}.node.consul."),
+                RecordType::A,
+                true,
+            );
         })
-        .first(),
+        .first(INSTANCES_PER_NODE),
+        other("A DNS query for SRV records", 1500, |agent, _| {
+            dig(agent, "service-1.service.consul.", RecordType::SRV, true);
+        }),
+        other("DNS recursion", 2000, |agent, _| {
+            dig(agent, "a.example.com.", RecordType::A, true);
+        }),
+        other("A prepared query by DNS", 800, |agent, _| {
+            dig(agent, "query.query.consul.", RecordType::A, true);
+        }),
         get("Read a key", 2500, |turn| {
             format!("/v1/kv/keys/{}", turn.key())
         }),
@@ -231,6 +286,39 @@ pub fn local() -> Vec<Operation> {
         put("Create a token", 400, |_| {
             let path = format!("/v1/acl/token?token={MANAGEMENT_TOKEN}");
             (path, json!({"Policies": [{"Name": "program"}]}).to_string())
+        }),
+        put("Create a policy", 300, |turn| {
+            let path = format!("/v1/acl/policy?token={MANAGEMENT_TOKEN}");
+            let rules = r#"key "one" { policy = "read" }"#;
+            let name = format!("policy-{}", turn.number);
+            (path, json!({"Name": name, "Rules": rules}).to_string())
+        }),
+        other("A token's first use", 400, |agent, turn| {
+            let read = agent.request("GET", "/v1/kv/keys/0", &new_secret(turn), "");
+            read.ok().unwrap();
+        })
+        .prepared_by(|agent, turn| {
+            let token = json!({"SecretID": new_secret(turn), "Policies": [{"Name": "program"}]});
+            let created =
+                agent.request("PUT", "/v1/acl/token", MANAGEMENT_TOKEN, &token.to_string());
+            created.ok().unwrap();
+        }),
+        other("A lock's whole cycle", 120, |agent, _| {
+            let session = agent.put("/v1/session/create", "{}").json().unwrap();
+            let id = session["ID"].as_str().unwrap();
+            for path in [
+                format!("/v1/kv/lock?acquire={id}"),
+                format!("/v1/kv/lock?release={id}"),
+                format!("/v1/session/destroy/{id}"),
+            ] {
+                assert_eq!(agent.put(&path, "").json(), Ok(json!(true)), "{path}");
+            }
+        }),
+        other("Save a snapshot", 8, |agent, _| drop(snapshot(agent))),
+        other("Save and restore a snapshot", 3, |agent, _| {
+            let path = format!("/v1/snapshot?token={MANAGEMENT_TOKEN}");
+            let restored = http::request(agent.http, "PUT", &path, &snapshot(agent));
+            restored.ok().unwrap();
         }),
         put("Register at the agent", 400, |turn| {
             let service = json!({"Name": "own", "Port": 1 + turn.number});

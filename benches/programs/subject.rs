@@ -3,8 +3,10 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{Federation, Node, NodeKind, TEST_TIMEOUT, pace_until, wait};
-use causeway_testkit::usage;
+use causeway_testkit::harness::{
+    Federation, Node, NodeKind, TEST_TIMEOUT, free_port, pace_until, wait,
+};
+use causeway_testkit::{recursor, usage};
 use serde_json::{Value, json};
 
 pub const MANAGEMENT_TOKEN: &str = "5e0b7a52-6d1c-4f0e-9a53-0d7a4b1f2c3d";
@@ -71,9 +73,11 @@ impl<'a> Subject<'a> {
             Product::Consul(_) => configure_consul(&mut federation),
             _ => move_gateways_into_servers(&mut federation),
         }
+        let recursor = format!("127.0.0.1:{}", free_port());
+        recursor::start(&recursor);
         federation.configure(|_| {
             let token = MANAGEMENT_TOKEN;
-            json!({"primary_datacenter": "dc1", "acl": {
+            json!({"primary_datacenter": "dc1", "recursors": [recursor], "acl": {
                 "enabled": true, "default_policy": "deny", "enable_token_replication": true,
                 "tokens": {"master": token, "agent": token, "replication": token, "default": token},
             }})

@@ -19,7 +19,7 @@ const RATHOLE: u16 = 25_432;
 struct Peer {
     name: &'static str,
     port: u16,
-    ends: [Child; 2],
+    ends: Vec<Child>,
 }
 
 impl Peer {
@@ -52,7 +52,9 @@ fn found(variable: &str, program: &str) -> Option<PathBuf> {
     named.into_iter().chain(places).find(|file| file.is_file())
 }
 
-fn haproxy(dir: &Path) -> [(String, String); 2] {
+/// Four proxies with mutual TLS on each step, since a connection also crosses two agents and two
+/// gateways. Returns the datacenter and the configuration of each.
+fn haproxy(dir: &Path) -> Vec<(&'static str, String)> {
     for kind in ["-server", "-client"] {
         let out = Command::new(causeway())
             .args(["tls", "cert", "create", kind, "-dc", "dc2"])
@@ -77,21 +79,28 @@ fn haproxy(dir: &Path) -> [(String, String); 2] {
             ca.display()
         )
     };
-    let near = format!(
-        "{common}listen db\n  bind 127.0.0.1:{HAPROXY}\n  server far {far}:{HAPROXY} ssl {}\n",
-        tls("-client")
-    );
-    let far = format!(
-        "{common}listen db\n  bind {far}:{HAPROXY} ssl {}\n  server db 127.0.0.1:{PORT}\n",
-        tls("-server")
-    );
-    [
-        ("haproxy-near.cfg".to_owned(), near),
-        ("haproxy-far.cfg".to_owned(), far),
-    ]
+    let steps = [
+        format!("127.0.0.1:{}", HAPROXY + 1),
+        format!("{far}:{HAPROXY}"),
+        format!("127.0.0.1:{}", HAPROXY + 2),
+    ];
+    let mut listeners = vec![format!("127.0.0.1:{HAPROXY}")];
+    let mut targets = Vec::new();
+    for step in steps {
+        listeners.push(format!("{step} ssl {}", tls("-server")));
+        targets.push(format!("{step} ssl {}", tls("-client")));
+    }
+    targets.push(format!("127.0.0.1:{PORT}"));
+    let mut proxies = Vec::new();
+    for (number, dc) in ["dc1", "dc1", "dc2", "dc2"].into_iter().enumerate() {
+        let (bind, next) = (&listeners[number], &targets[number]);
+        let config = format!("{common}listen db\n  bind {bind}\n  server next {next}\n");
+        proxies.push((dc, config));
+    }
+    proxies
 }
 
-fn rathole() -> [(String, String); 2] {
+fn rathole() -> Vec<(&'static str, String)> {
     let near = Pair::ADDRESSES[0];
     let token = "default_token = \"benchmark\"";
     let server = format!(
@@ -100,10 +109,7 @@ fn rathole() -> [(String, String); 2] {
     let client = format!(
         "[client]\nremote_addr = \"{near}:2333\"\n{token}\n[client.services.db]\nlocal_addr = \"127.0.0.1:{PORT}\"\n"
     );
-    [
-        ("rathole-server.toml".to_owned(), server),
-        ("rathole-client.toml".to_owned(), client),
-    ]
+    vec![("dc1", server), ("dc2", client)]
 }
 
 impl Peers {
@@ -132,25 +138,22 @@ impl Peers {
             } else {
                 rathole()
             };
-            let mut ends = ["dc1", "dc2"]
-                .into_iter()
-                .zip(files)
-                .map(|(dc, (file, text))| {
-                    let path = dir.0.join(&file);
-                    fs::write(&path, text).unwrap();
-                    let log = fs::File::create(path.with_extension("log")).unwrap();
-                    let mut command = Command::new(&bin);
-                    if name == "HAProxy" {
-                        command.args(["-db", "-f"]);
-                    }
-                    command
-                        .arg(&path)
-                        .stdin(Stdio::null())
-                        .stdout(log.try_clone().unwrap())
-                        .stderr(log);
-                    subject.within(dc, || command.spawn()).unwrap()
-                });
-            let ends = [ends.next().unwrap(), ends.next().unwrap()];
+            let ends = files.into_iter().enumerate().map(|(number, (dc, text))| {
+                let path = dir.0.join(format!("{name}-{number}.conf"));
+                fs::write(&path, text).unwrap();
+                let log = fs::File::create(path.with_extension("log")).unwrap();
+                let mut command = Command::new(&bin);
+                if name == "HAProxy" {
+                    command.args(["-db", "-f"]);
+                }
+                command
+                    .arg(&path)
+                    .stdin(Stdio::null())
+                    .stdout(log.try_clone().unwrap())
+                    .stderr(log);
+                subject.within(dc, || command.spawn()).unwrap()
+            });
+            let ends = ends.collect();
             let carries = || {
                 let at = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
                 subject.within("dc1", || {
