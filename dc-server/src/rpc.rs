@@ -24,6 +24,7 @@ mod promotion;
 pub mod publishers;
 mod query;
 mod reserved;
+mod selection;
 mod session;
 mod snapshot;
 mod subscribe;

@@ -14,6 +14,7 @@ use causeway_proto::rejection::Reason;
 use tonic::{Request, Response, Status};
 
 use super::moving::Consul;
+use super::selection::selected;
 use super::{Handlers, Log, Service, call_id};
 use crate::store::{KeyedWrite, Topic};
 
@@ -131,17 +132,14 @@ impl<L: Log> Catalog for Service<L> {
             node_meta: meta,
             near,
         } = request.get_ref();
-        self.read(&request, &[Topic::Nodes], |state| {
+        let found = self.read(&request, &[Topic::Nodes], |state| {
             let (mut nodes, index) = state.nodes(meta);
             state.sort_by_distance(near, &mut nodes, |node| &node.name);
-            (
-                NodesReply {
-                    nodes: nodes.iter().map(|node| Node::clone(node)).collect(),
-                },
-                index,
-            )
-        })
-        .await
+            (nodes, index)
+        });
+        Ok(found.await?.map(|nodes| NodesReply {
+            nodes: selected(&request, &nodes),
+        }))
     }
 
     async fn list_services(

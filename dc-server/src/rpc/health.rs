@@ -8,25 +8,16 @@ use causeway_proto::health::{
     ChecksInStateRequest, ChecksReply, NodeChecksRequest, ServiceChecksRequest, ServiceHealthReply,
     ServiceHealthRequest,
 };
-use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
-use causeway_util::filter::Filter;
 use tonic::{Request, Response, Status};
 
+use super::selection::selected;
 use super::{Log, Service};
 use crate::store::{CheckStatus, State, Topic};
 
-/// Copies the checks into a response. The router applies the caller's filter, but leaving rows out
-/// here saves encoding and decoding them.
 fn reply<Q>(request: &Request<Q>, found: Response<Vec<Arc<Check>>>) -> Response<ChecksReply> {
-    let text = Meta::read(request.metadata().as_ref()).filter;
-    let filter = text.and_then(|text| Filter::parse(&text).ok());
-    found.map(|checks| {
-        let all = checks.iter().map(|check| &**check);
-        let wanted = all.filter(|check| filter.as_ref().is_none_or(|it| it.may_match(*check)));
-        ChecksReply {
-            checks: wanted.cloned().collect(),
-        }
+    found.map(|checks| ChecksReply {
+        checks: selected(request, &checks),
     })
 }
 
