@@ -20,8 +20,3 @@ pub mod serve;
 pub mod stream;
 pub mod transfer;
 pub mod view;
-
-/// The largest HTTP/2 frame that either side accepts. It holds one message of a tunnelled connection,
-/// which the default of 16 KiB would cut into five writes. A larger one could take longer than a
-/// ping may on a thin line.
-const MAX_FRAME_BYTES: u32 = 65 * 1024;

@@ -386,11 +386,12 @@ impl Connector {
         revoked: impl Future<Output = ()> + Send + 'static,
     ) -> Result<Connection, TransportError> {
         let task = OneTask::default();
+        // Frames keep their default size. hyper takes a second without a whole frame for silence, so
+        // frames of 64 KiB would end large responses on lines below 550 kbit/s.
         let built = http2::Builder::new(task.clone())
             .timer(TokioTimer::new())
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .max_frame_size(crate::MAX_FRAME_BYTES)
             .initial_max_send_streams(INITIAL_MAX_STREAMS)
             .keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(self.target.timeouts.ping)

@@ -329,7 +329,6 @@ impl Shared {
                 .max_header_list_size(MAX_HEADER_BYTES)
                 .initial_stream_window_size(STREAM_WINDOW_BYTES)
                 .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-                .max_frame_size(crate::MAX_FRAME_BYTES)
                 .keep_alive_interval(PING_INTERVAL)
                 .keep_alive_timeout(PING_INTERVAL)
                 .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
