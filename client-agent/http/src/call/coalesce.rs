@@ -38,9 +38,6 @@ pub(crate) struct QueryKey {
     index: u64,
     /// Decides which addresses the response has.
     origin: Origin,
-    /// The version of the token, if the response is for `?cached`. Such a response is served without
-    /// a question to the servers, so it must not outlive the right to read it.
-    cached_for: Option<u64>,
 }
 
 impl QueryKey {
@@ -79,7 +76,6 @@ impl QueryKey {
                 token: meta.token,
                 index: meta.min_index,
                 origin,
-                cached_for: None,
             },
             wait,
         ))
@@ -115,29 +111,25 @@ impl QueryKey {
                 token,
                 index: 0,
                 origin,
-                cached_for: None,
             },
             oldest,
         ))
     }
 
-    /// The key of a response for `?cached` that has no addresses. `applied_later`: the parameters
-    /// that are applied to the response after it has been found.
+    /// The key of a response for `?cached` that has no addresses. `variant` names all that it depends
+    /// on, however the request has spelled that.
     pub(crate) fn of_cached(
-        call: &Call<'_>,
         endpoint: &'static str,
-        applied_later: &[&str],
+        variant: String,
         token: Option<String>,
-        token_version: u64,
     ) -> Self {
         Self {
             endpoint,
-            rest: String::new(),
-            params: call.params.without(applied_later),
+            rest: variant,
+            params: Params::default(),
             token,
             index: 0,
             origin: Origin::Elsewhere,
-            cached_for: Some(token_version),
         }
     }
 
@@ -171,7 +163,6 @@ impl QueryKey {
             token: None,
             index: 0,
             origin: Origin::Elsewhere,
-            cached_for: None,
         }
     }
 

@@ -1,4 +1,4 @@
-//! The responses that this agent keeps. They share one [`table`], with one kind of key and one limit.
+//! The responses that this agent keeps. Each of the two kinds has a [`table`].
 //!
 //! * [`last_answers`] stand in for a datacenter that cannot be reached, and [`saved`] keeps some of
 //!   them across a restart.

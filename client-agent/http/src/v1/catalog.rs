@@ -20,6 +20,7 @@ use serde::Serialize;
 
 use super::no_effect;
 use crate::call::coalesce::QueryKey;
+use crate::call::responses::cached;
 use crate::call::view::{Found, Read, now};
 use crate::call::{
     Call, MAX_RESPONSE_BYTES, call_once, filtered_by_name, headed, once, read, view,
@@ -174,15 +175,18 @@ pub(crate) async fn datacenters(call: &Call<'_>) -> Result<Reply, Failure> {
     let fresh = async {
         let request = DatacentersRequest {};
         let (reply, _) = call_once!(call, meta, CatalogClient<_>, datacenters, request)?;
-        call.json(&reply.datacenters)
+        Ok(reply.datacenters)
     };
     if !call.params.has("cached") {
-        return fresh.await;
+        return call.json(&fresh.await?);
     }
     // The list needs no permission, so all tokens share it.
-    let read = QueryKey::of_cached(call, "/v1/catalog/datacenters", &["token"], None, 0);
+    let read = QueryKey::of_cached("/v1/catalog/datacenters", String::new(), None);
     let responses = &call.ctx.responses;
-    responses.recent(call.now, read, call.headers, fresh).await
+    let (names, age) = responses
+        .recent(call.now, read, call.headers, fresh)
+        .await?;
+    Ok(cached::headed(call.json(&*names)?, age))
 }
 
 pub(crate) async fn nodes(call: &Call<'_>) -> Result<Reply, Failure> {

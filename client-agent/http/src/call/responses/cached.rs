@@ -68,27 +68,26 @@ impl Responses {
         read: &QueryKey,
         max_age: Duration,
     ) -> Option<(Content, Duration)> {
-        let found = self.lock().get(now, read, None, max_age);
+        let found = self.cached.lock().get(now, read, None, max_age);
         found.filter(|(_, age)| *age < max_age)
     }
 
-    /// A response of the last few seconds, or else the one of `fetch`.
+    /// The names of the last few seconds with their age, or else those of `fetch`.
     pub(crate) async fn recent(
         &self,
         now: Instant,
         read: QueryKey,
         headers: &HeaderMap,
-        fetch: impl Future<Output = Result<Reply, Failure>>,
-    ) -> Result<Reply, Failure> {
+        fetch: impl Future<Output = Result<Vec<String>, Failure>>,
+    ) -> Result<(Arc<[String]>, Option<Duration>), Failure> {
         let max_age = max_age(headers, RESPONSE_TTL);
-        if let Some((Content::Reply(reply), age)) = self.younger(now, &read, max_age) {
-            return Ok(headed(reply.into(), Some(age)));
+        if let Some((Content::Names(names), age)) = self.younger(now, &read, max_age) {
+            return Ok((names, Some(age)));
         }
-        let reply = fetch.await?;
-        if let Some(whole) = reply.whole() {
-            self.lock().keep(read, Entry::new(whole, None, now));
-        }
-        Ok(headed(reply, None))
+        let names: Arc<[String]> = fetch.await?.into();
+        let entry = Entry::new(Content::Names(Arc::clone(&names)), None, now);
+        self.cached.lock().keep(read, entry);
+        Ok((names, None))
     }
 
     /// The kept services with their age, or else those of `fetch`, which are refreshed from then on.
@@ -104,7 +103,7 @@ impl Responses {
         let list = Arc::new(fetch(0).await?);
         let content = Content::Services(Arc::clone(&list));
         // The lock also keeps a new task from looking for its entry before that exists.
-        let mut table = self.lock();
+        let mut table = self.cached.lock();
         let entry = match table.remove(read) {
             // Another request was first, or the refresh fails. Its task continues.
             Some(entry) => Entry { content, ..entry },
@@ -125,7 +124,7 @@ impl Responses {
 
     /// The index that a refresh waits on; `None`: nobody asks any more, and the entry is dropped.
     fn index_to_await(&self, read: &QueryKey, now: Instant) -> Option<u64> {
-        let mut table = self.lock();
+        let mut table = self.cached.lock();
         let entry = table.peek(read)?;
         if let Content::Services(list) = &entry.content
             && now.saturating_duration_since(entry.requested_at) < IDLE_TIMEOUT
@@ -138,7 +137,7 @@ impl Responses {
 
     /// Records the result of a refresh, and returns whether it has succeeded.
     fn refreshed(&self, read: &QueryKey, result: Result<ServiceList, Failure>) -> bool {
-        let mut table = self.lock();
+        let mut table = self.cached.lock();
         let Some(mut entry) = table.remove(read) else {
             return false;
         };
@@ -222,9 +221,8 @@ mod tests {
             let control = http::HeaderValue::from_static(control);
             let headers = HeaderMap::from_iter([(header::CACHE_CONTROL, control)]);
             let now = began + Duration::from_secs(seconds);
-            let reply = responses.recent(now, read(0), &headers, async { Ok(Reply::empty()) });
-            let age = reply.await.unwrap().headers.remove(header::AGE)?;
-            age.to_str().unwrap().parse::<u64>().ok()
+            let names = responses.recent(now, read(0), &headers, async { Ok(Vec::new()) });
+            names.await.unwrap().1.map(|age| age.as_secs())
         };
         assert_eq!(age_at(0, "").await, None);
         assert_eq!(age_at(2, "").await, Some(2));
@@ -292,7 +290,7 @@ mod tests {
             .await
             .unwrap();
         until("its end", async || {
-            responses.lock().peek(&read(0)).is_none()
+            responses.cached.lock().peek(&read(0)).is_none()
         })
         .await;
     }
@@ -307,12 +305,33 @@ mod tests {
                 .await
                 .unwrap();
         }
-        assert!(responses.lock().peek(&read(0)).is_none());
+        assert!(responses.cached.lock().peek(&read(0)).is_none());
         // Each task holds the function.
         let tasks = || Arc::strong_count(&fetch) - 1;
         until("the tasks of evicted lists", async || tasks() == 256).await;
         drop(responses);
         until("the other tasks", async || tasks() == 0).await;
+    }
+
+    #[tokio::test]
+    async fn cached_lists_and_last_answers_do_not_evict_each_other() {
+        let responses = Arc::new(Responses::default());
+        let keep_answer = |name| {
+            let reply = Reply::empty().whole().unwrap();
+            let entry = Entry::new(Content::Reply(reply), None, Instant::now());
+            responses.last.lock().keep(read(name), entry);
+        };
+        keep_answer(1000);
+        for name in 0..300 {
+            let read = read(name);
+            responses
+                .services(&read, Duration::MAX, &unchanging())
+                .await
+                .unwrap();
+        }
+        assert!(responses.last.lock().peek(&read(1000)).is_some());
+        (1000..6000).for_each(keep_answer);
+        assert!(responses.cached.lock().peek(&read(299)).is_some());
     }
 
     #[tokio::test]
@@ -326,6 +345,6 @@ mod tests {
         let index_after = |time| responses.index_to_await(&read(0), now + time);
         assert_eq!(index_after(IDLE_TIMEOUT / 2), Some(7));
         assert_eq!(index_after(IDLE_TIMEOUT), None);
-        assert!(responses.lock().peek(&read(0)).is_none());
+        assert!(responses.cached.lock().peek(&read(0)).is_none());
     }
 }

@@ -40,7 +40,7 @@ impl Responses {
         // A token that this datacenter cannot resolve neither stores nor gets a response.
         match answer {
             Ok(reply) if has_view() => {
-                self.lock().remove(&read);
+                self.last.lock().remove(&read);
                 saved::forget(call, &read);
                 Ok(reply)
             }
@@ -54,15 +54,17 @@ impl Responses {
                     if !oldest.is_zero() || saved::get(call, &read).is_some() {
                         saved::keep(call, &read, &reply, saved::version(permissions.as_ref()));
                     }
-                    self.lock()
-                        .keep(read, Entry::new(whole, permissions, Instant::now()));
+                    self.last.lock().keep(
+                        read,
+                        Entry::new(Content::Reply(whole), permissions, Instant::now()),
+                    );
                 }
                 Ok(reply)
             }
             Err(failure)
                 if !oldest.is_zero() && failure.reason == Some(Reason::Unreachable.as_str()) =>
             {
-                let is_in_memory = self.lock().peek(&read).is_some();
+                let is_in_memory = self.last.lock().peek(&read).is_some();
                 let saved = (!is_in_memory).then(|| saved::get(call, &read)).flatten();
                 if !is_in_memory && saved.is_none() {
                     return Err(failure);
@@ -72,7 +74,7 @@ impl Responses {
                 };
                 let resolver = call.ctx.resolver.as_ref();
                 let limit = resolver.map_or(Duration::MAX, |it| it.views().stale_limit());
-                let last = self.lock().get(
+                let last = self.last.lock().get(
                     Instant::now(),
                     &read,
                     permissions.as_ref(),
@@ -92,7 +94,7 @@ impl Responses {
                 // A later outage must not bring back what the other datacenter has refused.
                 let lasting = [Reason::Denied, Reason::NoPath].map(|reason| Some(reason.as_str()));
                 if lasting.contains(&failure.reason) {
-                    self.lock().remove(&read);
+                    self.last.lock().remove(&read);
                     saved::forget(call, &read);
                 }
                 Err(failure)
@@ -116,7 +118,11 @@ impl Responses {
         if token_version == Some(cached.here.version()) && !cached.here.is_local() {
             return Ok(Some(cached));
         }
-        let stored = self.lock().peek(read).map(|entry| entry.content.clone());
+        let stored = self
+            .last
+            .lock()
+            .peek(read)
+            .map(|entry| entry.content.clone());
         if matches!(stored, Some(Content::Reply(stored)) if stored.has_same_body(whole)) {
             return Ok(Some(cached));
         }

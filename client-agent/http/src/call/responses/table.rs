@@ -1,4 +1,4 @@
-//! The table of kept responses: who may read one, how old it is, and which one makes room.
+//! A table of kept responses: who may read one, how old it is, and which one makes room.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,14 +7,14 @@ use causeway_agent::acl::Permissions;
 use causeway_proto::catalog::ServicesReply;
 use causeway_proto::meta::ResponseMeta;
 use lru::LruCache;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use prost::Message;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::call::coalesce::QueryKey;
 use crate::message::reply::BufferedReply;
 
-/// The limit of the table. The least recently used response makes room.
+/// The limit of a table. The least recently used response makes room.
 const MAX_BYTES: usize = 16 << 20;
 /// What a response counts at least, for its key and its headers. This allows 4,096 of them.
 const MIN_BYTES: usize = 4 << 10;
@@ -29,6 +29,7 @@ pub(super) enum Content {
     Reply(BufferedReply),
     /// It is not rendered, because each request adds the names that resolvers list at that moment.
     Services(ServiceList),
+    Names(Arc<[String]>),
 }
 
 pub(super) struct Entry {
@@ -44,13 +45,9 @@ pub(super) struct Entry {
 
 impl Entry {
     /// A response that has just arrived, and that nothing refreshes.
-    pub(super) fn new(
-        reply: BufferedReply,
-        permissions: Option<Permissions>,
-        now: Instant,
-    ) -> Self {
+    pub(super) fn new(content: Content, permissions: Option<Permissions>, now: Instant) -> Self {
         Self {
-            content: Content::Reply(reply),
+            content,
             permissions,
             current_at: Some(now),
             requested_at: now,
@@ -62,6 +59,7 @@ impl Entry {
         let bytes = match &self.content {
             Content::Reply(reply) => reply.size(),
             Content::Services(list) => list.0.encoded_len(),
+            Content::Names(names) => names.iter().map(String::len).sum(),
         };
         match self.refresh {
             Some(_) => bytes.max(MIN_REFRESHED_BYTES),
@@ -70,14 +68,12 @@ impl Entry {
     }
 }
 
-/// The responses that an agent keeps.
+/// The responses that an agent keeps. Both kinds matter most in an outage, in which nothing can be
+/// fetched again, so neither may evict the other.
 #[derive(Default)]
-pub struct Responses(Mutex<Table>);
-
-impl Responses {
-    pub(super) fn lock(&self) -> MutexGuard<'_, Table> {
-        self.0.lock()
-    }
+pub struct Responses {
+    pub(super) last: Mutex<Table>,
+    pub(super) cached: Mutex<Table>,
 }
 
 pub(super) struct Table {
@@ -155,7 +151,7 @@ mod tests {
 
     fn entry(size: usize, permissions: Option<Permissions>, now: Instant) -> Entry {
         let reply = Reply::text("x".repeat(size)).whole().unwrap();
-        Entry::new(reply, permissions, now)
+        Entry::new(Content::Reply(reply), permissions, now)
     }
 
     #[test]

@@ -190,9 +190,12 @@ pub(super) async fn read_names(
             trace: None,
             ..options.meta.clone()
         };
-        let later = ["filter", "index", "pretty", "wait"];
-        let token = meta.token.clone();
-        let key = QueryKey::of_cached(call, "/v1/catalog/services", &later, token, permissions);
+        // A cached list must not outlive the right to read it, so its key has the token's version.
+        let variant = format!(
+            "{permissions} {:?} {:?} {:?}",
+            meta.datacenter, meta.consistency, request.node_meta
+        );
+        let key = QueryKey::of_cached("/v1/catalog/services", variant, meta.token.clone());
         let channel = call.channel();
         let fetch: Fetch = Arc::new(move |min_index| {
             // Bounded, so that a dead server is noticed.
