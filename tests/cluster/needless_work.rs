@@ -226,3 +226,54 @@ fn a_blocking_query_follows_new_rights_at_the_next_index() {
         assert_eq!(query.join().unwrap().json().unwrap()[0]["Node"], "broken");
     });
 }
+
+#[test]
+fn a_blocking_query_of_another_datacenter_gets_what_a_reload_exports() {
+    let mut federation = Federation::prepare("new-exports", 2, 1);
+    let export = |server: &Node, services: &[&str]| {
+        let block =
+            json!({"to": "dc1", "services": services, "operations": ["read"]});
+        server.edit_config(|config| config["exports"] = json!([block]));
+    };
+    export(federation.node("dc2-server-1"), &["other"]);
+    federation.nodes.iter_mut().for_each(Node::start);
+    let server = federation.node("dc2-server-1");
+    let register = |service: &str, status: &str| {
+        let check =
+            json!({"CheckID": service, "Name": "c", "ServiceID": service, "Status": status});
+        let body = json!({"Node": "host", "Address": "10.8.0.1", "Service": {"Service": service}, "Check": check});
+        wait("a registration", TEST_TIMEOUT, || {
+            server.put("/v1/catalog/register", &body.to_string()).ok()
+        });
+    };
+    // A node gets its check when the leader sees it, which would end the query.
+    wait("the checks of all nodes", TEST_TIMEOUT, || {
+        match server.get("/v1/health/state/passing").json()?.as_array() {
+            Some(checks) if checks.len() == 3 => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+    register("web", "critical");
+    let agent = federation.agent("dc1");
+    let path = "/v1/health/state/critical?dc=dc2";
+    let hidden = wait("a link", TEST_TIMEOUT, || agent.get(path).ok());
+    assert_eq!(hidden.json().unwrap(), json!([]));
+
+    let before = server.calls("ChecksInState");
+    std::thread::scope(|scope| {
+        let query = scope.spawn(|| agent.get(&format!("{path}&index={}&wait=5m", hidden.index())));
+        wait("the query to wait", TEST_TIMEOUT, || {
+            match server.calls("ChecksInState") > before {
+                true => Ok(()),
+                false => Err("it has not arrived".to_owned()),
+            }
+        });
+        // The query was logged before it began to wait. A write gives it the time.
+        server.put("/v1/kv/key", "").ok().unwrap();
+        register("other", "passing");
+        export(server, &["other", "web"]);
+        server.put("/v1/agent/reload", "").ok().unwrap();
+        let checks = query.join().unwrap().json().unwrap();
+        assert_eq!(checks[0]["ServiceID"], "web", "{checks}");
+    });
+}

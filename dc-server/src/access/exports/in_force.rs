@@ -84,6 +84,11 @@ impl InForce {
         self.policy.shows_catalog() && self.reloaded.as_ref().is_none_or(Policy::shows_catalog)
     }
 
+    /// Whether this server's files narrow the stored policy until the others have them too.
+    pub(crate) fn awaits_agreement(&self) -> bool {
+        self.reloaded.is_some()
+    }
+
     /// Whether no block limits requests.
     pub fn is_open(&self) -> bool {
         self.policy.rules.is_none() && self.reloaded.as_ref().is_none_or(|it| it.rules.is_none())

@@ -9,6 +9,7 @@ use causeway_proto::kv;
 use causeway_proto::meta::{Meta, direct_caller};
 use causeway_proto::method::{Kind, Method};
 use causeway_proto::rejection::Reason;
+use tokio::sync::watch;
 use tokio::time::timeout_at;
 use tonic::Status;
 
@@ -174,6 +175,23 @@ impl Router {
         })
     }
 
+    /// Checks another datacenter's call against the newest `exports`.
+    fn admit(
+        &self,
+        call: &Call,
+        from: &str,
+        exports: &mut watch::Receiver<Arc<InForce>>,
+    ) -> Result<(Rights, authorize::Admission), Status> {
+        let mut rights = self.exported(&exports.borrow_and_update(), call.method, from);
+        if !rights.is_open() {
+            rights = self.with_replication(rights, call, from);
+        }
+        match authorize::authorize(call.method.path, &rights, &call.body, &self.store.state()) {
+            Ok(admitted) => Ok((rights, admitted)),
+            Err(status) => Err(self.not_exported(call.method, from, status)),
+        }
+    }
+
     /// Answers another datacenter's call, as far as `exports` allows.
     pub(super) async fn with_exports(
         &self,
@@ -185,13 +203,7 @@ impl Router {
         let mut has_changed = false;
         loop {
             let mut changes = self.exports.watch();
-            let mut rights = self.exported(&changes.borrow_and_update(), call.method, from);
-            if !rights.is_open() {
-                rights = self.with_replication(rights, call, from);
-            }
-            let admitted =
-                authorize::authorize(call.method.path, &rights, &call.body, &self.store.state())
-                    .map_err(|status| self.not_exported(call.method, from, status))?;
+            let (mut rights, mut admitted) = self.admit(call, from, &mut changes)?;
 
             let mut inner = Call {
                 body: admitted.body.clone(),
@@ -202,14 +214,24 @@ impl Router {
                 inner.parts.extensions.insert(RightsChanged);
             }
             let attempt = if call.method.kind == Kind::Read {
-                tokio::select! {
-                    attempt = self.with_position(&inner, from, proof) => attempt?,
-                    // `exports` changed: authorise the blocking query again.
-                    Ok(()) = changes.changed() => {
-                        has_changed = true;
-                        continue;
+                let mut query = std::pin::pin!(self.with_position(&inner, from, proof));
+                let answered = loop {
+                    tokio::select! {
+                        attempt = &mut query => break Some(attempt?),
+                        Ok(()) = changes.changed() => {}
                     }
-                }
+                    (rights, admitted) = self.admit(call, from, &mut changes)?;
+                    // A reload grants nothing until the servers have agreed on it. A new start of the
+                    // query might use up the index that is to bring the caller those grants.
+                    if !changes.borrow().awaits_agreement() || admitted.body != inner.body {
+                        break None;
+                    }
+                };
+                let Some(attempt) = answered else {
+                    has_changed = true;
+                    continue;
+                };
+                attempt
             } else {
                 self.with_token(&inner, proof).await?
             };
