@@ -231,8 +231,7 @@ fn a_blocking_query_follows_new_rights_at_the_next_index() {
 fn a_blocking_query_of_another_datacenter_gets_what_a_reload_exports() {
     let mut federation = Federation::prepare("new-exports", 2, 1);
     let export = |server: &Node, services: &[&str]| {
-        let block =
-            json!({"to": "dc1", "services": services, "operations": ["read"]});
+        let block = json!({"to": "dc1", "services": services, "operations": ["read"]});
         server.edit_config(|config| config["exports"] = json!([block]));
     };
     export(federation.node("dc2-server-1"), &["other"]);
