@@ -203,10 +203,9 @@ fn services_wake_alone(subject: &Subject) {
             "{path} was woken by another service"
         );
 
-        // The catalog's response has no checks, so Consul wakes that query only when the instance
-        // itself changes.
-        let has_checks = !path.contains("catalog");
-        if subject.consul && !has_checks {
+        // The catalog's response has no checks, so only a change of the instance itself wakes that
+        // query.
+        if path.contains("catalog") {
             register_at(agent, "watched", "watched-1", 2);
         } else {
             agent
@@ -215,9 +214,7 @@ fn services_wake_alone(subject: &Subject) {
                 .unwrap();
         }
         let (answer, _) = waiting.end();
-        if has_checks || subject.consul {
-            assert!(answer.index() > index, "{path}");
-        }
+        assert!(answer.index() > index, "{path}");
 
         agent
             .put("/v1/agent/check/pass/service:watched-1", "")
