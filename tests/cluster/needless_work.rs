@@ -138,7 +138,19 @@ fn an_unrelated_change_answers_no_blocking_query() {
     let of_session = format!("/v1/session/info/{}", session());
     let of_query = format!("/v1/query/{}", query());
 
-    let cases: [(&str, &str, &dyn Fn()); 6] = [
+    let register_beside = |id: &str| {
+        let service = json!({"ID": id, "Service": "web"});
+        let body = json!({"Node": "other", "Address": "10.8.0.1", "Service": service});
+        put("/v1/catalog/register", body);
+    };
+
+    let cases: [(&str, &str, &dyn Fn()); 8] = [
+        ("/v1/health/node/other", "NodeChecks", &|| {
+            register_beside("without-checks-1")
+        }),
+        ("/v1/health/checks/web", "ServiceChecks", &|| {
+            register_beside("without-checks-2")
+        }),
         ("/v1/health/state/critical", "ChecksInState", &|| {
             register("second")
         }),

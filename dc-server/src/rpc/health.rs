@@ -15,10 +15,10 @@ use super::selection::selected;
 use super::{Log, Service};
 use crate::store::{CheckStatus, State, Topic};
 
-fn reply<Q>(request: &Request<Q>, found: Response<Vec<Arc<Check>>>) -> Response<ChecksReply> {
-    found.map(|checks| ChecksReply {
-        checks: selected(request, &checks),
-    })
+fn reply<Q>(request: &Request<Q>, checks: &[Arc<Check>]) -> ChecksReply {
+    ChecksReply {
+        checks: selected(request, checks),
+    }
 }
 
 /// Sorts checks by the distance of their nodes.
@@ -78,8 +78,11 @@ impl<L: Log> Health for Service<L> {
         }
         // The index is that of the table, as in Consul.
         let topics = self.store.state().node_topics(node, &[Topic::Checks]);
-        let found = self.read(&request, &topics, |state| state.node_checks(node));
-        Ok(reply(&request, found.await?))
+        let read = |state: &State| {
+            let (checks, index) = state.node_checks(node);
+            (reply(&request, &checks), index)
+        };
+        self.read_part(&request, &topics, read).await
     }
 
     async fn service_checks(
@@ -94,11 +97,12 @@ impl<L: Log> Health for Service<L> {
         if service.is_empty() {
             return Err(Reason::Invalid.status("Missing service name"));
         }
-        let topics = [Topic::service(service)];
-        let found = self.read(&request, &topics, |state| {
-            sorted(state, near, state.service_checks(service, node_meta))
-        });
-        Ok(reply(&request, found.await?))
+        let read = |state: &State| {
+            let (checks, index) = sorted(state, near, state.service_checks(service, node_meta));
+            (reply(&request, &checks), index)
+        };
+        self.read_part(&request, &[Topic::service(service)], read)
+            .await
     }
 
     async fn checks_in_state(
@@ -121,6 +125,6 @@ impl<L: Log> Health for Service<L> {
         let found = self.read(&request, topics.unwrap_or_default(), |state| {
             sorted(state, near, state.checks_in_state(&status, node_meta))
         });
-        Ok(reply(&request, found.await?))
+        Ok(found.await?.map(|checks| reply(&request, &checks)))
     }
 }
