@@ -2,13 +2,14 @@
 //! between the nodes and with a token. A cost is the CPU time of all nodes, less their use at rest.
 //!
 //! `CONSUL_BIN=/path/to/consul cargo bench --bench programs [-- GROUP ...]`. The groups are `remote`,
-//! `local`, `watchers`, `keys` and `bulk`, of which the last needs HAProxy. `ROUNDS=3` sets the number
-//! of rounds, which alternate between the products, and `SIZES=1000,10000` the numbers of instances
-//! and keys. `OTHER_BIN` adds a column for another build of Causeway.
+//! `local`, `watchers`, `commands`, `keys` and `bulk`, of which the last needs HAProxy. `ROUNDS=3` sets
+//! the number of rounds, which alternate between the products, and `SIZES=1000,10000` the numbers of
+//! instances and keys. `OTHER_BIN` adds a column for another build of Causeway.
 #![allow(clippy::disallowed_methods, reason = "a benchmark touches the world")]
 #![allow(unreachable_pub, reason = "a benchmark is a crate of its own")]
 
 mod bulk;
+mod commands;
 mod operations;
 mod subject;
 mod watchers;
@@ -58,6 +59,12 @@ fn main() {
                 if is_on("watchers") {
                     watchers::measure(&mut table, &subjects);
                 }
+            }
+        }
+        if is_on("commands") {
+            let mut subjects = start(&[1], size);
+            for _ in 0..rounds {
+                commands::measure(&mut table, &mut subjects);
             }
         }
     }

@@ -1,7 +1,7 @@
 //! The requests whose cost is measured.
 
 use causeway_testkit::client::{Conn, at_once};
-use causeway_testkit::harness::{Node, http};
+use causeway_testkit::harness::{Node, dns, http};
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 
@@ -249,6 +249,10 @@ pub fn local() -> Vec<Operation> {
         .first(INSTANCES_PER_NODE),
         other("A DNS query for SRV records", 1500, |agent, _| {
             dig(agent, "service-1.service.consul.", RecordType::SRV, true);
+        }),
+        other("A DNS query on a new TCP connection", 1500, |agent, _| {
+            let reply = dns::query_over_tcp(agent.dns, "service-1.service.consul.", RecordType::A);
+            assert!(!reply.unwrap().answers.is_empty());
         }),
         other("DNS recursion", 2000, |agent, _| {
             dig(agent, "a.example.com.", RecordType::A, true);

@@ -1,10 +1,10 @@
 //! Datacenters of Causeway or Consul with TLS and ACLs, and with instances and keys.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use causeway_testkit::harness::{
-    Federation, Node, NodeKind, TEST_TIMEOUT, free_port, pace_until, wait,
+    Federation, Node, NodeKind, TEST_TIMEOUT, causeway, free_port, pace_until, wait,
 };
 use causeway_testkit::{recursor, usage};
 use serde_json::{Value, json};
@@ -43,6 +43,14 @@ impl Product {
         }
     }
 
+    pub fn executable(&self) -> &Path {
+        match self {
+            Self::Causeway => Path::new(causeway()),
+            Self::Consul(path) => Path::new(path),
+            Self::Other(path) => path,
+        }
+    }
+
     pub fn launch(&self, node: &mut Node) {
         match self {
             Self::Causeway => node.start_quietly(),
@@ -56,7 +64,7 @@ impl Product {
 }
 
 pub struct Subject<'a> {
-    product: &'a Product,
+    pub product: &'a Product,
     pub column: &'static str,
     pub federation: Federation,
     /// The number of instances, and of keys, in the last datacenter.

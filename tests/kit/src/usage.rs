@@ -7,13 +7,24 @@ use std::path::Path;
 
 /// User and system CPU time of the processes, in seconds.
 pub fn cpu(pids: &[u32]) -> f64 {
-    let one = |pid: &u32| -> Option<f64> {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-        let ticks = fields.get(11)?.parse::<f64>().ok()? + fields.get(12)?.parse::<f64>().ok()?;
-        Some(ticks / 100.0)
-    };
-    pids.iter().filter_map(one).sum()
+    pids.iter().filter_map(|pid| seconds(*pid, OWN_TIME)).sum()
+}
+
+/// The same for the children that this process has waited for.
+pub fn cpu_of_ended_children() -> f64 {
+    seconds(std::process::id(), CHILDREN_TIME).unwrap()
+}
+
+/// The positions of `utime` and `cutime` after the name in proc_pid_stat(5). The system time follows each.
+const OWN_TIME: usize = 11;
+const CHILDREN_TIME: usize = 13;
+
+fn seconds(pid: u32, position: usize) -> Option<f64> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(position);
+    let user: f64 = fields.next()?.parse().ok()?;
+    let system: f64 = fields.next()?.parse().ok()?;
+    Some((user + system) / 100.0)
 }
 
 /// Runs a load; returns its result and the CPU time that these processes used, in seconds.

@@ -1,6 +1,7 @@
-//! DNS over UDP with hickory's codec.
+//! DNS queries with hickory's codec.
 
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -66,13 +67,6 @@ pub fn query_at(
     timeout: Duration,
 ) -> Result<Reply, String> {
     let fail = |e: &dyn std::fmt::Display| e.to_string();
-    let id = std::process::id() as u16 ^ at.port();
-    let mut message = Message::new(id, MessageType::Query, OpCode::Query);
-    message.metadata.recursion_desired = true;
-    message.add_query(Query::query(
-        Name::from_str(name).map_err(|e| fail(&e))?,
-        kind,
-    ));
     let own = if at.ip().is_loopback() {
         "127.0.0.1"
     } else {
@@ -83,12 +77,41 @@ pub fn query_at(
         .set_read_timeout(Some(timeout))
         .map_err(|e| fail(&e))?;
     socket.connect(at).map_err(|e| fail(&e))?;
+    let id = std::process::id() as u16 ^ at.port();
     socket
-        .send(&message.to_vec().map_err(|e| fail(&e))?)
+        .send(&encode(id, name, kind)?)
         .map_err(|e| fail(&e))?;
     let mut buffer = [0u8; 65_535];
     let n = socket.recv(&mut buffer).map_err(|e| fail(&e))?;
-    let reply = Message::from_vec(&buffer[..n]).map_err(|e| fail(&e))?;
+    decode(id, &buffer[..n])
+}
+
+/// Sends one query over a new TCP connection to this machine, as a resolver does after a truncated answer.
+pub fn query_over_tcp(port: u16, name: &str, kind: RecordType) -> Result<Reply, String> {
+    let query = encode(port, name, kind)?;
+    let exchange = || -> std::io::Result<Vec<u8>> {
+        let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
+        stream.set_read_timeout(Some(Duration::from_secs(60)))?;
+        stream.write_all(&[&(query.len() as u16).to_be_bytes()[..], &query].concat())?;
+        let mut length = [0; 2];
+        stream.read_exact(&mut length)?;
+        let mut reply = vec![0; usize::from(u16::from_be_bytes(length))];
+        stream.read_exact(&mut reply)?;
+        Ok(reply)
+    };
+    decode(port, &exchange().map_err(|e| e.to_string())?)
+}
+
+fn encode(id: u16, name: &str, kind: RecordType) -> Result<Vec<u8>, String> {
+    let mut message = Message::new(id, MessageType::Query, OpCode::Query);
+    message.metadata.recursion_desired = true;
+    let name = Name::from_str(name).map_err(|e| e.to_string())?;
+    message.add_query(Query::query(name, kind));
+    message.to_vec().map_err(|e| e.to_string())
+}
+
+fn decode(id: u16, bytes: &[u8]) -> Result<Reply, String> {
+    let reply = Message::from_vec(bytes).map_err(|e| e.to_string())?;
     if reply.metadata.id != id {
         return Err("an answer to another question".into());
     }
