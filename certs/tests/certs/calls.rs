@@ -11,7 +11,7 @@ use causeway_proto::channel::Channel;
 use causeway_proto::rejection::Reason;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_proto::status::{LeaderRequest, PeersRequest, RaftConfigurationRequest, StatsRequest};
-use causeway_rpc::dial::{CONNECT_TIMEOUT, Dialer, Timeouts};
+use causeway_rpc::dial::{CONNECT_TIMEOUT, Dialer, PING_INTERVAL, Timeouts};
 use causeway_rpc::serve::{Limits, Tls, serve};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
@@ -677,6 +677,47 @@ async fn a_connection_that_falls_silent_is_given_up() {
         .expect("given up")
         .unwrap();
     assert!(ended.unwrap_err().to_string().contains(&addr.to_string()));
+    between.abort();
+    server.end().await;
+}
+
+/// On a slow line, a frame or a TLS record can take longer than a ping and its timeout together.
+#[tokio::test]
+async fn a_connection_on_which_bytes_trickle_is_kept() {
+    /// The time between two bytes, and the number of bytes that arrive so slowly.
+    const GAP: Duration = Duration::from_millis(500);
+    const SLOW_BYTES: usize = 20;
+    let server = Server::start(None).await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addr = listener.local_addr().unwrap();
+    let target = server.addr;
+    let between = tokio::spawn(async move {
+        let (mut client, _) = listener.accept().await.unwrap();
+        client.set_nodelay(true).unwrap();
+        let mut server = TcpStream::connect(target).await.unwrap();
+        let mut line = tokio::time::interval(GAP);
+        for _ in 0..SLOW_BYTES {
+            // The server sends its settings once it has the client's preface.
+            let byte = loop {
+                tokio::select! {
+                    byte = client.read_u8() => server.write_u8(byte.unwrap()).await.unwrap(),
+                    byte = server.read_u8() => break byte.unwrap(),
+                }
+            };
+            line.tick().await;
+            client.write_u8(byte).await.unwrap();
+        }
+        let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
+    });
+    let timeouts = Timeouts {
+        connect: TEST_TIMEOUT,
+        // Long enough for a busy machine to pass on the next byte.
+        ping: Duration::from_secs(8),
+    };
+    assert!(GAP * (SLOW_BYTES as u32 - 1) > PING_INTERVAL + timeouts.ping);
+    let channel =
+        Dialer::with_timeouts(None, "dc1", "consul", timeouts).channel(addr, Role::Server);
+    leader(&channel).await.unwrap();
     between.abort();
     server.end().await;
 }

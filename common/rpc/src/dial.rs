@@ -25,7 +25,7 @@ use tokio_rustls::TlsConnector;
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// An idle connection is pinged after this time.
 pub const PING_INTERVAL: Duration = Duration::from_secs(1);
-/// A connection without a response to a ping for this long is closed, and its calls fail.
+/// A connection that receives no byte for this long after a ping is closed, and its calls fail.
 pub const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeouts of connections and calls.

@@ -9,7 +9,7 @@
 //! * [`bundle`] lets many views share one stream and one heartbeat.
 //! * [`view`] keeps encoded copies of views, and brings them up to date with few bytes.
 //! * [`transfer`] has the deadlines of responses that take long to arrive.
-//! * [`stream`] gives TCP, TLS and UNIX streams one type.
+//! * [`stream`] gives TCP, TLS and UNIX streams one type, and moves their bytes in large pieces.
 //!
 //! Only views are decoded here. The TLS configurations are in [`causeway_certs::tls_config`], and
 //! links between datacenters in `causeway-gateway`.

@@ -26,7 +26,7 @@ use http::uri::{Authority, Scheme};
 use http_body_util::BodyExt;
 use hyper::client::conn::http2;
 use hyper::rt::Executor;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::error::Elapsed;
@@ -35,6 +35,9 @@ use tonic::body::Body;
 use super::one_task::OneTask;
 use super::{PING_INTERVAL, Target, connect_from, handshake_hint};
 use crate::stream::AnyStream;
+use crate::stream::batch::batched;
+use crate::stream::read_ahead::ReadAhead;
+use crate::stream::silence::SilenceTimer;
 
 /// Flow-control windows in bytes, for one response and for a connection: large enough that round
 /// trips do not limit a snapshot or the first content of a view.
@@ -347,49 +350,51 @@ impl Connector {
         let tcp = connected.map_err(failed)?;
         tcp.set_nodelay(true).map_err(failed)?;
 
-        match &self.target.tls {
-            None => self.http2(Box::new(tcp), std::future::pending()).await,
-            Some(tls) => {
-                // A second descriptor, to shut the socket down while the TLS stream is owned
-                // elsewhere.
-                let socket = tcp
-                    .as_fd()
-                    .try_clone_to_owned()
-                    .map(std::net::TcpStream::from)
-                    .map_err(failed)?;
-                let stream = tls.connector.connect(tls.name.clone(), tcp).await;
-                let stream = stream.map_err(|e| {
-                    TransportError::unsent(self.target.error_message(
-                        "connecting with TLS to",
-                        &e,
-                        handshake_hint(&e),
-                    ))
-                })?;
-                let Some(material) = &tls.material else {
-                    return self.http2(Box::new(stream), std::future::pending()).await;
-                };
-                let revoked = material
-                    .wait_until_revoked(stream.get_ref().1.peer_certificates().unwrap_or_default());
-                let cut = async move {
-                    revoked.await;
-                    let _ = socket.shutdown(Shutdown::Both);
-                };
-                self.http2(Box::new(stream), cut).await
-            }
-        }
+        let timer = SilenceTimer::new();
+        let never = std::future::pending();
+        let Some(tls) = &self.target.tls else {
+            let stream = ReadAhead::new(tcp, &timer);
+            return self.http2(Box::new(stream), timer, never).await;
+        };
+
+        // A second descriptor, to shut the socket down while the TLS stream is owned elsewhere.
+        let socket = tcp
+            .as_fd()
+            .try_clone_to_owned()
+            .map(std::net::TcpStream::from)
+            .map_err(failed)?;
+        let stream = ReadAhead::new(tcp, &timer);
+        let stream = tls.connector.connect(tls.name.clone(), stream).await;
+        let stream = stream.map_err(|e| {
+            TransportError::unsent(self.target.error_message(
+                "connecting with TLS to",
+                &e,
+                handshake_hint(&e),
+            ))
+        })?;
+        let Some(material) = &tls.material else {
+            return self.http2(Box::new(stream), timer, never).await;
+        };
+        let revoked =
+            material.wait_until_revoked(stream.get_ref().1.peer_certificates().unwrap_or_default());
+        let cut = async move {
+            revoked.await;
+            let _ = socket.shutdown(Shutdown::Both);
+        };
+        self.http2(Box::new(stream), timer, cut).await
     }
 
     /// `revoked` completes when the peer's certificate was revoked and the socket shut down.
     async fn http2(
         &self,
         stream: AnyStream,
+        timer: SilenceTimer,
         revoked: impl Future<Output = ()> + Send + 'static,
     ) -> Result<Connection, TransportError> {
         let task = OneTask::default();
-        // Frames keep their default size. hyper takes a second without a whole frame for silence, so
-        // frames of 64 KiB would end large responses on lines below 550 kbit/s.
+        let (stream, batches) = batched(stream);
         let built = http2::Builder::new(task.clone())
-            .timer(TokioTimer::new())
+            .timer(timer)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .initial_max_send_streams(INITIAL_MAX_STREAMS)
@@ -419,7 +424,7 @@ impl Connector {
                 () = revoked => tracing::warn!(%peer, %name, "closed a connection: the certificate of the peer is revoked"),
             }
         });
-        tokio::spawn(task.run());
+        tokio::spawn(batches.drive(task.run()));
         Ok(Connection {
             sender,
             has_responded: AtomicBool::new(false),

@@ -25,7 +25,7 @@ use causeway_util::quota::QuotaGuard;
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -44,6 +44,9 @@ use super::{
     protocol_mismatch,
 };
 use crate::stream::AnyStream;
+use crate::stream::batch::batched;
+use crate::stream::read_ahead::ReadAhead;
+use crate::stream::silence::SilenceTimer;
 
 /// Grace period for calls in flight after `stop`.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -205,19 +208,20 @@ struct Shared {
 impl Shared {
     /// Serves a connection until it ends. Errors affect no other connection.
     async fn connection(&self, stream: TcpStream, addr: SocketAddr) {
+        let timer = SilenceTimer::new();
         let outcome = tokio::select! {
             () = self.drain.cancelled() => return,
-            outcome = timeout(self.limits.handshake_timeout, self.handshake(stream, addr)) => outcome,
+            outcome = timeout(self.limits.handshake_timeout, self.handshake(stream, addr, &timer)) => outcome,
         };
         match outcome {
             // Allocated only now (boxed), so that connections without a call hold little memory.
             Ok(Ok(Handshake::Plaintext(stream, peer))) => {
-                Box::pin(self.http2(Box::new(stream), peer, &self.channel)).await
+                Box::pin(self.http2(Box::new(stream), timer, peer, &self.channel)).await
             }
             Ok(Ok(Handshake::Tls(stream, peer))) => {
                 let revoked = self.revoked(&stream);
                 tokio::select! {
-                    () = Box::pin(self.http2(stream, peer, &self.channel)) => {}
+                    () = Box::pin(self.http2(stream, timer, peer, &self.channel)) => {}
                     () = revoked => if self.may_log(addr.ip()) {
                         tracing::warn!(peer = %addr, "closed a connection: the certificate of the peer is revoked");
                     },
@@ -228,7 +232,7 @@ impl Shared {
                 // timeout.
                 let _ = timeout(
                     SIGNING_TIMEOUT,
-                    Box::pin(self.http2(stream, peer, &channel)),
+                    Box::pin(self.http2(stream, timer, peer, &channel)),
                 )
                 .await;
             }
@@ -245,6 +249,7 @@ impl Shared {
         &self,
         mut stream: TcpStream,
         addr: SocketAddr,
+        timer: &SilenceTimer,
     ) -> Result<Handshake, HandshakeError> {
         stream.set_nodelay(true)?;
         let mut peer = Peer {
@@ -254,7 +259,7 @@ impl Shared {
         };
         let Some((acceptor, tls)) = &self.tls else {
             return match read_preface(&mut stream, false).await? {
-                true => Ok(Handshake::Plaintext(stream, peer)),
+                true => Ok(Handshake::Plaintext(ReadAhead::new(stream, timer), peer)),
                 false => Ok(Handshake::Closed),
             };
         };
@@ -270,7 +275,10 @@ impl Shared {
             Some(_) => {}
         }
 
-        let mut stream = acceptor.accept(stream).await.map_err(HandshakeError::Tls)?;
+        let mut stream = acceptor
+            .accept(ReadAhead::new(stream, timer))
+            .await
+            .map_err(HandshakeError::Tls)?;
         let signs = stream.get_ref().1.alpn_protocol() == Some(SIGN_ALPN);
         let signing = tls.signing.clone().filter(|_| signs);
         match stream.get_ref().1.peer_certificates() {
@@ -292,7 +300,10 @@ impl Shared {
     }
 
     /// Completes when the peer's certificate is revoked.
-    fn revoked(&self, stream: &TlsStream<TcpStream>) -> impl Future<Output = ()> + Send + use<> {
+    fn revoked(
+        &self,
+        stream: &TlsStream<ReadAhead<TcpStream>>,
+    ) -> impl Future<Output = ()> + Send + use<> {
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let revoked = self
             .tls
@@ -306,7 +317,7 @@ impl Shared {
         }
     }
 
-    async fn http2(&self, stream: AnyStream, peer: Peer, channel: &Channel) {
+    async fn http2(&self, stream: AnyStream, timer: SilenceTimer, peer: Peer, channel: &Channel) {
         let peer = &peer;
         let service = service_fn(move |request: http::Request<Incoming>| {
             let channel = channel.clone();
@@ -322,9 +333,10 @@ impl Shared {
             }
         });
 
+        let (stream, batches) = batched(stream);
         let mut connection = pin!(
             http2::Builder::new(self.tasks.clone())
-                .timer(TokioTimer::new())
+                .timer(timer)
                 .max_concurrent_streams(self.limits.max_streams)
                 .max_header_list_size(MAX_HEADER_BYTES)
                 .initial_stream_window_size(STREAM_WINDOW_BYTES)
@@ -339,14 +351,16 @@ impl Shared {
                 )
         );
 
-        let result = tokio::select! {
-            result = connection.as_mut() => result,
-            () = self.drain.cancelled() => {
-                connection.as_mut().graceful_shutdown();
-                connection.await
+        let served = async {
+            tokio::select! {
+                result = connection.as_mut() => result,
+                () = self.drain.cancelled() => {
+                    connection.as_mut().graceful_shutdown();
+                    connection.await
+                }
             }
         };
-        if let Err(error) = result {
+        if let Err(error) = batches.drive(served).await {
             tracing::debug!(?peer.addr, %error, "connection ended");
         }
     }
@@ -375,10 +389,10 @@ enum HandshakeError {
 
 /// Outcome of a handshake.
 enum Handshake {
-    Plaintext(TcpStream, Peer),
-    Tls(Box<TlsStream<TcpStream>>, Peer),
+    Plaintext(ReadAhead<TcpStream>, Peer),
+    Tls(Box<TlsStream<ReadAhead<TcpStream>>>, Peer),
     /// An agent without a certificate, which may only use this signing service.
-    Signing(Box<TlsStream<TcpStream>>, Peer, Channel),
+    Signing(Box<TlsStream<ReadAhead<TcpStream>>>, Peer, Channel),
     /// The peer closed the connection without data.
     Closed,
 }
