@@ -164,7 +164,7 @@ pub const FORMS: &[Form] = &[
         "<reversed address>.in-addr.arpa, .ip6.arpa",
         "1.0.0.10.in-addr.arpa.",
         &[RecordType::PTR],
-        "Nodes and services with this address. Failed ones are left out if a live one has it.",
+        "The nodes of this datacenter with this address, or else its services. Tagged addresses do not count. Failed ones are left out if a live one has it.",
     ),
     form(
         "service, node, query, addr and [.<datacenter>[.dc]].<domain>",

@@ -42,7 +42,7 @@ pub mod ede {
             PROHIBITED,
             "Prohibited",
             "NXDOMAIN",
-            "There may be such a name; the token does not allow to know.",
+            "The token or the request was refused. A name that a valid token may not read has no such code.",
         ),
         (
             NO_REACHABLE_AUTHORITY,

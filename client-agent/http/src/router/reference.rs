@@ -19,8 +19,9 @@ A path that ends in `/` is followed by a name. Responses and their fields are th
                     after a majority has confirmed its leadership.
   `stale`: any server; `max_stale` limits the staleness. `X-Consul-KnownLeader` and \
                     `X-Consul-LastContact` (ms) show how current a response is.
-  `discovery_max_stale` changes the default. `cached`: the agent's live copy, if there is one \
-                    (`Age`, `X-Cache`).
+  `discovery_max_stale` changes the default. `cached`: the agent's own copy (`Age`, `X-Cache`), \
+                    which only `health/service`,
+  `catalog/service`, `catalog/services` and `catalog/datacenters` have. Other paths ignore it.
 * **Waits** are blocking queries: with the `index` of the last response (`X-Consul-Index`), the \
                     next one comes after a change, or after `wait`
   (`default_query_time`, at most `max_query_time`, and up to a sixteenth more). A query waits as \
