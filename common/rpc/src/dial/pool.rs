@@ -34,10 +34,7 @@ use tonic::body::Body;
 
 use super::one_task::OneTask;
 use super::{PING_INTERVAL, Target, connect_from, handshake_hint};
-use crate::stream::AnyStream;
-use crate::stream::batch::batched;
-use crate::stream::read_ahead::ReadAhead;
-use crate::stream::silence::SilenceTimer;
+use crate::stream::{self, AnyStream, Controls};
 
 /// Flow-control windows in bytes, for one response and for a connection: large enough that round
 /// trips do not limit a snapshot or the first content of a view.
@@ -350,11 +347,10 @@ impl Connector {
         let tcp = connected.map_err(failed)?;
         tcp.set_nodelay(true).map_err(failed)?;
 
-        let timer = SilenceTimer::new();
         let never = std::future::pending();
         let Some(tls) = &self.target.tls else {
-            let stream = ReadAhead::new(tcp, &timer);
-            return self.http2(Box::new(stream), timer, never).await;
+            let (stream, controls) = stream::socket(tcp);
+            return self.http2(Box::new(stream), controls, never).await;
         };
 
         // A second descriptor, to shut the socket down while the TLS stream is owned elsewhere.
@@ -363,7 +359,7 @@ impl Connector {
             .try_clone_to_owned()
             .map(std::net::TcpStream::from)
             .map_err(failed)?;
-        let stream = ReadAhead::new(tcp, &timer);
+        let (stream, controls) = stream::socket(tcp);
         let stream = tls.connector.connect(tls.name.clone(), stream).await;
         let stream = stream.map_err(|e| {
             TransportError::unsent(self.target.error_message(
@@ -373,7 +369,7 @@ impl Connector {
             ))
         })?;
         let Some(material) = &tls.material else {
-            return self.http2(Box::new(stream), timer, never).await;
+            return self.http2(Box::new(stream), controls, never).await;
         };
         let revoked =
             material.wait_until_revoked(stream.get_ref().1.peer_certificates().unwrap_or_default());
@@ -381,20 +377,19 @@ impl Connector {
             revoked.await;
             let _ = socket.shutdown(Shutdown::Both);
         };
-        self.http2(Box::new(stream), timer, cut).await
+        self.http2(Box::new(stream), controls, cut).await
     }
 
     /// `revoked` completes when the peer's certificate was revoked and the socket shut down.
     async fn http2(
         &self,
         stream: AnyStream,
-        timer: SilenceTimer,
+        controls: Controls,
         revoked: impl Future<Output = ()> + Send + 'static,
     ) -> Result<Connection, TransportError> {
         let task = OneTask::default();
-        let (stream, batches) = batched(stream);
         let built = http2::Builder::new(task.clone())
-            .timer(timer)
+            .timer(controls.timer)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .initial_max_send_streams(INITIAL_MAX_STREAMS)
@@ -424,7 +419,7 @@ impl Connector {
                 () = revoked => tracing::warn!(%peer, %name, "closed a connection: the certificate of the peer is revoked"),
             }
         });
-        tokio::spawn(batches.drive(task.run()));
+        tokio::spawn(controls.batches.drive(task.run()));
         Ok(Connection {
             sender,
             has_responded: AtomicBool::new(false),

@@ -43,10 +43,7 @@ use super::{
     ConnectionCounts, Limits, LogThrottle, PREFACE, SIGNING_TIMEOUT, Tls, admit, is_tls,
     protocol_mismatch,
 };
-use crate::stream::AnyStream;
-use crate::stream::batch::batched;
-use crate::stream::read_ahead::ReadAhead;
-use crate::stream::silence::SilenceTimer;
+use crate::stream::{self, AnyStream, Controls, Socket};
 
 /// Grace period for calls in flight after `stop`.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -208,31 +205,30 @@ struct Shared {
 impl Shared {
     /// Serves a connection until it ends. Errors affect no other connection.
     async fn connection(&self, stream: TcpStream, addr: SocketAddr) {
-        let timer = SilenceTimer::new();
         let outcome = tokio::select! {
             () = self.drain.cancelled() => return,
-            outcome = timeout(self.limits.handshake_timeout, self.handshake(stream, addr, &timer)) => outcome,
+            outcome = timeout(self.limits.handshake_timeout, self.handshake(stream, addr)) => outcome,
         };
         match outcome {
             // Allocated only now (boxed), so that connections without a call hold little memory.
-            Ok(Ok(Handshake::Plaintext(stream, peer))) => {
-                Box::pin(self.http2(Box::new(stream), timer, peer, &self.channel)).await
+            Ok(Ok(Handshake::Plaintext(stream, controls, peer))) => {
+                Box::pin(self.http2(Box::new(stream), controls, peer, &self.channel)).await
             }
-            Ok(Ok(Handshake::Tls(stream, peer))) => {
+            Ok(Ok(Handshake::Tls(stream, controls, peer))) => {
                 let revoked = self.revoked(&stream);
                 tokio::select! {
-                    () = Box::pin(self.http2(stream, timer, peer, &self.channel)) => {}
+                    () = Box::pin(self.http2(stream, controls, peer, &self.channel)) => {}
                     () = revoked => if self.may_log(addr.ip()) {
                         tracing::warn!(peer = %addr, "closed a connection: the certificate of the peer is revoked");
                     },
                 }
             }
-            Ok(Ok(Handshake::Signing(stream, peer, channel))) => {
+            Ok(Ok(Handshake::Signing(stream, controls, peer, channel))) => {
                 // An agent leaves when it has its certificate; others are cut off after the
                 // timeout.
                 let _ = timeout(
                     SIGNING_TIMEOUT,
-                    Box::pin(self.http2(stream, timer, peer, &channel)),
+                    Box::pin(self.http2(stream, controls, peer, &channel)),
                 )
                 .await;
             }
@@ -249,7 +245,6 @@ impl Shared {
         &self,
         mut stream: TcpStream,
         addr: SocketAddr,
-        timer: &SilenceTimer,
     ) -> Result<Handshake, HandshakeError> {
         stream.set_nodelay(true)?;
         let mut peer = Peer {
@@ -258,10 +253,11 @@ impl Shared {
             verified: false,
         };
         let Some((acceptor, tls)) = &self.tls else {
-            return match read_preface(&mut stream, false).await? {
-                true => Ok(Handshake::Plaintext(ReadAhead::new(stream, timer), peer)),
-                false => Ok(Handshake::Closed),
-            };
+            if !read_preface(&mut stream, false).await? {
+                return Ok(Handshake::Closed);
+            }
+            let (stream, controls) = stream::socket(stream);
+            return Ok(Handshake::Plaintext(stream, controls, peer));
         };
 
         let mut first = [0; 4];
@@ -275,10 +271,8 @@ impl Shared {
             Some(_) => {}
         }
 
-        let mut stream = acceptor
-            .accept(ReadAhead::new(stream, timer))
-            .await
-            .map_err(HandshakeError::Tls)?;
+        let (stream, controls) = stream::socket(stream);
+        let mut stream = acceptor.accept(stream).await.map_err(HandshakeError::Tls)?;
         let signs = stream.get_ref().1.alpn_protocol() == Some(SIGN_ALPN);
         let signing = tls.signing.clone().filter(|_| signs);
         match stream.get_ref().1.peer_certificates() {
@@ -294,16 +288,18 @@ impl Shared {
 
         match (read_preface(&mut stream, true).await?, signing) {
             (false, _) => Ok(Handshake::Closed),
-            (true, None) => Ok(Handshake::Tls(Box::new(stream), peer)),
-            (true, Some(channel)) => Ok(Handshake::Signing(Box::new(stream), peer, channel)),
+            (true, None) => Ok(Handshake::Tls(Box::new(stream), controls, peer)),
+            (true, Some(channel)) => Ok(Handshake::Signing(
+                Box::new(stream),
+                controls,
+                peer,
+                channel,
+            )),
         }
     }
 
     /// Completes when the peer's certificate is revoked.
-    fn revoked(
-        &self,
-        stream: &TlsStream<ReadAhead<TcpStream>>,
-    ) -> impl Future<Output = ()> + Send + use<> {
+    fn revoked(&self, stream: &TlsStream<Socket>) -> impl Future<Output = ()> + Send + use<> {
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let revoked = self
             .tls
@@ -317,7 +313,7 @@ impl Shared {
         }
     }
 
-    async fn http2(&self, stream: AnyStream, timer: SilenceTimer, peer: Peer, channel: &Channel) {
+    async fn http2(&self, stream: AnyStream, controls: Controls, peer: Peer, channel: &Channel) {
         let peer = &peer;
         let service = service_fn(move |request: http::Request<Incoming>| {
             let channel = channel.clone();
@@ -333,10 +329,9 @@ impl Shared {
             }
         });
 
-        let (stream, batches) = batched(stream);
         let mut connection = pin!(
             http2::Builder::new(self.tasks.clone())
-                .timer(timer)
+                .timer(controls.timer)
                 .max_concurrent_streams(self.limits.max_streams)
                 .max_header_list_size(MAX_HEADER_BYTES)
                 .initial_stream_window_size(STREAM_WINDOW_BYTES)
@@ -360,7 +355,7 @@ impl Shared {
                 }
             }
         };
-        if let Err(error) = batches.drive(served).await {
+        if let Err(error) = controls.batches.drive(served).await {
             tracing::debug!(?peer.addr, %error, "connection ended");
         }
     }
@@ -389,10 +384,10 @@ enum HandshakeError {
 
 /// Outcome of a handshake.
 enum Handshake {
-    Plaintext(ReadAhead<TcpStream>, Peer),
-    Tls(Box<TlsStream<ReadAhead<TcpStream>>>, Peer),
+    Plaintext(Socket, Controls, Peer),
+    Tls(Box<TlsStream<Socket>>, Controls, Peer),
     /// An agent without a certificate, which may only use this signing service.
-    Signing(Box<TlsStream<ReadAhead<TcpStream>>>, Peer, Channel),
+    Signing(Box<TlsStream<Socket>>, Controls, Peer, Channel),
     /// The peer closed the connection without data.
     Closed,
 }

@@ -3,6 +3,9 @@
 //! h2 flushes after a call's head, and after each frame of data. Each flush would cost a system call,
 //! and often a wakeup of the peer. Larger frames would help only transfers, and on a slow line they
 //! would delay the small calls beside them.
+//!
+//! The batches are made below TLS. Above it, the end of a frame would share a record with the next
+//! frame, and take twice as long to become readable. Release 0.7.0 takes that for silence.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -19,15 +22,15 @@ use super::AnyStream;
 /// A batch is full with one frame of data while the socket is slow. Pings and small responses would
 /// otherwise wait behind bytes that the line needs seconds for.
 const MIN_BATCH_BYTES: usize = 16 << 10;
-/// rustls encrypts at most this much for one system call.
-const MAX_BATCH_BYTES: usize = 64 << 10;
+/// The two messages that a connection through the gateways queues.
+const MAX_BATCH_BYTES: usize = 128 << 10;
 
-/// Returns a stream that ignores flushes, and the sender of its bytes.
-pub(crate) fn batched(stream: AnyStream) -> (Batched, Sender) {
+/// Returns a stream, and the sender of its batches.
+pub(super) fn batched(stream: AnyStream) -> (Batched, Sender) {
     let batch = Arc::new(Mutex::new(Batch {
         stream,
+        is_driven: false,
         unsent: BytesMut::new(),
-        needs_flush: false,
         limit: MIN_BATCH_BYTES,
         has_waited: false,
         writer: None,
@@ -36,7 +39,8 @@ pub(crate) fn batched(stream: AnyStream) -> (Batched, Sender) {
     (Batched(batch), sender)
 }
 
-/// Its bytes leave when a batch is full, at a shutdown, and by its [`Sender`].
+/// It ignores flushes. Its bytes leave when a batch is full, at a shutdown, and by its [`Sender`].
+/// Until that one runs, as during a handshake, they leave at once.
 pub(crate) struct Batched(Arc<Mutex<Batch>>);
 
 /// It does not keep the socket open.
@@ -44,8 +48,8 @@ pub(crate) struct Sender(Weak<Mutex<Batch>>);
 
 struct Batch {
     stream: AnyStream,
+    is_driven: bool,
     unsent: BytesMut,
-    needs_flush: bool,
     /// The batch is full from this size on.
     limit: usize,
     /// Whether the socket has made this batch wait.
@@ -56,11 +60,11 @@ struct Batch {
 
 impl Batch {
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !self.needs_flush {
+        if self.unsent.is_empty() {
             return Poll::Ready(Ok(()));
         }
         let is_full = self.unsent.len() >= self.limit;
-        let Poll::Ready(result) = self.poll_write_and_flush(context) else {
+        let Poll::Ready(result) = self.poll_write_all(context) else {
             self.has_waited = true;
             return Poll::Pending;
         };
@@ -72,7 +76,7 @@ impl Batch {
         Poll::Ready(result)
     }
 
-    fn poll_write_and_flush(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_write_all(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.unsent.is_empty() {
             match ready!(Pin::new(&mut self.stream).poll_write(context, &self.unsent))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
@@ -81,8 +85,6 @@ impl Batch {
         }
         // An idle connection keeps no buffer.
         self.unsent = BytesMut::new();
-        ready!(Pin::new(&mut self.stream).poll_flush(context))?;
-        self.needs_flush = false;
         Poll::Ready(Ok(()))
     }
 
@@ -96,6 +98,9 @@ impl Batch {
 impl Sender {
     /// Runs the future that writes to the stream, and sends its bytes whenever it waits.
     pub(crate) async fn drive<F: Future>(self, future: F) -> F::Output {
+        if let Some(batch) = self.0.upgrade() {
+            batch.lock().is_driven = true;
+        }
         let mut future = pin!(future);
         poll_fn(|context| {
             let output = future.as_mut().poll(context);
@@ -144,6 +149,9 @@ impl AsyncWrite for Batched {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let mut batch = self.0.lock();
+        if !batch.is_driven {
+            return Pin::new(&mut batch.stream).poll_write_vectored(context, slices);
+        }
         if batch.has_waited || batch.unsent.len() >= batch.limit {
             ready!(batch.poll_send_for_writer(context))?;
         }
@@ -161,7 +169,6 @@ impl AsyncWrite for Batched {
                 .unsent
                 .extend_from_slice(slice.get(..room).unwrap_or(slice));
         }
-        batch.needs_flush = true;
         Poll::Ready(Ok(batch.unsent.len() - before))
     }
 
@@ -198,6 +205,9 @@ mod tests {
         let (socket, mut peer) = duplex(1000);
         let (mut stream, sender) = batched(Box::new(socket));
         let mut arrived = [0; 100];
+        stream.write_all(b"hello").await.unwrap();
+        assert_eq!(peer.read(&mut arrived).now_or_never().unwrap().unwrap(), 5);
+
         let write = async {
             for piece in [b"head", b"body"] {
                 stream.write_all(piece).await.unwrap();
@@ -214,14 +224,15 @@ mod tests {
     #[tokio::test]
     async fn a_slow_socket_has_one_frame_waiting_in_front_of_it() {
         const FRAME: [u8; MIN_BATCH_BYTES] = [0; MIN_BATCH_BYTES];
-        let (socket, mut peer) = duplex(20 * FRAME.len());
-        let (mut stream, _sender) = batched(Box::new(socket));
+        let (socket, mut peer) = duplex(40 * FRAME.len());
+        let (mut stream, sender) = batched(Box::new(socket));
+        sender.drive(async {}).await;
         let fill =
             |stream: &mut Batched| while stream.write_all(&FRAME).now_or_never().is_some() {};
         fill(&mut stream);
         assert_eq!(stream.0.lock().limit, MAX_BATCH_BYTES);
 
-        for _ in 0..10 {
+        for _ in 0..20 {
             peer.read_exact(&mut FRAME.clone()).await.unwrap();
             fill(&mut stream);
         }

@@ -13,7 +13,6 @@ const BUFFER_BYTES: usize = 128 << 10;
 
 /// Unlike a `BufReader`, it has a buffer only while data keeps arriving. A server has thousands of
 /// idle connections.
-#[derive(Debug)]
 pub(crate) struct ReadAhead<S> {
     socket: S,
     /// Only here, below TLS, is every byte seen when it arrives.
@@ -23,7 +22,7 @@ pub(crate) struct ReadAhead<S> {
 }
 
 impl<S> ReadAhead<S> {
-    pub(crate) fn new(socket: S, timer: &SilenceTimer) -> Self {
+    pub(super) fn new(socket: S, timer: &SilenceTimer) -> Self {
         Self {
             socket,
             timer: timer.clone(),
