@@ -146,7 +146,11 @@ fn an_unrelated_change_answers_no_blocking_query() {
 
     let cases: [(&str, &str, &dyn Fn()); 8] = [
         ("/v1/health/node/other", "NodeChecks", &|| {
-            register_beside("without-checks-1")
+            // The check of another node raises the index, and the instance wakes the query.
+            let check = json!({"CheckID": "c", "Name": "c", "Status": "passing"});
+            let body = json!({"Node": "third", "Address": "10.8.0.3", "Check": check});
+            put("/v1/catalog/register", body);
+            register_beside("without-checks-1");
         }),
         ("/v1/health/checks/web", "ServiceChecks", &|| {
             register_beside("without-checks-2")
