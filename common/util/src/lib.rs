@@ -6,7 +6,7 @@
 //!   [`percent`]-encoding, RFC 3339 ([`time`]) and [`uuid`]. They do no I/O, and return an error
 //!   for invalid input.
 //! * Text for users: [`text`] decodes files, a [`document`] knows the keys that a text sets twice,
-//!   and [`redact`] removes secrets from URLs and options.
+//!   [`redact`] removes secrets from URLs and options, and [`shell`] quotes a word of a command.
 //! * Limits: exponential [`backoff`], a token bucket ([`rate`]), a [`quota`] for each holder of a
 //!   resource, a [`response_budget`] for slow clients, and a limit that a reload can change
 //!   ([`bound`]).
@@ -35,6 +35,7 @@ pub mod rate;
 pub mod redact;
 pub mod response_budget;
 pub mod series;
+pub mod shell;
 pub mod tasks;
 #[cfg(test)]
 mod testing;
