@@ -319,14 +319,31 @@ fn describe_targets(
             .as_ref()
             .ok()
             .map(|live| live.age(now).unwrap_or_default());
+        let tunnel = call.ctx.tunnel.as_ref();
+        let trial = tunnel.and_then(|tunnel| tunnel.until_trial(&Pool::of(target)));
+        let mut reason = match view {
+            Ok(live) => {
+                let fault = obstacle(resolver, explanation, target, live, sight);
+                let wait = match explanation.waits_until.get(&target.id) {
+                    Some(end) if trial.is_none() => end.checked_duration_since(now),
+                    _ => None,
+                };
+                let state = TargetState {
+                    qualified: target.select(&live.value).count(),
+                    registered: live.value.instances.len(),
+                    standing: standing(&explanation.selection, target, is_after_chosen),
+                    obstacle: fault.or(unusable.get(&target.id).cloned().map(Obstacle::Other)),
+                    wait,
+                };
+                state.describe()
+            }
+            Err(error) => format!("its instances are not known: {error}"),
+        };
+        if let Some(wait) = trial {
+            reason.push_str(&next_trial(wait));
+        }
         described.push(ConsideredTarget {
-            reason: reason(
-                resolver,
-                explanation,
-                (target, view, sight),
-                unusable.get(&target.id),
-                is_after_chosen,
-            ) + &next_attempt(call, explanation, target, now).unwrap_or_default(),
+            reason,
             age_ms: age.map(millis),
             instances: visible
                 .into_iter()
@@ -340,86 +357,131 @@ fn describe_targets(
     described
 }
 
-/// The clause that says when a target gets another chance.
-fn next_attempt(
-    call: &Call<'_>,
-    explanation: &Explanation,
-    target: &Target,
-    now: Instant,
-) -> Option<String> {
-    let seconds = |time: Duration| time.as_millis().div_ceil(1000);
-    let trial = call
-        .ctx
-        .tunnel
-        .as_ref()
-        .and_then(|it| it.until_trial(&Pool::of(target)));
-    match trial {
-        Some(Duration::ZERO) => Some("; the agent is trying it again".to_owned()),
-        Some(wait) => Some(format!("; the agent tries it again in {} s", seconds(wait))),
-        None => {
-            let left = explanation
-                .waits_until
-                .get(&target.id)?
-                .checked_duration_since(now)?;
-            Some(format!(", which ends in {} s", seconds(left)))
+/// The part that a target has in the decision.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Standing {
+    Chosen,
+    Drained,
+    /// DNS divides the lookups among several targets.
+    Split,
+    /// It comes after the chosen target in the order of preference.
+    Standby,
+    /// It comes before the chosen target in the order of preference.
+    Preferred,
+}
+
+/// What counts against a target although some of its instances may qualify.
+enum Obstacle {
+    Probation,
+    /// An obstacle without a known end, as a clause.
+    Other(String),
+}
+
+/// The facts behind the remark on a target whose instances are known.
+struct TargetState {
+    qualified: usize,
+    registered: usize,
+    standing: Standing,
+    obstacle: Option<Obstacle>,
+    /// The time until its hysteresis or its probation ends.
+    wait: Option<Duration>,
+}
+
+impl TargetState {
+    fn describe(&self) -> String {
+        if self.registered == 0 {
+            return "no instance is registered, or the agent's DNS token may read none".to_owned();
+        }
+        let found = format!(
+            "{} of {} instances qualify",
+            self.qualified, self.registered
+        );
+        if self.qualified == 0 {
+            return found;
+        }
+
+        // A timer can run while the remark is about something else, as when this machine stays with
+        // the first target because it cannot use the others. So the clause may only follow the
+        // words "probation" and "hysteresis".
+        let ends = match self.wait {
+            Some(wait) => format!(", which ends in {} s", whole_seconds(wait)),
+            None => String::new(),
+        };
+        if let Some(obstacle) = &self.obstacle {
+            let obstacle = match obstacle {
+                Obstacle::Probation => {
+                    format!("the path to them has failed repeatedly, and is on probation{ends}")
+                }
+                Obstacle::Other(clause) => clause.clone(),
+            };
+            if self.standing == Standing::Chosen {
+                return format!("{found}; {obstacle}, and nothing better is known");
+            }
+            return format!("{found}, but {obstacle}");
+        }
+        match self.standing {
+            Standing::Chosen | Standing::Split => found,
+            Standing::Drained => format!("{found}, but it is drained"),
+            Standing::Standby => format!("{found}; it stands by"),
+            Standing::Preferred => format!(
+                "{found}; it takes over once it has been healthy and clearly better for the \
+                 hysteresis{ends}"
+            ),
         }
     }
 }
 
-/// `unusable`: why this machine cannot use the target.
-fn reason(
+fn whole_seconds(time: Duration) -> u128 {
+    time.as_millis().div_ceil(1000)
+}
+
+/// The clause that says when the agent tries a target whose connections fail.
+fn next_trial(wait: Duration) -> String {
+    if wait.is_zero() {
+        return "; the agent is trying it again".to_owned();
+    }
+    format!("; the agent tries it again in {} s", whole_seconds(wait))
+}
+
+fn standing(selection: &Selection, target: &Target, is_after_chosen: bool) -> Standing {
+    if target.id == selection.target.id {
+        Standing::Chosen
+    } else if selection.plan.kept_percent(target).is_some() {
+        Standing::Drained
+    } else if selection.split.is_some() {
+        Standing::Split
+    } else if is_after_chosen {
+        Standing::Standby
+    } else {
+        Standing::Preferred
+    }
+}
+
+/// The fault of the path to a target, or of its servers.
+fn obstacle(
     resolver: &Resolver,
     explanation: &Explanation,
-    (target, view, sight): (&Target, &Result<LiveValue<ServiceView>, ViewError>, &Sight),
-    unusable: Option<&String>,
-    is_after_chosen: bool,
-) -> String {
-    let live = match view {
-        Ok(live) => live,
-        Err(error) => return format!("its instances are not known: {error}"),
-    };
-    let selection = &explanation.selection;
-    let chosen = target.id == selection.target.id;
+    target: &Target,
+    live: &LiveValue<ServiceView>,
+    sight: &Sight,
+) -> Option<Obstacle> {
     let assessed = explanation
         .considered
         .iter()
         .find(|one| one.target.id == target.id);
-    let obstacle = match (
-        resolver.failure(target),
-        assessed.and_then(|one| one.availability),
-    ) {
+    let availability = assessed.and_then(|one| one.availability);
+    let clause = match (resolver.failure(target), availability) {
         // The error may have the address of an instance.
-        (Some(_), _) if !sight.is_whole(&live.value) => Some("connections to them fail".to_owned()),
-        (Some(error), _) => Some(format!("connections to them fail ({error})")),
-        (_, Some(Availability::Recovering)) => {
-            Some("the path to them has failed repeatedly, and is on probation".to_owned())
+        (Some(_), _) if !sight.is_whole(&live.value) => "connections to them fail".to_owned(),
+        (Some(error), _) => format!("connections to them fail ({error})"),
+        (_, Some(Availability::Recovering)) => return Some(Obstacle::Probation),
+        _ if !live.up => "its servers cannot be reached".to_owned(),
+        (_, Some(Availability::Old)) => {
+            "its servers have no leader, or cannot be reached".to_owned()
         }
-        (_, Some(Availability::Old)) if live.up => {
-            Some("its servers have no leader, or cannot be reached".to_owned())
-        }
-        _ => (!live.up).then(|| "its servers cannot be reached".to_owned()),
+        _ => return None,
     };
-    let obstacle = obstacle.or(unusable.cloned()).unwrap_or_default();
-    let count = target.select(&live.value).count();
-    let all = live.value.instances.len();
-    let found = format!("{count} of {all} instances qualify");
-    match count {
-        0 if all == 0 => {
-            "no instance is registered, or the agent's DNS token may read none".to_owned()
-        }
-        0 => found,
-        _ if chosen && !obstacle.is_empty() => {
-            format!("{found}; {obstacle}, and nothing better is known")
-        }
-        _ if !obstacle.is_empty() => format!("{found}, but {obstacle}"),
-        _ if chosen => found,
-        _ if selection.plan.kept_percent(target).is_some() => format!("{found}, but it is drained"),
-        _ if selection.split.is_some() => found,
-        _ if is_after_chosen => format!("{found}; it stands by"),
-        _ => format!(
-            "{found}; it takes over once it has been healthy and clearly better for the hysteresis"
-        ),
-    }
+    Some(Obstacle::Other(clause))
 }
 
 /// The address and port that DNS gives for an instance without the tunnel.
@@ -523,5 +585,71 @@ async fn add_addresses(
         Addressing::Unavailable(reason) | Addressing::Unknown(reason) => {
             resolution.error = reason.to_string()
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A healthy target with a running timer.
+    fn waiting(standing: Standing, obstacle: Option<Obstacle>) -> TargetState {
+        TargetState {
+            qualified: 1,
+            registered: 1,
+            standing,
+            obstacle,
+            wait: Some(Duration::from_millis(4200)),
+        }
+    }
+
+    #[test]
+    fn a_remark_that_names_no_wait_has_no_end() {
+        for (standing, expected) in [
+            (Standing::Chosen, "1 of 1 instances qualify"),
+            (Standing::Split, "1 of 1 instances qualify"),
+            (
+                Standing::Drained,
+                "1 of 1 instances qualify, but it is drained",
+            ),
+            (Standing::Standby, "1 of 1 instances qualify; it stands by"),
+        ] {
+            assert_eq!(waiting(standing, None).describe(), expected);
+        }
+
+        let unusable = Obstacle::Other("it has no route".to_owned());
+        assert_eq!(
+            waiting(Standing::Preferred, Some(unusable)).describe(),
+            "1 of 1 instances qualify, but it has no route"
+        );
+
+        let mut state = waiting(Standing::Preferred, Some(Obstacle::Probation));
+        state.qualified = 0;
+        assert_eq!(state.describe(), "0 of 1 instances qualify");
+        state.registered = 0;
+        assert!(state.describe().ends_with("may read none"));
+    }
+
+    #[test]
+    fn the_end_of_a_wait_follows_its_name() {
+        assert_eq!(
+            waiting(Standing::Preferred, None).describe(),
+            "1 of 1 instances qualify; it takes over once it has been healthy and clearly better \
+             for the hysteresis, which ends in 5 s"
+        );
+        assert_eq!(
+            waiting(Standing::Preferred, Some(Obstacle::Probation)).describe(),
+            "1 of 1 instances qualify, but the path to them has failed repeatedly, and is on \
+             probation, which ends in 5 s"
+        );
+        assert_eq!(
+            waiting(Standing::Chosen, Some(Obstacle::Probation)).describe(),
+            "1 of 1 instances qualify; the path to them has failed repeatedly, and is on \
+             probation, which ends in 5 s, and nothing better is known"
+        );
+
+        let mut state = waiting(Standing::Preferred, None);
+        state.wait = None;
+        assert!(state.describe().ends_with("for the hysteresis"));
     }
 }
