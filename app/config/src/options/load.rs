@@ -852,6 +852,43 @@ mod tests {
     }
 
     #[test]
+    fn keys_of_current_consul_load_with_a_warning_that_names_them() {
+        let timeouts = "the HTTP API has fixed timeouts.";
+        for (text, key, reason) in [
+            (
+                "disable_kv_key_validation = true",
+                "disable_kv_key_validation",
+                "KV keys that Consul 1.22 rejects are written in any case.",
+            ),
+            (
+                r#"http_config { read_timeout = "15m" }"#,
+                "http_config.read_timeout",
+                timeouts,
+            ),
+            (
+                r#"http_config { read_header_timeout = "10s" }"#,
+                "http_config.read_header_timeout",
+                timeouts,
+            ),
+            (
+                r#"http_config { write_timeout = "15m" }"#,
+                "http_config.write_timeout",
+                timeouts,
+            ),
+            (
+                r#"http_config { idle_timeout = "120s" }"#,
+                "http_config.idle_timeout",
+                timeouts,
+            ),
+        ] {
+            let settings = read(&[("a.hcl", text)]).unwrap();
+            let expected =
+                format!("a.hcl: key {key:?} has no effect: Newer than Consul 1.8: {reason}");
+            assert_eq!(settings.warnings(), [expected]);
+        }
+    }
+
+    #[test]
     fn the_case_of_keys_does_not_matter() {
         let s = read(&[(
             "a.json",

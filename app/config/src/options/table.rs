@@ -379,6 +379,11 @@ options! {
     AUTO_RELOAD_CONFIG = "auto_reload_config", Flag, "false", Some("auto-reload-config"), Used, "Reload when files of the configuration change. Certificates are read again in any case.";
     RAFT_PREVOTE_DISABLED = "raft_prevote_disabled", Flag, "", None, Unsupported, "Newer than Consul 1.8: a server asks for a pre-vote in any case.";
     SERVER_REJOIN_AGE_MAX = "server_rejoin_age_max", Duration, "", None, Unsupported, "Newer than Consul 1.8: a server may come back however long it was away.";
+    HTTP_READ_TIMEOUT = "http_config.read_timeout", Duration, "", None, Unsupported, "Newer than Consul 1.8: the HTTP API has fixed timeouts.";
+    HTTP_READ_HEADER_TIMEOUT = "http_config.read_header_timeout", Duration, "", None, Unsupported, "Newer than Consul 1.8: the HTTP API has fixed timeouts.";
+    HTTP_WRITE_TIMEOUT = "http_config.write_timeout", Duration, "", None, Unsupported, "Newer than Consul 1.8: the HTTP API has fixed timeouts.";
+    HTTP_IDLE_TIMEOUT = "http_config.idle_timeout", Duration, "", None, Unsupported, "Newer than Consul 1.8: the HTTP API has fixed timeouts.";
+    DISABLE_KV_KEY_VALIDATION = "disable_kv_key_validation", Flag, "", None, Unsupported, "Newer than Consul 1.8: KV keys that Consul 1.22 rejects are written in any case.";
     PERF_ENABLE_XDS_LOAD_BALANCING = "performance.enable_xds_load_balancing", Flag, "", None, Unsupported, "Newer than Consul 1.8: Causeway has no service mesh, and serves no xDS.";
     PERF_GRPC_KEEPALIVE_INTERVAL = "performance.grpc_keepalive_interval", Duration, "", None, Unsupported, "Newer than Consul 1.8: Causeway's own connections have fixed keep-alives.";
     PERF_GRPC_KEEPALIVE_TIMEOUT = "performance.grpc_keepalive_timeout", Duration, "", None, Unsupported, "Newer than Consul 1.8: Causeway's own connections have fixed keep-alives.";
