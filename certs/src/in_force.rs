@@ -7,11 +7,6 @@
 //! [`replace`] saves the ledger before it updates any file, and readers take the files before the
 //! ledger. A certificate and its key therefore change together, also in a crash.
 
-#![allow(
-    clippy::disallowed_methods,
-    reason = "reads and writes the files that hold secrets"
-)]
-
 mod ledger;
 
 use std::io::{self, ErrorKind};
@@ -53,7 +48,7 @@ fn load(path: &Path) -> io::Result<Ledger> {
             path.display()
         ))
     };
-    match std::fs::read_to_string(path) {
+    match files::read_text(path) {
         Ok(text) => Ledger::parse(&text).ok_or_else(|| failed(&"is damaged")),
         Err(error) => match error.kind() {
             ErrorKind::NotFound | ErrorKind::NotADirectory => Ok(Ledger::default()),
@@ -76,7 +71,7 @@ pub fn ledger_in(directory: &Path) -> io::Result<Ledger> {
 
 /// Reads a text file as it is in force, without a byte order mark.
 pub fn read(path: impl AsRef<Path>) -> io::Result<String> {
-    let bytes = std::fs::read(&path)?;
+    let bytes = files::read(&path)?;
     let text = text::decode(&bytes).map_err(|error| io::Error::other(format!("it {error}")))?;
     Ok(ledger_of(path.as_ref())?
         .apply(text)
@@ -99,7 +94,7 @@ pub(crate) fn decode_pem(bytes: &[u8]) -> io::Result<String> {
 
 /// Reads a PEM file as it is written, for material that the operator brings.
 pub fn read_new_pem(path: impl AsRef<Path>) -> io::Result<String> {
-    decode_pem(&std::fs::read(path)?)
+    decode_pem(&files::read(path)?)
 }
 
 /// Reads a PEM file as it is in force.
@@ -128,7 +123,7 @@ pub fn replace<'a>(
             .map_err(|error| named(file, error))?;
     }
     for path in paths {
-        let text = std::fs::read_to_string(path)
+        let text = files::read_text(path)
             .ok()
             .and_then(|text| ledger.apply(&text));
         match text.map(|text| files::update(path, text)) {

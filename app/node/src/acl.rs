@@ -346,7 +346,7 @@ enum TokenFileError {
 
 /// Reads the persisted tokens; a missing file has none.
 fn load_tokens(file: &Path) -> Result<Vec<(TokenKind, String)>, TokenFileError> {
-    let text = match std::fs::read_to_string(file) {
+    let text = match files::read_text(file) {
         Ok(text) => text,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(e) => return Err(TokenFileError::Unreadable(file.to_owned(), e)),

@@ -124,7 +124,7 @@ struct ConsulDir {
 }
 
 fn read(path: &Path) -> Result<Option<String>, DataDirError> {
-    match fs::read_to_string(path) {
+    match files::read_text(path) {
         Ok(text) => Ok(Some(text)),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(e) if e.kind() == std::io::ErrorKind::InvalidData => Err(DataDirError::Damaged {
@@ -365,7 +365,7 @@ impl DataDir {
 
         // An identity without this file is taken for that of an old release, so it comes first.
         let path = dir.join(MACHINE_FILE);
-        if fs::read_to_string(&path).ok().as_ref() != Some(&self.machine)
+        if files::read_text(&path).ok().as_ref() != Some(&self.machine)
             && let Err(error) = files::replace(&path, &self.machine, files::PUBLIC)
         {
             tracing::warn!(file = %path.display(), %error, "cannot record this machine; the agent would not start under another host name");

@@ -73,13 +73,15 @@ impl Joined {
             gossip,
             finding,
             key: None,
+            key_error: None,
             servers: BTreeSet::new(),
         };
         keeper.load_servers().await;
         keeper.follow_key().await;
         if keeper.key.is_none() {
             let file = keeper.directory.join(KEY_FILE);
-            tracing::error!(file = %file.display(), "cannot read this machine's key, so it could not catch up with a rotation; join again with a new join token");
+            let error = keeper.key_error.as_deref();
+            tracing::error!(file = %file.display(), error, "cannot read this machine's key, so it could not catch up with a rotation; join again with a new join token");
         }
         // The fault must outlast a review, or a whole fleet would ask after each election.
         let (mut attempts, mut since, mut jitter) = (0, Instant::now(), 0.0);
@@ -124,6 +126,8 @@ struct Keeper {
     finding: OwnFinding,
     /// The machine key as it was last read.
     key: Option<Vec<u8>>,
+    /// The reason why the last attempt to read it failed.
+    key_error: Option<String>,
     /// The content of [`SERVERS_FILE`].
     servers: BTreeSet<SocketAddr>,
 }
@@ -183,11 +187,16 @@ impl Keeper {
     /// Takes up the files of another `federation join`, and returns whether there was one.
     async fn follow_key(&mut self) -> bool {
         let directory = self.directory.clone();
-        let read = spawn_blocking(move || read_key(&directory)).await;
-        let Some(key) = read.ok().and_then(Result::ok).filter(|key| !key.is_empty()) else {
-            return false;
+        let key = match spawn_blocking(move || read_key(&directory)).await {
+            Ok(Ok(key)) => key,
+            Ok(Err(error)) => {
+                self.key_error = Some(error.to_string());
+                return false;
+            }
+            Err(_) => return false,
         };
-        if self.key.as_ref() == Some(&key) {
+        self.key_error = None;
+        if key.is_empty() || self.key.as_ref() == Some(&key) {
             return false;
         }
         self.gossip.set_tag(tag::MACHINE, &machines::mark(&key));
@@ -255,13 +264,17 @@ impl Keeper {
     )]
     async fn catch_up(&self) -> Result<(), Finding> {
         let plan = self.plan();
-        let held = self.key.as_deref().ok_or_else(|| {
+        let Some(held) = self.key.as_deref() else {
             let file = self.directory.join(KEY_FILE);
-            self.fault(
-                format!("the agent cannot read a key from {}", file.display()),
+            let mut reason = format!("the agent cannot read a key from {}", file.display());
+            if let Some(error) = &self.key_error {
+                reason = format!("{reason}: {error}");
+            }
+            return Err(self.fault(
+                reason,
                 "Let the agent's user read that file, or join again with a new join token",
-            )
-        })?;
+            ));
+        };
         let configured = u16::try_from(plan.settings.integer(&t::PORTS_SERVER)).unwrap_or_default();
         let port = self.servers.first().map_or(configured, SocketAddr::port);
         let named = join::find(&plan.join).await.into_iter();
@@ -371,6 +384,15 @@ mod tests {
     use causeway_certs::in_force::Ledger;
 
     use super::*;
+
+    #[test]
+    fn a_huge_key_file_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = std::fs::File::create(dir.path().join(KEY_FILE)).unwrap();
+        file.set_len(600 << 20).unwrap();
+        let error = read_key(dir.path()).unwrap_err();
+        assert_eq!(error.to_string(), "it is larger than the limit of 128 MiB");
+    }
 
     #[test]
     fn a_machine_ends_with_the_cas_of_the_servers_whichever_steps_it_has_missed() {

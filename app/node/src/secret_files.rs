@@ -235,7 +235,7 @@ fn write_copy(directory: &Path, current: &BTreeMap<PathBuf, Vec<u8>>) -> io::Res
         .try_for_each(std::fs::remove_file)?;
     let mut changed = current
         .iter()
-        .filter(|(path, bytes)| !std::fs::read(path).is_ok_and(|old| old == **bytes));
+        .filter(|(path, bytes)| !files::read(path).is_ok_and(|old| old == **bytes));
     changed.try_for_each(|(path, bytes)| files::replace(path, bytes, files::PRIVATE))
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use causeway_util::document::Document;
 use causeway_util::network::Network;
-use causeway_util::{hcl, network, text};
+use causeway_util::{files, hcl, network, text};
 use serde_json::Value;
 
 use super::def::{Def, Kind, Support, closest_match};
@@ -74,7 +74,7 @@ impl Format {
 /// Reads a text file, with the secrets that are in force.
 pub fn read_text_file(path: &Path) -> Result<String, ConfigError> {
     let origin = || path.display().to_string();
-    let bytes = std::fs::read(path)
+    let bytes = files::read(path)
         .map_err(|e| ConfigError::new(origin(), format!("cannot be read: {e}")))?;
     let text = text::decode(&bytes).map_err(|e| ConfigError::new(origin(), e.to_string()))?;
     let ledger = causeway_certs::in_force::ledger_of(path)
@@ -669,6 +669,19 @@ mod tests {
                 "{name}"
             );
         }
+    }
+
+    #[test]
+    fn a_huge_file_is_refused_with_its_name_and_the_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("agent.json");
+        let file = std::fs::File::create(&path).unwrap();
+        file.set_len(600 << 20).unwrap();
+        let reason = "it is larger than the limit of 128 MiB";
+        assert_eq!(
+            read_text_file(&path).unwrap_err().to_string(),
+            format!("{}: cannot be read: {reason}", path.display())
+        );
     }
 
     /// For any location and spelling of the directory.

@@ -5,7 +5,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use causeway_proto::name;
-use causeway_util::uuid;
+use causeway_util::{files, uuid};
 
 use super::host_name;
 use crate::options::{ConfigError, Settings, table as t};
@@ -61,7 +61,7 @@ pub(super) fn identity(s: &Settings) -> Result<Identity, ConfigError> {
 fn kept_node_name(s: &Settings) -> Option<String> {
     std::env::var_os("CAUSEWAY_KEEP_NODE_NAME").filter(|value| value == "1")?;
     let directory = own_directory(s.optional_string(&t::DATA_DIR)?.into());
-    let identity = fs::read_to_string(directory.join("identity")).ok()?;
+    let identity = files::read_text(directory.join("identity")).ok()?;
     identity
         .lines()
         .find_map(|line| line.strip_prefix("node_name "))

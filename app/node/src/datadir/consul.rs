@@ -41,7 +41,7 @@ fn failed(path: &Path, what: &'static str) -> impl FnOnce(io::Error) -> DataDirE
 
 /// The contents of a file; `None`: it does not exist.
 fn read(path: &Path) -> Result<Option<Vec<u8>>, DataDirError> {
-    match fs::read(path) {
+    match files::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         bytes => bytes.map(Some).map_err(failed(path, "cannot be read")),
     }

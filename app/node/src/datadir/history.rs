@@ -36,12 +36,12 @@ impl Identity {
 
 /// `None`: no agent has run with this directory, or the file is damaged.
 pub fn identity(dir: &Path) -> Option<Identity> {
-    Identity::parse(&std::fs::read_to_string(dir.join("identity")).ok()?)
+    Identity::parse(&files::read_text(dir.join("identity")).ok()?)
 }
 
 /// The UUID of the node that has run with this directory.
 pub fn node_id(dir: &Path) -> Option<String> {
-    let text = std::fs::read_to_string(dir.join("node-id")).ok()?;
+    let text = files::read_text(dir.join("node-id")).ok()?;
     Some(text.trim().to_ascii_lowercase())
 }
 
@@ -53,7 +53,7 @@ pub fn is_in_use(dir: &Path) -> bool {
 
 /// The gossip addresses of the other members that the node last saved.
 pub fn saved_members(dir: &Path) -> Vec<SocketAddr> {
-    let text = std::fs::read_to_string(dir.join(MEMBERS_FILE)).unwrap_or_default();
+    let text = files::read_text(dir.join(MEMBERS_FILE)).unwrap_or_default();
     causeway_gossip::runtime::saved_addresses(&text)
 }
 

@@ -29,7 +29,7 @@ fn current(kind: &str, path: &Path) -> Option<String> {
 }
 
 fn read(file: &Path) -> io::Result<String> {
-    match std::fs::read_to_string(file) {
+    match files::read_text(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
         other => other,
     }

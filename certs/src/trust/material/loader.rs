@@ -22,9 +22,6 @@ use crate::issue::encoding::{CERTIFICATE, to_pem};
 use crate::trust::expiry::ExpiryLog;
 use crate::trust::tls_builders::TlsBuilders;
 
-/// Maximum file size in bytes, in case of a wrong path.
-const MAX_FILE_BYTES: u64 = 4 * 1024 * 1024;
-
 /// Where operating systems keep their CA bundle.
 const SYSTEM_BUNDLES: &[&str] = &[
     "/etc/ssl/certs/ca-certificates.crt",
@@ -172,7 +169,6 @@ pub fn save_or_keep(path: &Path, text: String) -> std::io::Result<()> {
 }
 
 fn read_file(path: &Path) -> Result<Vec<u8>, LoadError> {
-    use std::io::Read;
     if let Some(text) = UNSAVED.lock().get(path) {
         return Ok(text.clone().into_bytes());
     }
@@ -184,17 +180,7 @@ fn read_file(path: &Path) -> Result<Vec<u8>, LoadError> {
         };
         LoadError(format!("{}: cannot be read: {e}{hint}", path.display()))
     };
-    let file = std::fs::File::open(path).map_err(unreadable)?;
-    let mut bytes = Vec::new();
-    file.take(MAX_FILE_BYTES + 1)
-        .read_to_end(&mut bytes)
-        .map_err(unreadable)?;
-    if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(LoadError(format!(
-            "{}: longer than {MAX_FILE_BYTES} bytes, so it is no PEM file",
-            path.display()
-        )));
-    }
+    let bytes = causeway_util::files::read(path).map_err(unreadable)?;
     in_force::decode_pem(&bytes)
         .map(String::into_bytes)
         .map_err(unreadable)

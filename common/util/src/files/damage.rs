@@ -24,22 +24,28 @@ pub fn keep_damaged(path: &Path) {
 }
 
 /// Reads one item from each line; a missing file has none. Damaged lines are left out, and a copy
-/// of their file is set aside. Blocks.
+/// of their file is set aside. A file that is too large for [`super::read`] has none, and is not
+/// copied, since that could fill the disk. Blocks.
 pub fn read_lines<T>(path: &Path, parse: impl Fn(&str) -> Option<T>) -> Vec<T> {
-    let report = |error: &dyn Display| {
+    let warn = |error: &dyn Display| {
         tracing::warn!(file = %path.display(), %error, "cannot read all of a saved file; the agent learns its content again");
-        keep_damaged(path);
     };
-    let bytes = fs::read(path).unwrap_or_else(|error| {
-        if error.kind() != io::ErrorKind::NotFound {
-            report(&error);
+    let bytes = match super::read(path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Vec::new(),
+        Err(error) => {
+            warn(&error);
+            if error.kind() != io::ErrorKind::FileTooLarge {
+                keep_damaged(path);
+            }
+            return Vec::new();
         }
-        Vec::new()
-    });
+    };
     let text = String::from_utf8_lossy(&bytes);
     let items = Vec::from_iter(text.lines().filter_map(parse));
     if items.len() < text.lines().count() {
-        report(&"a line is damaged");
+        warn(&"a line is damaged");
+        keep_damaged(path);
     }
     items
 }
@@ -62,5 +68,14 @@ mod tests {
         assert_eq!(read(), [1, 3]);
         let copy = fs::read(dir.path().join("ports.txt.damaged")).unwrap();
         assert_eq!(copy, fs::read(&path).unwrap());
+    }
+
+    #[test]
+    fn a_huge_file_is_neither_read_nor_copied() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("known-servers");
+        fs::File::create(&path).unwrap().set_len(600 << 20).unwrap();
+        assert!(read_lines(&path, |line| Some(line.len())).is_empty());
+        assert!(!aside(&path).exists());
     }
 }

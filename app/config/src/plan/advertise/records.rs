@@ -3,6 +3,8 @@
 use std::net::IpAddr;
 use std::path::Path;
 
+use causeway_util::files;
+
 use super::host::{ROUTE_PROBES, route_source};
 use super::{Basis, Hints, Proof};
 
@@ -35,7 +37,7 @@ pub fn proofs_text(proofs: &[Proof]) -> String {
 pub fn load(data_dir: &Path) -> Hints {
     let previous = previous(data_dir);
     let inherited = previous.filter(|(_, basis)| *basis == Basis::Inherited);
-    let proofs = std::fs::read_to_string(data_dir.join(PROOFS_FILE)).unwrap_or_default();
+    let proofs = files::read_text(data_dir.join(PROOFS_FILE)).unwrap_or_default();
     let proof = |line: &str| {
         let (ip, interface) = line.split_once(' ')?;
         Some(Proof {
@@ -53,7 +55,7 @@ pub fn load(data_dir: &Path) -> Hints {
 }
 
 fn previous(data_dir: &Path) -> Option<(IpAddr, Basis)> {
-    match std::fs::read_to_string(data_dir.join(MACHINE_FILE)) {
+    match files::read_text(data_dir.join(MACHINE_FILE)) {
         Ok(text) => match Vec::from_iter(text.split_whitespace())[..] {
             [_, ip] => Some((ip.parse().ok()?, Basis::Inherited)),
             [_, ip, CONFIRMED] => Some((ip.parse().ok()?, Basis::Remembered)),
