@@ -16,6 +16,7 @@ use causeway_util::files;
 
 use self::owners::Owners;
 use super::args::{Command, Input, Outcome, Rest, fail, flag};
+use super::backup;
 
 pub static COMMAND: Command = Command {
     name: "export-config",
@@ -67,6 +68,7 @@ fn run(input: &Input) -> Outcome {
 
 /// Refuses a place where the archive would destroy something, or would not be where it is expected.
 fn check_destination(file: &Path, directory: &Path) -> io::Result<()> {
+    backup::check_directory_of(file)?;
     let parent = std::path::absolute(file)?.with_file_name("");
     let fault = if file.is_symlink() {
         "it is a symbolic link: name the file itself, or \"-\" for standard output"
@@ -233,4 +235,23 @@ fn archive(
         archive.append_data(&mut header, name, bytes.as_slice())?;
     }
     archive.into_inner()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_missing_directory_of_an_archive_is_named() {
+        let directory = tempfile::tempdir().unwrap();
+        let share = directory.path().join("share");
+        let error = check_destination(&share.join("dc1.tar"), directory.path()).unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            format!(
+                "the directory {} does not exist. Create it, or check that its disk is mounted",
+                share.display()
+            )
+        );
+    }
 }

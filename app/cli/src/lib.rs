@@ -9,6 +9,7 @@
 mod acl;
 mod agent;
 mod args;
+mod backup;
 mod catalog;
 mod changes;
 mod client;

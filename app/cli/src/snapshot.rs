@@ -22,7 +22,7 @@ use prost::Message;
 use serde_json::json;
 
 use super::args::{Command, Failure, Input, Outcome, Rest, columns, fail, flag, print_out};
-use super::client;
+use super::{backup, client};
 
 /// `snapshot save`.
 pub static SAVE: Command = Command {
@@ -30,8 +30,8 @@ pub static SAVE: Command = Command {
     operands: "FILE",
     rest: Rest::Flags,
     about: "Save a snapshot of the servers' state",
-    more: "The snapshot is verified before it replaces FILE. With - as FILE, it goes to standard \
-           output.",
+    more: "The snapshot is verified before it replaces FILE, whose directory must exist. With - as FILE, \
+           it goes to standard output.",
     flags: &[
         flag(
             "retain",
@@ -187,6 +187,10 @@ fn save(input: &Input) -> Outcome {
             "A snapshot is not written to a terminal. Redirect the output to a file, and leave \
              out -t of kubectl or docker",
         );
+    }
+    if !is_piped && retain.is_none() {
+        backup::check_directory_of(path)
+            .map_err(|error| format!("Error saving snapshot: {error}"))?;
     }
     client::run(input, "Error saving snapshot", |api| {
         let body = api.request("GET", "/v1/snapshot", Bytes::new())?.ok()?;
@@ -441,5 +445,27 @@ mod tests {
             (first["Type"].as_str(), first["Data"]["Key"].as_str()),
             (Some("KVS"), Some("app/a/1"))
         );
+    }
+
+    #[test]
+    fn a_missing_directory_is_refused_before_the_download() {
+        let directory = tempfile::tempdir().unwrap();
+        let share = directory.path().join("share");
+        let file = share.join("backup.snap");
+        // No agent listens there, so a download would fail with another error.
+        let agent = format!("unix://{}/agent.sock", directory.path().display());
+        let input = Input::of(&[("http-addr", agent.as_str())], &[file.to_str().unwrap()]);
+        let Err(Failure::Message(text)) = save(&input) else {
+            panic!("the missing directory was not refused");
+        };
+        assert_eq!(
+            text,
+            format!(
+                "Error saving snapshot: the directory {} does not exist. Create it, or check that \
+                 its disk is mounted",
+                share.display()
+            )
+        );
+        assert!(!share.exists());
     }
 }
