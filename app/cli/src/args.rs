@@ -116,8 +116,8 @@ pub static HTTP_FLAGS: &[Flag] = &[
     flag(
         "http-addr",
         "address",
-        "Address of the agent: host:port, http://, https:// or unix:// (CONSUL_HTTP_ADDR). \
-         Default: 127.0.0.1:8500.",
+        "Address of the agent: host:port, http://, https:// or unix:// (CONSUL_HTTP_ADDR). A path \
+         after the port precedes that of each request. Default: 127.0.0.1:8500.",
     ),
     flag(
         "token",

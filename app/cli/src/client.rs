@@ -108,7 +108,13 @@ pub fn document<T: Document>(response: &Value) -> Result<T, ApiError> {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Target {
-    Tcp { host: String, tls: bool },
+    Tcp {
+        host: String,
+        tls: bool,
+        /// The path below which a reverse proxy serves the API, such as `/consul`. It may be empty,
+        /// and never ends with a slash.
+        path_prefix: String,
+    },
     Unix(PathBuf),
 }
 
@@ -118,17 +124,17 @@ impl Target {
         if let Some(path) = addr.strip_prefix("unix://") {
             return Ok(Self::Unix(PathBuf::from(path)));
         }
-        let (tls, host) = match (addr.strip_prefix("https://"), addr.strip_prefix("http://")) {
-            (Some(host), _) => (true, host),
-            (_, Some(host)) => (false, host),
-            _ if addr.contains("://") => {
-                return Err(ApiError::Settings(format!(
-                    "{addr:?} is not an address: use host:port, http://, https:// or unix://"
-                )));
-            }
-            _ => (ssl, addr),
+        let (tls, rest) = match addr.split_once("://") {
+            Some(("https", rest)) => (true, rest),
+            Some(("http", rest)) => (false, rest),
+            Some(_) => return Err(Self::invalid(addr)),
+            None => (ssl, addr),
         };
-        let host = host.trim_end_matches('/');
+        let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        // A query or a fragment would swallow the path of each request.
+        if host.is_empty() || rest.contains(['?', '#']) {
+            return Err(Self::invalid(addr));
+        }
         // `:8500` means localhost.
         let own = host
             .strip_prefix(':')
@@ -142,7 +148,24 @@ impl Target {
         } else {
             format!("{host}:{}", if tls { 443 } else { 80 })
         };
-        Ok(Self::Tcp { host, tls })
+        Ok(Self::Tcp {
+            host,
+            tls,
+            path_prefix: path.trim_end_matches('/').to_owned(),
+        })
+    }
+
+    fn invalid(addr: &str) -> ApiError {
+        ApiError::Settings(format!(
+            "{addr:?} is not an address: use host:port, http://, https:// or unix://"
+        ))
+    }
+
+    fn path_prefix(&self) -> &str {
+        match self {
+            Self::Tcp { path_prefix, .. } => path_prefix,
+            Self::Unix(_) => "",
+        }
     }
 }
 
@@ -255,7 +278,9 @@ impl Api {
         let mut notice = None;
         let mut trusted = None;
         let tls = match &target {
-            Target::Tcp { host, tls: true } => {
+            Target::Tcp {
+                host, tls: true, ..
+            } => {
                 let ca = [
                     choose("ca-file", "CONSUL_CACERT"),
                     choose("ca-path", "CONSUL_CAPATH"),
@@ -368,20 +393,26 @@ impl Api {
         self.block_on(self.send_buffered(request))
     }
 
-    async fn send_buffered(&self, request: http::Request<Full<Bytes>>) -> Result<Answer, ApiError> {
+    /// The time that the whole response to a request may take.
+    fn time_limit(&self, request: &http::Request<Full<Bytes>>) -> Duration {
+        let path = request.uri().path();
+        let path = path.strip_prefix(self.target.path_prefix()).unwrap_or(path);
         let mut limit = Duration::from_secs(60);
-        if request.uri().path().starts_with("/v1/snapshot") {
+        if path.starts_with("/v1/snapshot") {
             limit += causeway_proto::method::RESTORE_TIMEOUT;
         }
         // The agent ends a read of another datacenter that makes no progress.
         let mut parameters = request.uri().query().unwrap_or_default().split('&');
         let is_remote = parameters.any(|one| one.starts_with("dc="))
-            || FORECASTS
-                .iter()
-                .any(|start| request.uri().path().starts_with(start));
+            || FORECASTS.iter().any(|start| path.starts_with(start));
         if request.method() == http::Method::GET && is_remote {
             limit += causeway_rpc::transfer::MAX_TRANSFER_TIME;
         }
+        limit
+    }
+
+    async fn send_buffered(&self, request: http::Request<Full<Bytes>>) -> Result<Answer, ApiError> {
+        let limit = self.time_limit(&request);
         let answer = async {
             buffer_response(self.exchange(request).await?)
                 .await
@@ -400,7 +431,8 @@ impl Api {
         body: Bytes,
     ) -> Result<http::Request<Full<Bytes>>, ApiError> {
         let joiner = if path.contains('?') { "" } else { "?" };
-        let uri = format!("{path}{joiner}{}", self.query);
+        let prefix = self.target.path_prefix();
+        let uri = format!("{prefix}{path}{joiner}{}", self.query);
         let uri = uri.trim_end_matches('?').replacen("?&", "?", 1);
         let mut request = http::Request::builder()
             .method(method)
@@ -756,10 +788,13 @@ mod tests {
             ("agent", false, Some(("agent:80", false))),
             ("[::1]:8500", false, Some(("[::1]:8500", false))),
             ("ftp://agent", false, None),
+            ("/run/agent", false, None),
+            ("http://agent/consul?dc=dc2", false, None),
         ] {
             let expected = expected.map(|(host, tls)| Target::Tcp {
                 host: host.to_owned(),
                 tls,
+                path_prefix: String::new(),
             });
             assert_eq!(Target::parse(addr, ssl).ok(), expected, "{addr}");
         }
@@ -767,6 +802,29 @@ mod tests {
             Target::parse("unix:///run/agent", false).ok(),
             Some(Target::Unix("/run/agent".into()))
         );
+    }
+
+    #[test]
+    fn the_path_of_an_address_precedes_each_request() {
+        for (addr, host, prefix) in [
+            ("http://127.0.0.1:8080/consul", "127.0.0.1:8080", "/consul"),
+            ("http://proxy/a/b:1/", "proxy:80", "/a/b:1"),
+            ("http://[::1]:8500/", "[::1]:8500", ""),
+        ] {
+            let api = Api::with_tls(addr, None, &|_, _| None).unwrap();
+            let request = api
+                .build("GET", "/v1/snapshot?stale", Bytes::new())
+                .unwrap();
+            assert_eq!(
+                request.uri().to_string(),
+                format!("{prefix}/v1/snapshot?stale")
+            );
+            assert_eq!(request.headers()["host"], host);
+            assert_eq!(
+                api.time_limit(&request),
+                Duration::from_secs(60) + causeway_proto::method::RESTORE_TIMEOUT
+            );
+        }
     }
 
     /// A connection on which the agent sends only this alert.
