@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use causeway_api::documents::kv::Entry;
 use causeway_proto::name::{ReservedKey, is_reserved_key};
-use causeway_util::{base64, text};
+use causeway_util::{base64, shell, text};
 use serde_json::{Value, json};
 
 use super::args::{
@@ -459,10 +459,27 @@ impl ImportedKey {
     }
 }
 
+/// Parses the operand of `kv import`, or the input that it names.
+fn read_import(operand: &str) -> Result<Vec<ImportedKey>, String> {
+    let error = match ImportedKey::all(&read_data(operand)?) {
+        Ok(entries) => return Ok(entries),
+        Err(error) => error,
+    };
+    let is_inline = operand != "-" && !operand.starts_with('@');
+    // A pipe, such as /dev/stdin, counts as a file.
+    let names_file = std::fs::metadata(operand).is_ok_and(|metadata| !metadata.is_dir());
+    if is_inline && names_file {
+        return Err(format!(
+            "{error}. The operand is taken for JSON. To import the file of that name, write {}",
+            shell::word(&format!("@{operand}"))
+        ));
+    }
+    Err(error)
+}
+
 fn import(input: &Input) -> Outcome {
-    let data =
-        read_data(input.operands.first().map_or("-", String::as_str)).or_else(|e| misuse(&e))?;
-    let entries = ImportedKey::all(&data).or_else(|e| misuse(&e))?;
+    let operand = input.operands.first().map_or("-", String::as_str);
+    let entries = read_import(operand).or_else(|error| misuse(&error))?;
     let prefix = match input.value("prefix").unwrap_or_default().trim_matches('/') {
         "" => String::new(),
         folder => format!("{folder}/"),
@@ -593,5 +610,26 @@ mod tests {
                 "{text}"
             );
         }
+    }
+
+    #[test]
+    fn a_file_without_its_at_sign_gets_advice() {
+        const ERROR: &str = "Cannot unmarshal data: expected value at line 1 column 1";
+        let directory = tempfile::tempdir().unwrap();
+        let file = format!("{}/my keys.json", directory.path().display());
+        assert_eq!(read_import(&file).unwrap_err(), ERROR);
+
+        std::fs::write(&file, "[]").unwrap();
+        assert_eq!(
+            read_import(&file).unwrap_err(),
+            format!(
+                "{ERROR}. The operand is taken for JSON. To import the file of that name, write \
+                 '@{file}'"
+            )
+        );
+        assert_eq!(read_import(&format!("@{file}")), Ok(Vec::new()));
+
+        std::fs::write(&file, "x").unwrap();
+        assert_eq!(read_import(&format!("@{file}")).unwrap_err(), ERROR);
     }
 }
