@@ -112,11 +112,6 @@ fn lock_out(api: &Api, retries: &Retries<'_>, node: &str) -> Outcome {
     };
 
     let mut revocation = match revoke() {
-        Err(ApiError::Refused { code: 400, body }) if body.contains("?id=") => {
-            return fail(
-                "A lock-out needs release 0.7.0 on this agent and on all servers: upgrade them",
-            );
-        }
         Err(ApiError::Refused { code: 500, body }) => {
             return fail(&format!("Error locking the machine out: {}", body.trim()));
         }
