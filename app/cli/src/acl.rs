@@ -14,8 +14,13 @@ use serde_json::{Value, json};
 
 use self::format::AclObject;
 use super::args::printable::printable;
-use super::args::{Command, Flag, Input, NAMESPACE, Outcome, Rest, fail, flag, pretty, print_out};
+use super::args::{
+    Command, Flag, Input, NAMESPACE, Outcome, Rest, fail, flag, pretty, print_out, rejected_flag,
+};
 use super::client::{self, Api, ApiError, Document, document, escape};
+
+/// The description of the flags for legacy tokens.
+const LEGACY_FLAG_DOC: &str = "Rejected: tokens have no rules of their own any more.";
 
 pub(super) const FORMAT: Flag = flag("format", "pretty|json", "Output format. Default: pretty.");
 pub(super) const META: Flag = flag("meta", "", "Show indexes and the hash.");
@@ -75,7 +80,7 @@ rows! {
             flag("merge-roles", "", "Add to the roles."),
             flag("merge-service-identities", "", "Add to the service identities."),
             flag("merge-node-identities", "", "Add to the node identities."),
-            flag("upgrade-legacy", "", "Rejected: tokens have no rules of their own any more."), NAMESPACE
+            rejected_flag("upgrade-legacy", "", LEGACY_FLAG_DOC), NAMESPACE
         ],
         token_update;
     TOKEN_CLONE = "acl token clone", "", "Clone a token", [ID, DESCRIPTION, FORMAT, META, NAMESPACE], token_clone;
@@ -83,7 +88,7 @@ rows! {
     POLICY_CREATE = "acl policy create", "", "Create a policy",
         [
             NAME, DESCRIPTION, RULES, VALID, FORMAT, META, NAMESPACE,
-            flag("from-token", "string", "Rejected: tokens have no rules of their own any more."), flag("token-secret", "", "Rejected.")
+            rejected_flag("from-token", "string", LEGACY_FLAG_DOC), rejected_flag("token-secret", "", LEGACY_FLAG_DOC)
         ],
         policy_create;
     POLICY_LIST = "acl policy list", "", "List policies", [FORMAT, META, NAMESPACE], |input| list::<Policy>(input);

@@ -25,11 +25,28 @@ pub struct Flag {
     pub value: &'static str,
     /// What it does.
     pub doc: &'static str,
+    /// Whether it exists only so that a script for Consul gets a clear error.
+    pub is_rejected: bool,
 }
 
 /// Shorthand for a row of flags.
 pub const fn flag(name: &'static str, value: &'static str, doc: &'static str) -> Flag {
-    Flag { name, value, doc }
+    Flag {
+        name,
+        value,
+        doc,
+        is_rejected: false,
+    }
+}
+
+/// A flag of Consul that is parsed and then rejected.
+pub const fn rejected_flag(name: &'static str, value: &'static str, doc: &'static str) -> Flag {
+    Flag {
+        name,
+        value,
+        doc,
+        is_rejected: true,
+    }
 }
 
 /// For commands that print a table or JSON.
@@ -37,7 +54,7 @@ pub const FORMAT: Flag = flag("format", "pretty|json", "Output format. Default: 
 
 /// For commands that support namespaces in Consul Enterprise. The agent rejects it with Consul's
 /// error.
-pub const NAMESPACE: Flag = flag(
+pub const NAMESPACE: Flag = rejected_flag(
     "namespace",
     "name",
     "Rejected; a feature of Consul Enterprise (CONSUL_NAMESPACE).",

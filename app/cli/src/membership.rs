@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use super::args::{Command, Input, Outcome, Rest, fail, flag, print_out};
+use super::args::{Command, Input, Outcome, Rest, fail, flag, print_out, rejected_flag};
 use super::client::{self, escape};
 
 /// `join`.
@@ -12,7 +12,7 @@ pub static JOIN: Command = Command {
     rest: Rest::Flags,
     about: "Join members of a datacenter",
     more: "",
-    flags: &[flag(
+    flags: &[rejected_flag(
         "wan",
         "",
         "Rejected: datacenters are linked by gateways (`gateway.peers`).",

@@ -1,5 +1,6 @@
 //! `reference config | commands | http | dns | metrics`: generates the reference pages.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use causeway_config::options::reference as options;
@@ -94,7 +95,7 @@ fn dns_page() -> String {
     format!("{}\n## Keys\n\n{rows}", causeway_dns::reference())
 }
 
-/// Generates the page on all commands, in Markdown. Common options are listed once.
+/// Generates the page on all commands, in Markdown. Common options and rejected ones are listed once.
 fn page(commands: &[&Command]) -> String {
     let mut page = String::from(
         "# Commands\n\nMade from the command table by `causeway reference commands`; do not \
@@ -103,6 +104,7 @@ fn page(commands: &[&Command]) -> String {
          options\n\nOptions of all commands that ask an agent, marked with * below.\n\n",
     );
     page.push_str(&table(HTTP_FLAGS));
+    page.push_str(&rejected_options(commands));
     for command in commands {
         let http = if command.http { " *" } else { "" };
         let operands = if command.operands.is_empty() {
@@ -117,8 +119,9 @@ fn page(commands: &[&Command]) -> String {
         if !command.more.is_empty() {
             page.push_str(&format!("\n```text\n{}\n```\n", command.more));
         }
-        if !command.flags.is_empty() {
-            page.push_str(&format!("\n{}", table(command.flags)));
+        let accepted = Vec::from_iter(command.flags.iter().filter(|flag| !flag.is_rejected));
+        if !accepted.is_empty() {
+            page.push_str(&format!("\n{}", table(accepted)));
         }
         if command.takes_options() {
             page.push_str(
@@ -129,24 +132,56 @@ fn page(commands: &[&Command]) -> String {
     page
 }
 
+/// The section that lists each rejected option once, with the commands that have it.
+fn rejected_options(commands: &[&Command]) -> String {
+    let mut commands_by_row: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    let mut clients = Vec::new();
+    for command in commands {
+        if command.http {
+            clients.push(command.name);
+        }
+        for flag in command.flags.iter().filter(|flag| flag.is_rejected) {
+            commands_by_row
+                .entry(row(flag))
+                .or_default()
+                .push(command.name);
+        }
+    }
+
+    let mut section = String::from(
+        "\n## Rejected options\n\nThese options of Consul only give an error. The sections below \
+         leave them out.\n\n| option | description | commands |\n|---|---|---|\n",
+    );
+    for (cells, names) in commands_by_row {
+        let concerned = if names == clients {
+            "All that ask an agent".to_owned()
+        } else {
+            format!("`{}`", names.join("`, `"))
+        };
+        section.push_str(&format!("{cells} {concerned} |\n"));
+    }
+    section
+}
+
 /// Formats options as a Markdown table.
-fn table(flags: &[Flag]) -> String {
+fn table<'a>(flags: impl IntoIterator<Item = &'a Flag>) -> String {
     let mut table = String::from("| option | description |\n|---|---|\n");
     for flag in flags {
-        let value = if flag.value.is_empty() {
-            String::new()
-        } else {
-            format!("={}", flag.value)
-        };
-        let cell = |text: &str| text.replace('|', "\\|");
-        table.push_str(&format!(
-            "| `-{}{}` | {} |\n",
-            flag.name,
-            cell(&value),
-            cell(flag.doc)
-        ));
+        table.push_str(&row(flag));
+        table.push('\n');
     }
     table
+}
+
+/// The name and the description of an option, as cells of a Markdown table.
+fn row(flag: &Flag) -> String {
+    let value = if flag.value.is_empty() {
+        String::new()
+    } else {
+        format!("={}", flag.value.replace('|', "\\|"))
+    };
+    let doc = flag.doc.replace('|', "\\|");
+    format!("| `-{}{value}` | {doc} |", flag.name)
 }
 
 #[cfg(test)]
@@ -173,6 +208,28 @@ mod tests {
                 "docs/reference/{name}.md is old: causeway reference {name} > \
                  docs/reference/{name}.md"
             );
+        }
+    }
+
+    #[test]
+    fn a_rejected_option_is_listed_once_with_its_commands() {
+        use crate::{kv, membership};
+
+        const NAMESPACE: &str =
+            "| `-namespace=name` | Rejected; a feature of Consul Enterprise (CONSUL_NAMESPACE). |";
+        let cases: [(&[&Command], &str); 2] = [
+            (&[&kv::GET, &kv::EXPORT, &DNS], "All that ask an agent"),
+            (
+                &[&kv::GET, &kv::EXPORT, &membership::JOIN],
+                "`kv get`, `kv export`",
+            ),
+        ];
+        for (commands, concerned) in cases {
+            let text = page(commands);
+            let rows = Vec::from_iter(text.lines().filter(|line| line.contains("-namespace")));
+            assert_eq!(rows, [format!("{NAMESPACE} {concerned} |")]);
+            assert!(text.contains("| `-recurse` |"), "{text}");
+            assert!(!text.contains("| description |\n|---|---|\n\n"), "{text}");
         }
     }
 }

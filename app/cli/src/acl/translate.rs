@@ -6,8 +6,8 @@ use std::process::ExitCode;
 use causeway_proto::access::{RuleError, Ruleset};
 use causeway_util::hcl;
 
-use super::read_rules;
-use crate::args::{Command, Input, Outcome, Rest, fail, flag, print_out};
+use super::{LEGACY_FLAG_DOC, read_rules};
+use crate::args::{Command, Input, Outcome, Rest, fail, print_out, rejected_flag};
 
 /// `acl translate-rules`.
 pub static COMMAND: Command = Command {
@@ -17,12 +17,8 @@ pub static COMMAND: Command = Command {
     about: "Translate ACL rules from before Consul 1.4",
     more: "RULES is the text of the rules, @FILE, or - for standard input. Needs no agent.",
     flags: &[
-        flag(
-            "token-accessor",
-            "",
-            "Rejected: tokens have no rules of their own any more.",
-        ),
-        flag("token-secret", "", "Rejected."),
+        rejected_flag("token-accessor", "", LEGACY_FLAG_DOC),
+        rejected_flag("token-secret", "", LEGACY_FLAG_DOC),
     ],
     http: true,
     run,
