@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use causeway_util::shell;
+
 use super::layout::Layout;
 
 /// What to try. `web`: the port of an instance of `web` in the last datacenter.
@@ -54,15 +56,7 @@ pub fn program() -> String {
 
 /// A path as one word of a shell.
 pub fn quoted(path: &Path) -> String {
-    let text = path.to_string_lossy();
-    let is_plain = text
-        .chars()
-        .all(|c| c.is_alphanumeric() || "/._-+".contains(c));
-    if is_plain {
-        text.into_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    }
+    shell::word(&path.to_string_lossy())
 }
 
 #[cfg(test)]
@@ -75,6 +69,7 @@ mod tests {
             quoted(Path::new("/opt/causeway-0.2/causeway")),
             "/opt/causeway-0.2/causeway"
         );
+        assert_eq!(quoted(Path::new("/home/me@site")), "/home/me@site");
         assert_eq!(quoted(Path::new("/my $work/it's")), r"'/my $work/it'\''s'");
     }
 }
