@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use causeway_api::documents::operator::Drain;
 use causeway_proto::drain::MAX_DURATION;
-use causeway_util::{duration, percent};
+use causeway_util::{duration, percent, shell};
 use futures::StreamExt;
 use serde_json::json;
 
@@ -162,14 +162,19 @@ fn warn_of_other_drains(api: &Api, drained: &str) {
         Err(error) => return eprintln!("Warning: cannot check for other drains: {error}"),
     };
     for drain in drains.iter().filter(|drain| drain.datacenter == drained) {
-        let (subject, flag) = match drain.service.as_str() {
-            "" => (drained.to_owned(), String::new()),
-            name => (format!("{name} in {drained}"), format!(" -service {name}")),
-        };
-        let command = format!("causeway federation drain -undo{flag} {drained}");
-        let text = format!("Warning: {subject} is still drained; `{command}` ends that");
-        eprintln!("{}", cell(&text));
+        eprintln!("{}", cell(&still_drained(drained, &drain.service)));
     }
+}
+
+/// The warning about a remaining drain. `service` is empty for that of a whole datacenter.
+fn still_drained(datacenter: &str, service: &str) -> String {
+    let mut subject = datacenter.to_owned();
+    let mut command = "causeway federation drain -undo".to_owned();
+    if !service.is_empty() {
+        subject = format!("{service} in {datacenter}");
+        command += &format!(" -service {}", shell::word(service));
+    }
+    format!("Warning: {subject} is still drained; `{command} {datacenter}` ends that")
 }
 
 /// A command that only meant to extend a drain would otherwise move more lookups without a word.
@@ -352,4 +357,22 @@ fn run(input: &Input) -> Outcome {
         }
         Ok(code)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_that_ends_a_drain_can_be_pasted() {
+        assert_eq!(
+            still_drained("dc2", ""),
+            "Warning: dc2 is still drained; `causeway federation drain -undo dc2` ends that"
+        );
+        assert_eq!(
+            still_drained("dc2", "a b"),
+            "Warning: a b in dc2 is still drained; `causeway federation drain -undo -service 'a b' \
+             dc2` ends that"
+        );
+    }
 }

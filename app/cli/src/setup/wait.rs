@@ -14,6 +14,7 @@ use causeway_config::plan::sockaddr::is_private;
 use causeway_config::plan::{Listen, Plan};
 use causeway_node::datadir::history;
 use causeway_node::{OtherServer, ask_other_servers};
+use causeway_util::shell;
 
 use super::resolver::on_this_machine;
 use crate::args::print_out;
@@ -319,7 +320,8 @@ pub(super) fn until_member(
             Ok(State::Unregistered(service)) => {
                 let reason = format!(
                     "the service {service} is not registered as its file says. A joined machine needs a join token \
-                     with -service {service}, and a server needs a token in the definition and a reload"
+                     with -service {}, and a server needs a token in the definition and a reload",
+                    shell::word(&service)
                 );
                 if let Some(reload) =
                     reload.take_if(|_| reason == current && since.elapsed() >= RELOAD_PATIENCE)

@@ -9,6 +9,7 @@ use std::process::ExitCode;
 use causeway_api::documents::agent::Member;
 use causeway_api::documents::federation::Revocation;
 use causeway_proto::member::{MemberStatus, is_build_before, tag};
+use causeway_util::shell;
 
 use super::retries::{Retries, is_transient};
 use super::{TIMEOUT_FLAG, rotate, timeout};
@@ -185,7 +186,8 @@ fn lock_out(api: &Api, retries: &Retries<'_>, node: &str) -> Outcome {
     }
     print_out(&format!(
         "{node} is locked out. Delete the ACL tokens of its programs. To let it join again, pass -readmit \
-         to `causeway federation token create -node {node}`.\n"
+         to `causeway federation token create -node {}`.\n",
+        shell::word(node)
     ));
     Ok(ExitCode::SUCCESS)
 }
