@@ -38,7 +38,7 @@ use causeway_proto::verdict::{
     Severity,
 };
 use causeway_util::clock::unix_ms;
-use causeway_util::duration;
+use causeway_util::{duration, shell};
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::time::timeout;
@@ -460,7 +460,7 @@ fn drains(state: &State, own: &str) -> Vec<Finding> {
             "" => (there.clone(), there.clone()),
             service => (
                 format!("{service} in {there}"),
-                format!("-service {service} {there}"),
+                format!("-service {} {there}", shell::word(service)),
             ),
         };
         let left = duration::format(Duration::from_secs(drain.remaining_ms / 1000));

@@ -10,6 +10,7 @@ use causeway_proto::keyring::keyrings_server::Keyrings as Service;
 use causeway_proto::keyring::{OperateReply, OperateRequest, ReplaceRequest, RotateRequest, Verb};
 use causeway_proto::member::Members;
 use causeway_proto::rejection::Reason;
+use causeway_util::shell;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
@@ -60,7 +61,8 @@ impl Keyring {
         let explain = |name: String| {
             let reason = format!(
                 "it has not rejoined, and would miss the change: start it or, if it \
-                 is gone for good, run `causeway force-leave -prune {name}` in its datacenter"
+                 is gone for good, run `causeway force-leave -prune {}` in its datacenter",
+                shell::word(&name)
             );
             (name, reason)
         };

@@ -10,6 +10,7 @@ use causeway_proto::rejection::Reason;
 use causeway_proto::status::LeaderRequest;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_proto::verdict::{Finding, Severity};
+use causeway_util::shell;
 use futures::future::join_all;
 
 use super::QUESTION_TIMEOUT;
@@ -82,11 +83,12 @@ pub(super) fn dead_gateways(members: &[Member]) -> impl Iterator<Item = Finding>
     });
     dead.map(|Member { name, .. }| {
         let summary = format!("the gateway {name} is down");
+        let quoted = shell::word(name);
         let finding = Finding::new(Kind::Redundancy, Severity::Warning, name, summary).costs(
             "Its datacenter tolerates one gateway failure less",
             format!(
-                "Start it. If it is gone for good, run `causeway force-leave -prune {name}` and \
-                 `causeway federation gateway remove {name}`"
+                "Start it. If it is gone for good, run `causeway force-leave -prune {quoted}` and \
+                 `causeway federation gateway remove {quoted}`"
             ),
         );
         Finding {
@@ -190,6 +192,21 @@ mod tests {
             tags: [(tag::BUILD.to_owned(), format!("1.8.7:causeway-{release}"))].into(),
             status,
         }
+    }
+
+    #[test]
+    fn the_advice_on_a_dead_gateway_quotes_its_name() {
+        let mut gateway = member("edge 1", "0.8.0", MemberStatus::Failed);
+        gateway
+            .tags
+            .insert(tag::GATEWAY.to_owned(), "8444".to_owned());
+        let finding = dead_gateways(&[gateway]).next().unwrap();
+        assert_eq!(finding.summary, "the gateway edge 1 is down");
+        assert_eq!(
+            finding.advice,
+            "Start it. If it is gone for good, run `causeway force-leave -prune 'edge 1'` and \
+             `causeway federation gateway remove 'edge 1'`"
+        );
     }
 
     #[test]

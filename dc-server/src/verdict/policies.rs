@@ -3,6 +3,7 @@
 use causeway_proto::access::Ruleset;
 use causeway_proto::findings::Kind;
 use causeway_proto::verdict::{Finding, Severity};
+use causeway_util::shell;
 
 use crate::store::State;
 
@@ -21,8 +22,9 @@ pub(super) fn findings(state: &State) -> Vec<Finding> {
         Some(finding.because(flaw.to_string()).costs(
             "Its tokens may have more or fewer permissions than its author intended",
             format!(
-                "Read it with `causeway acl policy read -id {id}`, and correct it with \
-                 `causeway acl policy update`"
+                "Read it with `causeway acl policy read -id {}`, and correct it with \
+                 `causeway acl policy update`",
+                shell::word(id)
             ),
         ))
     });

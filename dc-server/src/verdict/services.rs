@@ -10,6 +10,7 @@ use causeway_proto::health::health_client::HealthClient;
 use causeway_proto::meta::Meta;
 use causeway_proto::selector::PEERS_KEY;
 use causeway_proto::verdict::{Finding, Severity};
+use causeway_util::shell;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -79,7 +80,8 @@ pub(super) async fn findings(parts: &Parts, state: &State) -> (Vec<Finding>, Vec
         });
         let advice = match is_dead {
             true => format!(
-                "Start its agent. If the machine is gone for good, retire it with `causeway force-leave -prune {node}` in {own}"
+                "Start its agent. If the machine is gone for good, retire it with `causeway force-leave -prune {}` in {own}",
+                shell::word(node)
             ),
             false => SEE_CHECKS.to_owned(),
         };

@@ -13,6 +13,7 @@ use causeway_proto::machines::{admits, is_pattern, token_hash};
 use causeway_proto::member::{Member, tag};
 use causeway_proto::rejection::Reason;
 use causeway_proto::verdict::{Finding, Severity};
+use causeway_util::shell;
 use tonic::Status;
 
 use super::{MAX_LIFETIME_MS, deletion, joined, origin, records, revoke, store};
@@ -109,7 +110,10 @@ pub(crate) fn unfinished(state: &State, members: &[Member]) -> Vec<Finding> {
         let summary = format!("the lock-out of {name} has not finished");
         Finding::new(Kind::Rotation, Severity::Warning, name, summary).costs(
             "The machine is still a member, and has the gossip key",
-            format!("Unless it is still running, repeat `causeway federation lock-out {name}`"),
+            format!(
+                "Unless it is still running, repeat `causeway federation lock-out {}`",
+                shell::word(name)
+            ),
         )
     }))
 }
@@ -134,7 +138,8 @@ pub(crate) fn decide(
     if let Some(node) = undecided.first().filter(|_| all).map(|check| &check.node) {
         return Err(Reason::Unreachable.status(format!(
             "nothing was revoked, because it is not known yet whether {node} is running: try \
-             again or, if it is gone for good, run `causeway force-leave -prune {node}`"
+             again or, if it is gone for good, run `causeway force-leave -prune {}`",
+            shell::word(node)
         )));
     }
     let alive = members.iter().filter(|member| member.is_alive());
