@@ -37,8 +37,9 @@ pub fn find(name: &str) -> Block {
 /// The named blocks of all pages.
 pub fn all() -> Vec<Block> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    fs::read_dir(root.join("docs"))
-        .unwrap()
+    ["docs", "docs/reference"]
+        .into_iter()
+        .flat_map(|directory| fs::read_dir(root.join(directory)).unwrap())
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|end| end == "md"))
         .chain([root.join("README.md"), root.join("SECURITY.md")])
