@@ -216,9 +216,12 @@ impl Continuity {
         history.begin_epoch(own.epoch, own.start);
         propose(state.write_history(&history)).await;
         let is_written = self.store.state().history().epoch() == Some(own.epoch);
-        is_written.then_some(()).ok_or_else(|| {
-            Reason::NoLeader.status("the leader has not recorded its leadership yet; retry")
-        })
+        if !is_written {
+            return Err(
+                Reason::NoLeader.status("the leader has not recorded its leadership yet; retry")
+            );
+        }
+        Ok(())
     }
 
     /// Answers a replica's call of the method `path` with `read`, unless the replica must hold. The
@@ -331,10 +334,11 @@ impl Continuity {
             && progress
                 .position
                 .as_ref()
-                .is_some_and(|it| it.epoch == leadership.epoch)
+                .is_some_and(|position| position.epoch == leadership.epoch)
             && !std::mem::replace(&mut leadership.is_rewound, true)
         {
-            (leadership.epoch, leadership.start) = ((self.environment.random)(), index);
+            leadership.epoch = (self.environment.random)();
+            leadership.start = index;
         }
         let mut refused = self.refused.lock();
         let lists = refused.entry(from.to_owned()).or_default();
@@ -376,27 +380,23 @@ impl Continuity {
 
         let state = self.store.state();
         let ours = state.lineage();
-        let holder = |datacenter: &String, progress: &Progress| {
-            let Relation::Diverged(divergence) = relate(&ours, datacenter, progress) else {
-                return None;
-            };
-            let is_current = progress
-                .term
-                .is_none_or(|term| term >= state.primary_term());
-            is_current.then(|| Holder {
-                datacenter: datacenter.clone(),
-                progress: progress.clone(),
-                divergence,
-            })
-        };
-        refused
-            .iter()
-            .flat_map(|(datacenter, lists)| {
-                lists
-                    .values()
-                    .filter_map(move |(progress, _)| holder(datacenter, progress))
-            })
-            .collect()
+        let mut holders = Vec::new();
+        for (datacenter, lists) in refused.iter() {
+            for (progress, _) in lists.values() {
+                if let Relation::Diverged(divergence) = relate(&ours, datacenter, progress)
+                    && progress
+                        .term
+                        .is_none_or(|term| term >= state.primary_term())
+                {
+                    holders.push(Holder {
+                        datacenter: datacenter.clone(),
+                        progress: progress.clone(),
+                        divergence,
+                    });
+                }
+            }
+        }
+        holders
     }
 
     /// Whether others remember a primary of this name, although this data is new and nobody has
@@ -453,8 +453,11 @@ impl Continuity {
             let reason = self.holds.lock().values().next()?.clone();
             return Some(format!("its replicas hold, because {reason}"));
         };
-        let datacenters: BTreeSet<&str> = holders.iter().map(|it| it.datacenter.as_str()).collect();
-        let is_primary = holders.iter().any(|it| it.progress.term.is_some());
+        let datacenters: BTreeSet<&str> = holders
+            .iter()
+            .map(|holder| holder.datacenter.as_str())
+            .collect();
+        let is_primary = holders.iter().any(|holder| holder.progress.term.is_some());
         Some(format!(
             "its replicas in {} hold, because {}",
             Vec::from_iter(datacenters).join(", "),

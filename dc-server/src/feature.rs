@@ -72,7 +72,7 @@ pub fn needed(command: &Command) -> u32 {
             if change
                 .primary_record
                 .as_ref()
-                .is_some_and(|it| it.governs_all) =>
+                .is_some_and(|record| record.governs_all) =>
         {
             PROMOTION
         }

@@ -191,9 +191,9 @@ impl Primary {
         let standbys = &self.acls()?.settings().standbys;
         let others = standbys
             .iter()
-            .map(|it| it.to_lowercase())
-            .filter(|it| *it != primary);
-        others.min_by_key(|it| *it != self.parts.datacenter)
+            .map(|name| name.to_lowercase())
+            .filter(|name| *name != primary);
+        others.min_by_key(|name| *name != self.parts.datacenter)
     }
 
     /// Source and age of the replicated config entries; `None`: they are written here.
@@ -226,7 +226,7 @@ impl Primary {
     /// This datacenter's view of the primary. `baseline`: whether the record includes that.
     pub(crate) fn standing(&self, baseline: bool) -> Standing {
         let mut record = self.record();
-        if let Some(stored) = self.parts.store.state().promoted().filter(|_| baseline) {
+        if baseline && let Some(stored) = self.parts.store.state().promoted() {
             record.baseline.clone_from(&stored.baseline);
         }
         Standing {

@@ -63,7 +63,8 @@ const PART_TIMEOUT: Duration = Duration::from_secs(7);
 /// Interval at which the work that does not wait for a question is considered.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The largest difference of clocks that delays on a full line can feign.
+/// A smaller difference between two clocks is not reported, because delays on a saturated link can
+/// look like one.
 const MAX_CLOCK_SKEW_MS: u64 = 60_000;
 
 type LaterFindings = BoxFuture<'static, Vec<Finding>>;
@@ -81,23 +82,18 @@ pub struct Process {
 }
 
 fn skewed_clock(name: &str, own: &str, skew_ms: u64) -> Option<Finding> {
-    let finding = || {
-        Finding::new(
-            Kind::Clock,
-            Severity::Warning,
-            name,
-            format!("the clocks of {name} and {own} differ"),
-        )
-        .because(format!(
-            "by {}",
-            duration::format(Duration::from_secs(skew_ms / 1000))
-        ))
+    if skew_ms <= MAX_CLOCK_SKEW_MS {
+        return None;
+    }
+    let summary = format!("the clocks of {name} and {own} differ");
+    let skew = duration::format(Duration::from_secs(skew_ms / 1000));
+    let finding = Finding::new(Kind::Clock, Severity::Warning, name, summary)
+        .because(format!("by {skew}"))
         .costs(
             "Tokens, drains and certificates begin and end at the wrong time",
             "Synchronise the clocks with NTP",
-        )
-    };
-    (skew_ms > MAX_CLOCK_SKEW_MS).then(finding)
+        );
+    Some(finding)
 }
 
 fn now_ms() -> u64 {
@@ -137,7 +133,7 @@ pub struct Inspector {
     lookups: Lookups,
     comparison: Comparison,
     process: OnceLock<Process>,
-    /// Their names, as a gateway has last told them.
+    /// The names of the other datacenters, as a gateway last reported them.
     other_datacenters: Mutex<Vec<String>>,
     seen_in_upkeep: FirstSeen,
     seen_in_part: FirstSeen,
@@ -216,7 +212,10 @@ impl Inspector {
     async fn note_loss(&self) {
         let state = self.primary.parts.store.state();
         // A datacenter that joins under an old name first has to learn of its readmission.
-        let is_linked = self.primary.config_source().is_some_and(|it| it.known);
+        let is_linked = self
+            .primary
+            .config_source()
+            .is_some_and(|source| source.known);
         let age = state
             .founded_ms()
             .map(|at| Duration::from_millis(now_ms().saturating_sub(at)));
@@ -270,9 +269,12 @@ impl Inspector {
             for (name, answer) in others {
                 match answer.map(Response::into_inner) {
                     Ok(part) => {
-                        let skew =
-                            skewed_clock(&name, &self.node, part.time_ms.abs_diff(report.time_ms));
-                        report.findings.extend(skew.filter(|_| part.time_ms > 0));
+                        if part.time_ms > 0 {
+                            let skew_ms = part.time_ms.abs_diff(report.time_ms);
+                            report
+                                .findings
+                                .extend(skewed_clock(&name, &self.node, skew_ms));
+                        }
                         report.findings.extend(part.findings);
                         report.checks.extend(part.checks);
                         report.has_leader |= part.has_leader;
@@ -309,7 +311,9 @@ impl Inspector {
             let old_releases = members::old_releases(&members, &parts.datacenter);
             report.findings.extend(old_releases);
             report.findings = dates::merge(report.findings);
-            report.findings.sort_by_key(|it| it.severity().rank());
+            report
+                .findings
+                .sort_by_key(|finding| finding.severity().rank());
             self.seen_in_report
                 .date(&mut report.findings, Some(&self.seen_in_upkeep), now_ms());
             if parts.acls.is_some() {
@@ -385,15 +389,14 @@ impl Inspector {
         let (process, lookups) =
             tokio::join!(process, Box::pin(self.lookups.finding(&self.primary)));
         let mut findings = Vec::from_iter(lookups.into_iter().chain(process));
-        let has_ca_key = self.process.get().is_some_and(|it| it.has_ca_key);
+        let has_ca_key = self.process.get().is_some_and(|process| process.has_ca_key);
         findings.extend(replicas::standby(&self.primary, has_ca_key));
-        findings.extend(self.process.get().and_then(|process| {
-            members::missing_servers(
-                &self.primary.parts.datacenter,
-                self.consensus.membership().voter_ids().count(),
-                process.expected_servers.load(Ordering::Relaxed),
-            )
-        }));
+        if let Some(process) = self.process.get() {
+            let voters = self.consensus.membership().voter_ids().count();
+            let expected = process.expected_servers.load(Ordering::Relaxed);
+            let own = &self.primary.parts.datacenter;
+            findings.extend(members::missing_servers(own, voters, expected));
+        }
         findings
     }
 
@@ -412,7 +415,13 @@ impl Inspector {
         let state = parts.store.state();
         let mut findings = replicas::findings(&self.primary, &self.prefixes);
         findings.extend(self.comparison.finding(term));
-        for server in self.pilot.health().servers.iter().filter(|it| !it.healthy) {
+        for server in self
+            .pilot
+            .health()
+            .servers
+            .iter()
+            .filter(|server| !server.healthy)
+        {
             findings.push(unhealthy_server(&server.name).since(server.stable_since_ms));
         }
         findings.extend(self.pilot.outsiders.lock().iter().map(outsider));
@@ -550,11 +559,12 @@ impl Verdicts for Inspector {
         &self,
         request: Request<ReadinessRequest>,
     ) -> Result<Response<ReadinessReply>, Status> {
-        let (parts, meta) = (&self.primary.parts, Meta::read(request.metadata().as_ref()));
+        let parts = &self.primary.parts;
+        let meta = Meta::read(request.metadata().as_ref());
         let own = parts
             .acls
             .as_ref()
-            .and_then(|it| it.settings().tokens.dns());
+            .and_then(|acls| acls.settings().tokens.dns());
         let token = self.permissions(Credential::of(&meta)).await?;
         let own_token = self
             .permissions(Credential::new(own.as_deref(), false))

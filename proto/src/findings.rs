@@ -143,7 +143,8 @@ impl ReportReply {
     /// Keeps what `sees` allows, given a node and a service of which either may be empty. If that
     /// hides a fault, a finding with this reason says so, and the result is `true`.
     pub fn restrict(&mut self, reason: &str, sees: impl Fn(&str, &str) -> bool) -> bool {
-        let (mut hides_fault, mut hides_applications) = (false, true);
+        let mut hides_fault = false;
+        let mut hides_applications = true;
         self.checks
             .retain(|check| sees(&check.node, &check.service_name));
         self.findings.retain(|finding| {
@@ -177,8 +178,10 @@ pub fn some_of(names: &[String]) -> String {
 pub fn mark_maintenance(checks: &mut [Check]) {
     let planned: BTreeSet<(String, String)> = checks
         .iter()
-        .filter(|it| it.id == "_node_maintenance" || it.id.starts_with("_service_maintenance:"))
-        .map(|it| (it.node.clone(), it.service_id.clone()))
+        .filter(|check| {
+            check.id == "_node_maintenance" || check.id.starts_with("_service_maintenance:")
+        })
+        .map(|check| (check.node.clone(), check.service_id.clone()))
         .collect();
     for check in checks {
         let has = |service: &str| planned.contains(&(check.node.clone(), service.to_owned()));

@@ -20,7 +20,7 @@
 //!   and [`vivaldi`] the network coordinates.
 //! * **Joining.** [`join_token`] has the text of join tokens, and [`machines`] the proofs with which
 //!   a machine joins.
-//! * **Upgrades.** [`previous_release`] has what nodes of the previous release still need.
+//! * **Upgrades.** [`previous_release`] has what nodes of release 0.7.0 still need.
 //! * **Consul.** [`consul`] is the interface through which servers use Consul during a move.
 //! * **Background jobs.** Every role reports the state of its jobs to the registry in [`jobs`].
 //! * **Audit log.** Every role reports writes, refusals and connections to [`audit`].

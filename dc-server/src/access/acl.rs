@@ -219,9 +219,11 @@ fn authorizers<'a>(
     let build = |policies| compile(policies).map(|rules| Arc::new(rules.with_accessor(accessor)));
     let mut general = all.clone();
     general.retain(|policy| !confinement::is_confined(policy));
-    let replicator = (general.len() < all.len())
-        .then(|| build(all))
-        .transpose()?;
+    let replicator = if general.len() < all.len() {
+        Some(build(all)?)
+    } else {
+        None
+    };
     Ok((build(general)?, replicator))
 }
 
@@ -276,13 +278,16 @@ pub fn identify_remote(
     } else {
         now_ms.saturating_add(reply.expires_in_ms)
     };
+    let deadline = if expires_ms == 0 {
+        None
+    } else {
+        now.checked_add(Duration::from_millis(reply.expires_in_ms))
+    };
     Ok(Identity {
         accessor: reply.accessor_id.clone(),
         local: reply.local,
         expires_ms,
-        deadline: now
-            .checked_add(Duration::from_millis(reply.expires_in_ms))
-            .filter(|_| expires_ms > 0),
+        deadline,
         authorizer,
         replicator,
         primary_reply: Some(Arc::new(reply)),

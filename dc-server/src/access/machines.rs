@@ -291,8 +291,8 @@ pub(crate) fn join(
             let is_itself = members.iter().any(|member| {
                 member.name == *node && member.is_alive() && member.tag(tag::MACHINE) == mark
             });
-            if let Some(holder) =
-                obstacle(state, members, node).filter(|it| !is_itself || *it != LIVE_NODE)
+            if let Some(holder) = obstacle(state, members, node)
+                && (!is_itself || holder != LIVE_NODE)
             {
                 return deny(format!(
                     "{node:?} is the name of {holder}: pass another one with -node, or stop that \
@@ -378,26 +378,29 @@ pub(crate) fn upkeep(state: &State, now_ms: u64) -> Vec<Command> {
             (_, end) => end,
         };
         // The command of release 0.6.0 does not return with the key after a join with a pattern.
-        let confirms = token.description.contains(JOINING) && row.is_some_and(|it| !has_failed(it));
-        (confirms || expiration_time_ms != token.expiration_time_ms).then(|| {
-            let mut token = Token::clone(token);
-            token.expiration_time_ms = expiration_time_ms;
-            if confirms {
-                token.description = confirmed(&token);
-            }
-            item(token)
-        })
+        let confirms =
+            token.description.contains(JOINING) && row.is_some_and(|row| !has_failed(row));
+        if !confirms && expiration_time_ms == token.expiration_time_ms {
+            return None;
+        }
+        let mut token = Token::clone(token);
+        token.expiration_time_ms = expiration_time_ms;
+        if confirms {
+            token.description = confirmed(&token);
+        }
+        Some(item(token))
     });
     let set = Vec::from_iter(expiries.take(MAX_TOKENS_PER_CHANGE));
     let revived = revived.iter().take(MAX_TOKENS_PER_CHANGE);
     let delete = Vec::from_iter(revived.map(|(_, token)| deletion(token)));
-    let change = (!set.is_empty() || !delete.is_empty()).then(|| {
-        Command::Acl(Change {
+    let mut commands = Vec::new();
+    if !set.is_empty() || !delete.is_empty() {
+        commands.push(Command::Acl(Change {
             set,
             delete,
             ..Change::default()
-        })
-    });
+        }));
+    }
 
     // A machine that has started has used its token, even if it never said so.
     let has_started = |record: &MachineToken| {
@@ -406,10 +409,8 @@ pub(crate) fn upkeep(state: &State, now_ms: u64) -> Vec<Command> {
     };
     let spent =
         stored(state, "").filter(|record| record.expires_ms <= now_ms || has_started(record));
-    change
-        .into_iter()
-        .chain(spent.filter_map(|record| revoke(state, &record.id)))
-        .collect()
+    commands.extend(spent.filter_map(|record| revoke(state, &record.id)));
+    commands
 }
 
 #[cfg(test)]

@@ -103,7 +103,8 @@ impl Past {
     async fn change(&self, edit: impl FnOnce(&mut Facts)) -> io::Result<()> {
         let _turn = self.writing.lock().await;
         edit(&mut self.facts.lock());
-        let (path, facts) = (self.path.clone(), self.facts.lock().clone());
+        let path = self.path.clone();
+        let facts = self.facts.lock().clone();
         tokio::task::spawn_blocking(move || save(&path, &facts)).await?
     }
 }
@@ -113,7 +114,8 @@ fn save(path: &Path, facts: &Facts) -> io::Result<()> {
 }
 
 fn read_or_begin(dir: &Path) -> io::Result<Facts> {
-    let (path, now_ms) = (dir.join(FILE), unix_ms(SystemTime::now()));
+    let path = dir.join(FILE);
+    let now_ms = unix_ms(SystemTime::now());
     let mut facts = match fs::read(&path) {
         Ok(bytes) => Facts::decode(bytes.as_slice()).unwrap_or_else(|error| {
             tracing::warn!(file = %path.display(), %error, "ignoring a damaged file");

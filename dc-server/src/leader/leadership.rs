@@ -418,7 +418,11 @@ impl Leader {
 
             if self.session_ttl_only {
                 let with_sessions = |node: &str| {
-                    catalog_node(&state, node).filter(|_| !state.sessions(Some(node)).0.is_empty())
+                    let known = catalog_node(&state, node)?;
+                    if state.sessions(Some(node)).0.is_empty() {
+                        return None;
+                    }
+                    Some(known)
                 };
                 commands
                     .iter_mut()
@@ -477,11 +481,12 @@ impl Leader {
 
             let admitted = self.review_outsiders().await;
             let mut next = || {
-                let (servers, mut rules) = (self.servers(), self.rules());
+                let servers = self.servers();
+                let mut rules = self.rules();
                 rules.held_out.extend(
                     servers
                         .iter()
-                        .map(|it| it.id)
+                        .map(|server| server.id)
                         .filter(|id| !admitted.contains(id)),
                 );
                 let now_is = configuration(&self.consensus);

@@ -344,7 +344,11 @@ impl Router {
         // A derived token counts only if a trusted caller names the datacenter that presents it.
         let proven =
             !self.tls || matches!(caller, Caller::Gateway | Caller::Server | Caller::Inside);
-        let remote_caller = Neighbour::of(request.headers()).filter(|_| proven);
+        let remote_caller = if proven {
+            Neighbour::of(request.headers())
+        } else {
+            None
+        };
         if remote_caller.is_none()
             && meta
                 .token
@@ -380,28 +384,31 @@ impl Router {
         );
         let body = compact(arrival.await.map_err(|_| timed_out())??);
 
-        let (mut place, mut have) = (None, None);
-        match (method.kind == Kind::Stream).then(|| self.decide(method, &meta, caller)) {
-            Some(Route::Here(_)) => {
-                if let Some(response) = self.bundles.release(&parts.headers) {
-                    return Ok(response);
+        let mut place = None;
+        let mut have = None;
+        if method.kind == Kind::Stream {
+            match self.decide(method, &meta, caller) {
+                Route::Here(_) => {
+                    if let Some(response) = self.bundles.release(&parts.headers) {
+                        return Ok(response);
+                    }
+                    place = self
+                        .bundles
+                        .admit(&parts.headers, &meta, from)?
+                        .map(Box::new);
+                    if place.is_some() {
+                        parts.extensions.insert(MayBundle);
+                    }
+                    have = parts.headers.get(HAVE).map(Digests::parse);
                 }
-                place = self
-                    .bundles
-                    .admit(&parts.headers, &meta, from)?
-                    .map(Box::new);
-                if place.is_some() {
-                    parts.extensions.insert(MayBundle);
+                Route::Away(_) => {
+                    place = self
+                        .bundles
+                        .admit_relayed(&mut parts.headers)?
+                        .map(Box::new);
                 }
-                have = parts.headers.get(HAVE).map(Digests::parse);
+                _ => {}
             }
-            Some(Route::Away(_)) => {
-                place = self
-                    .bundles
-                    .admit_relayed(&mut parts.headers)?
-                    .map(Box::new);
-            }
-            _ => {}
         }
 
         let hold_until = end.min(start + self.limits.hold);

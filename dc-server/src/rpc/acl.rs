@@ -49,9 +49,12 @@ impl<L: Log> Service<L> {
         handed_on: bool,
         meta: &Meta,
     ) -> Result<Option<Meta>, Status> {
-        let Some(primary) = self.acls()?.primary().filter(|_| !local) else {
+        let Some(primary) = self.acls()?.primary() else {
             return Ok(None);
         };
+        if local {
+            return Ok(None);
+        }
         if let Credential::Derived(_) = Credential::of(meta) {
             return Err(Reason::Refused.status(format!(
                 "this is written in the primary datacenter {primary}: send the request there; {} \
@@ -418,7 +421,10 @@ impl<L: Log> Acl for Service<L> {
             }));
         }
 
-        match acls.primary().filter(|_| !from_elsewhere) {
+        if from_elsewhere {
+            return Err(not_found());
+        }
+        match acls.primary() {
             Some(primary) if credential.find(&state).is_none() => {
                 let forwarded = Meta {
                     datacenter: Some(primary),
@@ -432,8 +438,8 @@ impl<L: Log> Acl for Service<L> {
                 let item = reply.item.map(|item| for_holder(item, credential));
                 Ok(self.answer(1).response(ItemReply { item }))
             }
-            None if !from_elsewhere => Err(acls.unknown_token()),
-            _ => Err(not_found()),
+            Some(_) => Err(not_found()),
+            None => Err(acls.unknown_token()),
         }
     }
 
@@ -621,7 +627,9 @@ impl<L: Log> Acl for Service<L> {
         let config = Config::of(&method).map_err(|e| no_login(&e.into()))?;
         let now = now_ns();
         let seconds = i64::try_from(now / 1_000_000_000).unwrap_or(i64::MAX);
-        if let Some(primary) = acls.primary().filter(|_| method.token_locality == "global") {
+        if method.token_locality == "global"
+            && let Some(primary) = acls.primary()
+        {
             // This datacenter was the primary when the method was created.
             let text = format!(
                 "auth method {:?} makes tokens for all datacenters: log in at the primary, \
@@ -679,13 +687,10 @@ impl<L: Log> Acl for Service<L> {
         let state = self.store.state();
         let Some(token) = acls
             .find(&state, credential)
-            .filter(|it| !(it.local && from_elsewhere))
+            .filter(|token| !(token.local && from_elsewhere))
         else {
-            return match acls
-                .primary()
-                .filter(|_| !from_elsewhere && credential.find(&state).is_none())
-            {
-                Some(primary) => {
+            return match acls.primary() {
+                Some(primary) if !from_elsewhere && credential.find(&state).is_none() => {
                     let meta = Meta {
                         datacenter: Some(primary),
                         hops: meta.hops + 1,
@@ -694,8 +699,8 @@ impl<L: Log> Acl for Service<L> {
                     acls.forward_logout(&meta, request).await.map(Response::new)
                 }
                 // A retry: the token is already deleted.
-                None if self.is_retry(call) => Ok(Response::new(LogoutReply {})),
-                None => Err(not_found()),
+                _ if self.is_retry(call) => Ok(Response::new(LogoutReply {})),
+                _ => Err(not_found()),
             };
         };
         if !write::may_log_out(token, request.any) {

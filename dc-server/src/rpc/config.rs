@@ -146,7 +146,8 @@ impl<L: Log> Config for Service<L> {
                 record_failure(&Command::Config(request), &self.store);
                 return Ok(Response::new(ApplyReply { done: false }));
             }
-            (request.verb, request.cas_index) = (Verb::Delete.into(), 0);
+            request.verb = Verb::Delete.into();
+            request.cas_index = 0;
         }
         let outcome = self.write(call, Command::Config(request)).await?;
         Ok(Response::new(ApplyReply { done: outcome.done }))
@@ -215,13 +216,17 @@ impl<L: Log> Service<L> {
                 }
             };
             let mut drains = self.drains.active(state);
-            drains.retain(|_| request.get_ref().known.is_some());
-            drains.iter_mut().for_each(|drain| drain.reason.clear());
+            if request.get_ref().known.is_none() {
+                drains.clear();
+            }
+            for drain in &mut drains {
+                drain.reason.clear();
+            }
             let may_await_restore = index <= 1
                 && self
                     .primary
                     .as_ref()
-                    .is_some_and(|it| it.may_await_restore());
+                    .is_some_and(|primary| primary.may_await_restore());
             (
                 EntriesReply {
                     drains,
@@ -252,14 +257,13 @@ impl<L: Log> Service<L> {
         }
 
         // Only the leader replicates from the primary.
-        let primary = self
-            .primary
-            .as_ref()
-            .filter(|_| self.log.contact().is_leader);
-        response.get_mut().source = primary.and_then(|primary| primary.config_source());
-        // They only concern this datacenter.
-        response.get_mut().imports =
-            imports.filter(|_| !request.metadata().contains_key(FROM.as_str()));
+        response.get_mut().source = match &self.primary {
+            Some(primary) if self.log.contact().is_leader => primary.config_source(),
+            _ => None,
+        };
+        // The imports only concern this datacenter.
+        let is_from_elsewhere = request.metadata().contains_key(FROM.as_str());
+        response.get_mut().imports = if is_from_elsewhere { None } else { imports };
         Ok(response)
     }
 }

@@ -110,11 +110,11 @@ impl<L: Log> Handlers<L> {
         let mut drains = active();
         if let Some(flows) = flows {
             for drain in &mut drains {
-                let into = flows.iter().filter(|it| {
-                    it.datacenter == drain.datacenter
-                        && (drain.service.is_empty() || it.service == drain.service)
+                let into = flows.iter().filter(|flow| {
+                    flow.datacenter == drain.datacenter
+                        && (drain.service.is_empty() || flow.service == drain.service)
                 });
-                drain.open_flows = Some(into.map(|it| it.open).sum());
+                drain.open_flows = Some(into.map(|flow| flow.open).sum());
             }
         }
         drains

@@ -75,14 +75,13 @@ impl<L: Log> Handlers<L> {
 
     /// Fails unless machines can join this datacenter.
     fn agent_secrets(&self) -> Result<AgentSecrets, Status> {
-        let read = self.agent_secrets.get().filter(|_| self.acls.is_some());
-        let read = read.ok_or_else(|| {
-            Reason::Refused.status(
+        match self.agent_secrets.get() {
+            Some(read) if self.acls.is_some() => read().ok_or_else(still_starting),
+            _ => Err(Reason::Refused.status(
                 "a join token for machines needs acl.enabled and auto_encrypt.allow_tls on all \
                  servers",
-            )
-        })?;
-        read().ok_or_else(still_starting)
+            )),
+        }
     }
 
     fn random_secret(&self) -> Vec<u8> {
@@ -219,7 +218,8 @@ impl<L: Log> Machines for Service<L> {
             }
         };
 
-        let (secret, created_ms) = (self.random_secret(), now_ms());
+        let secret = self.random_secret();
+        let created_ms = now_ms();
         let mut record = MachineToken {
             id: proofs::token_id(&secret),
             hash: proofs::token_hash(&secret).into(),
@@ -258,7 +258,8 @@ impl<L: Log> Machines for Service<L> {
         &self,
         _: Request<ListTokensRequest>,
     ) -> Result<Response<ListTokensReply>, Status> {
-        let (state, now_ms) = (self.store.state(), now_ms());
+        let state = self.store.state();
+        let now_ms = now_ms();
         let valid = machines::records(&state).filter(|record| now_ms < record.expires_ms);
         let mut records = Vec::from_iter(valid.map(|record| MachineToken {
             hash: Vec::new(),
@@ -294,7 +295,8 @@ impl<L: Log> Machines for Service<L> {
             node,
             nonce,
         } = request.into_inner();
-        let (authorities, state) = (self.agent_secrets()?.authorities, self.store.state());
+        let authorities = self.agent_secrets()?.authorities;
+        let state = self.store.state();
         let proof = |stored: Option<Vec<u8>>| {
             proofs::proof(
                 &stored.unwrap_or_else(|| self.random_secret()),

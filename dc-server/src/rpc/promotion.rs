@@ -392,7 +392,9 @@ impl<L: Log> Service<L> {
                 ..MoveReply::default()
             });
         }
-        if let Some(unread) = unknown.get(unreachable).filter(|_| !request.accept_loss) {
+        if !request.accept_loss
+            && let Some(unread) = unknown.get(unreachable)
+        {
             return Err(refused(format!(
                 "Nothing was changed. {} answers, but its copies cannot be compared with those of \
                  {to}: {}. Use a token that has acl:write there, or add -accept-loss",
@@ -551,13 +553,13 @@ impl<L: Log> Service<L> {
             )));
         }
         if !record::is_news(&next, &current) {
-            let is_same = (next.term, &next.datacenter) == (current.term, &current.datacenter);
-            return is_same.then_some(()).ok_or_else(|| {
-                refused(format!(
-                    "{own} follows {} since move {}: run the command again",
-                    current.datacenter, current.term
-                ))
-            });
+            if next.term == current.term && next.datacenter == current.datacenter {
+                return Ok(());
+            }
+            return Err(refused(format!(
+                "{own} follows {} since move {}: run the command again",
+                current.datacenter, current.term
+            )));
         }
 
         if next.datacenter == *own && !next.forced {
@@ -626,9 +628,9 @@ impl<L: Log> Service<L> {
         } else {
             let of_primary = datacenters
                 .iter()
-                .find(|it| it.datacenter == current.datacenter);
+                .find(|standing| standing.datacenter == current.datacenter);
             of_primary
-                .map(|it| it.announcements.clone())
+                .map(|standing| standing.announcements.clone())
                 .unwrap_or_default()
         };
         for standing in &mut datacenters {

@@ -240,7 +240,9 @@ impl Service for StatusService {
                 self.readers(&readers_of, &by).await
             };
             // With configured exports, another datacenter only learns about itself.
-            if let Some(from) = from.filter(|_| !reply.open) {
+            if let Some(from) = from
+                && !reply.open
+            {
                 let is_listed = |datacenter: &str| {
                     from.split(',')
                         .any(|listed| listed.trim().eq_ignore_ascii_case(datacenter))

@@ -22,28 +22,42 @@ use super::state::{Acls, Name, Refusal, State, Writer, fold};
 
 /// Whether two items have the same content, regardless of their indexes.
 pub(crate) fn same(a: &Item, b: &Item) -> bool {
-    let plain = |item: &Item| {
-        let mut item = item.clone();
-        match &mut item.item {
-            Some(AclItem::Token(t)) => {
-                (t.create_index, t.modify_index) = (0, 0);
-                t.policies
-                    .iter_mut()
-                    .chain(&mut t.roles)
-                    .for_each(|link| link.name.clear());
+    content(a) == content(b)
+}
+
+/// A copy of an item without its indexes, and without the names in its links.
+fn content(item: &Item) -> Item {
+    let mut item = item.clone();
+    match &mut item.item {
+        Some(AclItem::Token(token)) => {
+            token.create_index = 0;
+            token.modify_index = 0;
+            for link in token.policies.iter_mut().chain(&mut token.roles) {
+                link.name.clear();
             }
-            Some(AclItem::Policy(p)) => (p.create_index, p.modify_index) = (0, 0),
-            Some(AclItem::Role(r)) => {
-                (r.create_index, r.modify_index) = (0, 0);
-                r.policies.iter_mut().for_each(|link| link.name.clear());
-            }
-            Some(AclItem::AuthMethod(m)) => (m.create_index, m.modify_index) = (0, 0),
-            Some(AclItem::BindingRule(r)) => (r.create_index, r.modify_index) = (0, 0),
-            None => {}
         }
-        item
-    };
-    plain(a) == plain(b)
+        Some(AclItem::Policy(policy)) => {
+            policy.create_index = 0;
+            policy.modify_index = 0;
+        }
+        Some(AclItem::Role(role)) => {
+            role.create_index = 0;
+            role.modify_index = 0;
+            for link in &mut role.policies {
+                link.name.clear();
+            }
+        }
+        Some(AclItem::AuthMethod(method)) => {
+            method.create_index = 0;
+            method.modify_index = 0;
+        }
+        Some(AclItem::BindingRule(rule)) => {
+            rule.create_index = 0;
+            rule.modify_index = 0;
+        }
+        None => {}
+    }
+    item
 }
 
 /// The reference by which an item is named, here and in refusals.
@@ -225,7 +239,10 @@ impl State {
             id => Some(Name::from(id)),
         };
         let item = match kind {
-            Kind::Token => tables.tokens.get(id).map(|it| token(self.shown_token(it))),
+            Kind::Token => tables
+                .tokens
+                .get(id)
+                .map(|stored| token(self.shown_token(stored))),
             // Consul's name for the policy that is listed here as `global-read-only`.
             Kind::Policy
                 if id.is_empty() && name.eq_ignore_ascii_case("builtin/global-read-only") =>
@@ -233,16 +250,21 @@ impl State {
                 tables
                     .policies
                     .get(GLOBAL_READ_ONLY_ID)
-                    .map(|it| policy(Policy::clone(it)))
+                    .map(|stored| policy(Policy::clone(stored)))
             }
             Kind::Policy => find(&tables.policy_names)
                 .and_then(|id| tables.policies.get(&id))
-                .map(|it| policy(Policy::clone(it))),
+                .map(|stored| policy(Policy::clone(stored))),
             Kind::Role => find(&tables.role_names)
                 .and_then(|id| tables.roles.get(&id))
-                .map(|it| role(self.shown_role(it))),
-            Kind::AuthMethod => self.acl_method(id).map(|it| method(AuthMethod::clone(it))),
-            Kind::BindingRule => tables.rules.get(id).map(|it| rule(BindingRule::clone(it))),
+                .map(|stored| role(self.shown_role(stored))),
+            Kind::AuthMethod => self
+                .acl_method(id)
+                .map(|stored| method(AuthMethod::clone(stored))),
+            Kind::BindingRule => tables
+                .rules
+                .get(id)
+                .map(|stored| rule(BindingRule::clone(stored))),
             Kind::Unspecified => None,
         };
         (item, self.acl_index(kind))
@@ -255,27 +277,27 @@ impl State {
             Kind::Token => tables
                 .tokens
                 .values()
-                .map(|it| token(self.shown_token(it)))
+                .map(|stored| token(self.shown_token(stored)))
                 .collect(),
             Kind::Policy => tables
                 .policies
                 .values()
-                .map(|it| policy(Policy::clone(it)))
+                .map(|stored| policy(Policy::clone(stored)))
                 .collect(),
             Kind::Role => tables
                 .roles
                 .values()
-                .map(|it| role(self.shown_role(it)))
+                .map(|stored| role(self.shown_role(stored)))
                 .collect(),
             Kind::AuthMethod => tables
                 .methods
                 .values()
-                .map(|it| method(AuthMethod::clone(it)))
+                .map(|stored| method(AuthMethod::clone(stored)))
                 .collect(),
             Kind::BindingRule => tables
                 .rules
                 .values()
-                .map(|it| rule(BindingRule::clone(it)))
+                .map(|stored| rule(BindingRule::clone(stored)))
                 .collect(),
             Kind::Unspecified => Vec::new(),
         };
@@ -367,18 +389,28 @@ impl State {
     /// All items as written, for snapshots and copies.
     pub(crate) fn acl_items(&self) -> impl Iterator<Item = Item> {
         let tables = &self.acls;
-        let policies = tables.policies.values().map(|it| policy(Policy::clone(it)));
-        let roles = tables.roles.values().map(|it| role(Role::clone(it)));
+        let policies = tables
+            .policies
+            .values()
+            .map(|stored| policy(Policy::clone(stored)));
+        let roles = tables
+            .roles
+            .values()
+            .map(|stored| role(Role::clone(stored)));
         let methods = tables
             .methods
             .values()
-            .map(|it| method(AuthMethod::clone(it)));
-        let rules = tables.rules.values().map(|it| rule(BindingRule::clone(it)));
-        policies
-            .chain(roles)
-            .chain(methods)
-            .chain(rules)
-            .chain(tables.tokens.values().map(|it| token(Token::clone(it))))
+            .map(|stored| method(AuthMethod::clone(stored)));
+        let rules = tables
+            .rules
+            .values()
+            .map(|stored| rule(BindingRule::clone(stored)));
+        policies.chain(roles).chain(methods).chain(rules).chain(
+            tables
+                .tokens
+                .values()
+                .map(|stored| token(Token::clone(stored))),
+        )
     }
 
     /// Inserts or replaces an item.
@@ -524,10 +556,8 @@ impl Writer<'_> {
             }
             self.change_owner(primary_record, change);
             let mut record = primary_record.clone();
-            if let Some(old) = self
-                .state
-                .acl_primary()
-                .filter(|_| record.dropped.is_empty())
+            if record.dropped.is_empty()
+                && let Some(old) = self.state.acl_primary()
             {
                 record.dropped.clone_from(&old.dropped);
             }
@@ -545,9 +575,9 @@ impl Writer<'_> {
             }
             self.state.acls.primary = Some(Arc::new(record));
             // Wakes the datacenters that copy these tables.
-            [Kind::Token, Kind::Policy, Kind::Role]
-                .into_iter()
-                .for_each(|kind| self.acl_touch(kind));
+            for kind in [Kind::Token, Kind::Policy, Kind::Role] {
+                self.acl_touch(kind);
+            }
         }
         Ok(())
     }
@@ -556,7 +586,10 @@ impl Writer<'_> {
         if let (Some(item), _) = self.state.acl(target.kind(), &target.id, "") {
             self.record_change(JournalChange::Acl(change_of(Action::Removed, &item)));
         }
-        let was_local = self.state.acl_token(&target.id).is_some_and(|it| it.local);
+        let was_local = self
+            .state
+            .acl_token(&target.id)
+            .is_some_and(|token| token.local);
         if self.state.unlink_acl(target) {
             self.acl_touch_item(target.kind(), &target.id, was_local);
         }

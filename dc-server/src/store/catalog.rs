@@ -27,7 +27,7 @@ impl State {
     /// The gossip checks of the agents that gossip does not know. Gossip forgets its members at a
     /// restart. It finds the living ones again within seconds, and may never hear of the others.
     pub(crate) fn forgotten(&self, members: &[Member]) -> Vec<Check> {
-        let known: BTreeSet<_> = members.iter().map(|it| fold(&it.name)).collect();
+        let known: BTreeSet<_> = members.iter().map(|member| fold(&member.name)).collect();
         self.nodes
             .values()
             .filter(|row| !known.contains(&fold(&row.node.name)))
@@ -313,24 +313,24 @@ impl Writer<'_> {
             Action::Added
         };
         let mut new = node.clone();
-        (new.create_index, new.modify_index, new.modify_time_ms) = match existing {
-            Some(row) => (
-                row.node.create_index,
-                row.node.modify_index,
-                row.node.modify_time_ms,
-            ),
-            None => (renamed.unwrap_or(self.index), self.index, self.time_ms),
-        };
         if let Some(row) = existing {
+            new.create_index = row.node.create_index;
+            new.modify_index = row.node.modify_index;
+            new.modify_time_ms = row.node.modify_time_ms;
             if *row.node == new {
                 return Ok(());
             }
-            (new.modify_index, new.modify_time_ms) = (self.index, self.time_ms);
+            new.modify_index = self.index;
+            new.modify_time_ms = self.time_ms;
             self.state.lookup.remove_address(&key, &row.node.address);
             let old_id = row.node.id.clone();
             if !old_id.is_empty() && old_id != new.id {
                 self.state.node_ids.remove(old_id.as_str());
             }
+        } else {
+            new.create_index = renamed.unwrap_or(self.index);
+            new.modify_index = self.index;
+            new.modify_time_ms = self.time_ms;
         }
 
         if !new.id.is_empty() {
@@ -408,7 +408,8 @@ impl Writer<'_> {
         let mut new = service.clone();
         new.id = id.as_ref().to_owned();
         if let Some(old) = &existing {
-            (new.create_index, new.modify_index) = (old.create_index, old.modify_index);
+            new.create_index = old.create_index;
+            new.modify_index = old.modify_index;
             new.modify_time_ms = old.modify_time_ms;
             if **old == new {
                 return Ok(());
@@ -417,7 +418,8 @@ impl Writer<'_> {
             new.create_index = self.index;
         }
 
-        (new.modify_index, new.modify_time_ms) = (self.index, self.time_ms);
+        new.modify_index = self.index;
+        new.modify_time_ms = self.time_ms;
         let action = if existing.is_some() {
             Action::Changed
         } else {

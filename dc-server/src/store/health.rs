@@ -160,15 +160,19 @@ impl Writer<'_> {
             new.service_tags = service.tags.clone();
         }
         if let Some(old) = &existing {
-            (new.create_index, new.modify_index) = (old.create_index, old.modify_index);
-            (new.modify_time_ms, new.status_time_ms) = (old.modify_time_ms, old.status_time_ms);
+            new.create_index = old.create_index;
+            new.modify_index = old.modify_index;
+            new.modify_time_ms = old.modify_time_ms;
+            new.status_time_ms = old.status_time_ms;
         } else {
-            (new.create_index, new.status_time_ms) = (self.index, self.time_ms);
+            new.create_index = self.index;
+            new.status_time_ms = self.time_ms;
         }
 
         let critical = new.status == CRITICAL;
         if existing.as_ref().is_none_or(|old| **old != new) {
-            (new.modify_index, new.modify_time_ms) = (self.index, self.time_ms);
+            new.modify_index = self.index;
+            new.modify_time_ms = self.time_ms;
             let was = existing.as_ref().map(|old| old.status.as_str());
             if was.map_or_else(|| is_recorded(&new.status), |was| was != new.status) {
                 new.status_time_ms = self.time_ms;

@@ -84,7 +84,7 @@ fn drop_ended_tokens(new: &mut State, live: &State) {
         let name = locked_name(&record);
         let is_earlier = |token: &&Arc<Token>| {
             token.create_time_ns / 1_000_000 <= record.created_ms
-                && token_of(live, name).is_none_or(|it| it.secret_id != token.secret_id)
+                && token_of(live, name).is_none_or(|current| current.secret_id != token.secret_id)
         };
         tokens.extend(token_of(new, name).filter(is_earlier).cloned());
     }

@@ -58,7 +58,8 @@ impl Writer<'_> {
             }
         }
 
-        (new.create_index, new.modify_index) = (self.index, self.index);
+        new.create_index = self.index;
+        new.modify_index = self.index;
         let id: Name = new.id.as_str().into();
         self.events.push(Event::SessionCreated {
             id: new.id.clone(),

@@ -206,8 +206,11 @@ impl NodeRow {
     pub fn to_inventory(&self) -> NodeInventory {
         NodeInventory {
             node: Some(Node::clone(&self.node)),
-            services: self.services().map(|it| Service::clone(it)).collect(),
-            checks: self.checks().map(|it| Check::clone(it)).collect(),
+            services: self
+                .services()
+                .map(|service| Service::clone(service))
+                .collect(),
+            checks: self.checks().map(|check| Check::clone(check)).collect(),
         }
     }
 

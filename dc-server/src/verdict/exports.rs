@@ -18,7 +18,7 @@ use crate::primary::Primary;
 pub(super) fn differing_files(pending: &[PendingChange]) -> Vec<Finding> {
     let mut findings = Vec::new();
     // If nobody is awaited, the leader is about to store the change, or its absence is reported.
-    for change in pending.iter().filter(|it| !it.awaited.is_empty()) {
+    for change in pending.iter().filter(|change| !change.awaited.is_empty()) {
         for server in &change.servers {
             let summary = format!(
                 "the exports or imports in the files of {server} differ from those that apply"

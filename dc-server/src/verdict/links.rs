@@ -73,9 +73,13 @@ pub(super) async fn findings(
                     ),
                 );
             }
-            findings.extend(
-                skewed_clock(&name, own, status.clock_skew_ms.unsigned_abs()).filter(|_| is_linked),
-            );
+            if is_linked {
+                findings.extend(skewed_clock(
+                    &name,
+                    own,
+                    status.clock_skew_ms.unsigned_abs(),
+                ));
+            }
             if is_linked || status.local {
                 linked.insert(name);
             } else {
@@ -100,13 +104,17 @@ pub(super) async fn findings(
     // Where no other datacenter is left, one fault has cut all links.
     let common = primary
         .source()
-        .filter(|it| linked.is_empty() && lost.contains_key(it))
+        .filter(|source| linked.is_empty() && lost.contains_key(source))
         .unwrap_or_default();
     let expired = findings
         .iter()
-        .find(|it| it.is(Kind::Address) && it.severity() == Severity::Failure);
-    let first =
-        expired.map(|it| format!("If it dials {}, renew that certificate first. ", it.subject));
+        .find(|finding| finding.is(Kind::Address) && finding.severity() == Severity::Failure);
+    let first = expired.map(|finding| {
+        format!(
+            "If it dials {}, renew that certificate first. ",
+            finding.subject
+        )
+    });
     findings.extend(lost.iter().map(|(name, at)| {
         let error = errors.get(name).map_or("", String::as_str);
         let mut finding = if removed_by.contains(name) {

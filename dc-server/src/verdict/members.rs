@@ -28,16 +28,24 @@ pub(super) async fn troubles(
     links: &[Finding],
 ) -> Vec<Finding> {
     let own = parts.datacenter.as_str();
-    let stale = members.iter().filter_map(Outcome::of);
-    let stale = stale.filter_map(|(outcome, name)| (outcome == Outcome::Stale).then_some(name));
-    let mut sources = BTreeSet::from_iter(stale);
-    sources.retain(|name| {
-        let is_lost = |it: &Finding| it.is(Kind::Link) && it.subject == *name;
-        others.iter().any(|it| it == name) && !links.iter().any(is_lost)
-    });
-    let leaderless = join_all(sources.iter().map(|name| has_no_leader(parts, name))).await;
-    let mut leaderless = leaderless.into_iter();
-    sources.retain(|_| leaderless.next() != Some(true));
+    let mut stale = BTreeSet::new();
+    for (outcome, name) in members.iter().filter_map(Outcome::of) {
+        if outcome == Outcome::Stale
+            && others.iter().any(|other| other == name)
+            && !links
+                .iter()
+                .any(|link| link.is(Kind::Link) && link.subject == name)
+        {
+            stale.insert(name);
+        }
+    }
+    let leaderless = join_all(stale.iter().map(|name| has_no_leader(parts, name))).await;
+    let mut sources = BTreeSet::new();
+    for (name, is_leaderless) in stale.into_iter().zip(leaderless) {
+        if !is_leaderless {
+            sources.insert(name);
+        }
+    }
 
     let mut findings = reports(members, |source| source == own || sources.contains(source));
     if findings.len() >= MAX_REPORTERS {
@@ -51,35 +59,42 @@ pub(super) async fn troubles(
 
 /// `counts`: whether old views of a datacenter are the agent's fault.
 pub(super) fn reports(members: &[Member], counts: impl Fn(&str) -> bool) -> Vec<Finding> {
-    let findings = members.iter().filter_map(|member| {
-        let (outcome, reason) = Outcome::of(member)?;
-        let finding = outcome.finding(&member.name, reason);
-        finding.filter(|_| outcome != Outcome::Stale || counts(reason))
-    });
-    findings.collect()
+    let mut findings = Vec::new();
+    for member in members {
+        if let Some((outcome, reason)) = Outcome::of(member)
+            && (outcome != Outcome::Stale || counts(reason))
+        {
+            findings.extend(outcome.finding(&member.name, reason));
+        }
+    }
+    findings
 }
 
 /// The finding on a datacenter with fewer voters than expected. Autopilot removes a dead server, so
 /// the remaining ones look complete. A server that has not joined yet knows no voters.
 pub(super) fn missing_servers(own: &str, voters: usize, expected: usize) -> Option<Finding> {
-    (1..expected).contains(&voters).then(|| {
-        let impact = match (voters - 1) / 2 {
-            0 => "The next failure of a server stops all writes there",
-            _ => "It tolerates fewer failures of servers than planned",
-        };
-        let summary = format!("{own} has {voters} of {expected} servers");
-        Finding::new(Kind::Redundancy, Severity::Warning, own, summary).costs(
-            impact,
-            "Follow \"Replace a server\" in docs/operating.md. If fewer are intended, lower \
-             \"bootstrap_expect\" on every server, and run `causeway reload` there",
-        )
-    })
+    if voters == 0 || voters >= expected {
+        return None;
+    }
+    let impact = match (voters - 1) / 2 {
+        0 => "The next failure of a server stops all writes there",
+        _ => "It tolerates fewer failures of servers than planned",
+    };
+    let summary = format!("{own} has {voters} of {expected} servers");
+    let finding = Finding::new(Kind::Redundancy, Severity::Warning, own, summary);
+    Some(finding.costs(
+        impact,
+        "Follow \"Replace a server\" in docs/operating.md. If fewer are intended, lower \
+         \"bootstrap_expect\" on every server, and run `causeway reload` there",
+    ))
 }
 
 /// Findings on dead gateways that are not servers, which have findings of their own.
 pub(super) fn dead_gateways(members: &[Member]) -> impl Iterator<Item = Finding> {
-    let dead = members.iter().filter(|it| {
-        it.status == MemberStatus::Failed && it.gateway_addr().is_some() && !it.is_server()
+    let dead = members.iter().filter(|member| {
+        member.status == MemberStatus::Failed
+            && member.gateway_addr().is_some()
+            && !member.is_server()
     });
     dead.map(|Member { name, .. }| {
         let summary = format!("the gateway {name} is down");
@@ -118,7 +133,9 @@ pub(super) fn old_leader(members: &[Member], leader: &str, own: &str) -> Option<
 pub(super) fn old_releases(members: &[Member], datacenter: &str) -> Option<Finding> {
     let old: Vec<(&str, &str)> = members
         .iter()
-        .filter(|it| it.is_alive() || (it.is_server() && it.status == MemberStatus::Failed))
+        .filter(|member| {
+            member.is_alive() || (member.is_server() && member.status == MemberStatus::Failed)
+        })
         .filter_map(|member| Some((member.name.as_str(), member.unsupported_release()?)))
         .collect();
     let impact = "That release does not work together with this one";
@@ -164,9 +181,9 @@ pub(super) fn no_leader(members: &[Member], own: &str, voters: usize) -> Finding
     let servers = |status| {
         members
             .iter()
-            .filter(move |it| it.is_server() && it.status == status)
+            .filter(move |member| member.is_server() && member.status == status)
     };
-    let failed = Vec::from_iter(servers(MemberStatus::Failed).map(|it| it.name.as_str()));
+    let failed = Vec::from_iter(servers(MemberStatus::Failed).map(|server| server.name.as_str()));
     let mut finding = Finding::no_leader(own);
     if !failed.is_empty() {
         finding.advice = format!("Start {}", failed.join(" and "));

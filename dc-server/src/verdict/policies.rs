@@ -13,7 +13,9 @@ const MAX_FINDINGS: usize = 20;
 /// The findings name policies only by ID, since their readers need no `acl:read`. Replicas are left
 /// to the datacenter that can correct them.
 pub(super) fn findings(state: &State) -> Vec<Finding> {
-    let own = state.acl_policies().filter(|it| it.origin.is_empty());
+    let own = state
+        .acl_policies()
+        .filter(|policy| policy.origin.is_empty());
     let findings = own.filter_map(|policy| {
         let flaw = Ruleset::flaw(&policy.rules)?;
         let id = &policy.id;

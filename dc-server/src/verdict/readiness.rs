@@ -55,10 +55,8 @@ fn has_wan_address(instance: &Instance) -> bool {
     let Instance { node, service, .. } = instance;
     let wan = |tag: &str| match service.tagged_addresses.get(tag) {
         Some(tagged) => Some(&tagged.address),
-        None => node
-            .tagged_addresses
-            .get(tag)
-            .filter(|_| service.address.is_empty()),
+        None if service.address.is_empty() => node.tagged_addresses.get(tag),
+        None => None,
     };
     let mut all = ["wan", "wan_ipv4"].into_iter().filter_map(wan);
     all.any(|wan| !wan.is_empty() && wan != address(instance))
@@ -69,7 +67,9 @@ fn has_wan_address(instance: &Instance) -> bool {
 fn may_be_allowed(instance: &Instance, networks: &[Network]) -> bool {
     instance.checks.iter().any(|check| check.id == SERF_CHECK)
         || match address(instance).parse::<std::net::IpAddr>() {
-            Ok(ip) => networks.iter().any(|it| it.contains(&ip.to_canonical())),
+            Ok(ip) => networks
+                .iter()
+                .any(|network| network.contains(&ip.to_canonical())),
             Err(_) => !networks.is_empty(),
         }
 }
@@ -78,9 +78,17 @@ impl Question<'_> {
     pub(super) fn answer(&self) -> ReadinessReply {
         let own = self.state.datacenter();
         let rights = self.exports.rights(self.from.unwrap_or(own), own);
-        let is_for_caller = |it: &&Connect| self.from.is_some_and(|from| it.is_for(from));
-        let mut connect = Vec::from_iter(self.exports.connect.iter().filter(is_for_caller));
-        connect.retain(|_| !self.request.has_route);
+        let mut connect: Vec<&Connect> = Vec::new();
+        if let Some(from) = self.from
+            && !self.request.has_route
+        {
+            connect.extend(
+                self.exports
+                    .connect
+                    .iter()
+                    .filter(|export| export.is_for(from)),
+            );
+        }
 
         let mut services = Vec::new();
         for (key, name) in self.state.service_names().0 {
@@ -89,7 +97,9 @@ impl Question<'_> {
             }
         }
         let hides = !rights.services(Family::View, Op::Read)
-            || self.token.is_some_and(|it| !it.can_read_all(Kind::Service));
+            || self
+                .token
+                .is_some_and(|token| !token.can_read_all(Kind::Service));
 
         // The permissions count too, since they decide which of the unlisted names are hidden.
         let mut hasher = DefaultHasher::new();
@@ -111,61 +121,83 @@ impl Question<'_> {
         if !rights.service(Family::View, Op::Read, name) {
             return Some(Obstacle::ReadExport);
         }
-        (!reads_service(self.token, name)).then_some(Obstacle::ServiceRead)
+        if !reads_service(self.token, name) {
+            return Some(Obstacle::ServiceRead);
+        }
+        None
     }
 
     fn gives_wan_address(&self, instances: &[&Instance]) -> bool {
-        self.request.uses_wan_addresses && instances.iter().any(|it| has_wan_address(it))
+        self.request.uses_wan_addresses
+            && instances.iter().any(|instance| has_wan_address(instance))
     }
 
     /// The addresses from which a caller without exports learns whether the networks overlap.
     fn addresses(&self, instances: &[&Instance]) -> Vec<String> {
         if self.from.is_none() {
-            let of_nodes = BTreeSet::from_iter(instances.iter().map(|it| &it.node.address));
+            let of_nodes =
+                BTreeSet::from_iter(instances.iter().map(|instance| &instance.node.address));
             return of_nodes.into_iter().cloned().collect();
         }
         if self.request.has_route || self.gives_wan_address(instances) {
             return Vec::new();
         }
-        let all = BTreeSet::from_iter(instances.iter().map(|it| address(it))).into_iter();
+        let all =
+            BTreeSet::from_iter(instances.iter().map(|instance| address(instance))).into_iter();
         all.take(SAMPLED_ADDRESSES).map(str::to_owned).collect()
     }
 
     /// `connect`: the exports through which the caller connects. Without any, it needs a route.
     fn of_service(&self, name: &str, connect: &[&Connect]) -> Option<ServiceReadiness> {
-        let all = self.state.service(name)?.instances().values();
-        let seen = Vec::from_iter(all.map(|it| &**it).filter(|it| reads_node(self.token, it)));
-        let exports = Vec::from_iter(connect.iter().filter(|it| matches_any(&it.services, name)));
-        let has_wan_address = exports.is_empty() && self.gives_wan_address(&seen);
-        let is_found_here = || {
-            reads_service(self.own_token, name)
-                && seen.iter().any(|it| reads_node(self.own_token, it))
-        };
-        let obstacle = match () {
-            () if seen.is_empty() => Obstacle::NodeRead,
-            () if connect.is_empty() => {
-                return Some(ServiceReadiness {
-                    addresses: self.addresses(&seen),
-                    ..readiness(name, Obstacle::None)
-                });
+        let mut visible: Vec<&Instance> = Vec::new();
+        for instance in self.state.service(name)?.instances().values() {
+            if reads_node(self.token, instance) {
+                visible.push(instance);
             }
-            () if has_wan_address => Obstacle::None,
-            () if exports.is_empty() => Obstacle::ConnectExport,
-            () if !is_found_here() => Obstacle::OwnToken,
-            () => {
-                let networks = Vec::from_iter(exports.iter().flat_map(|it| &it.networks).copied());
-                let is_refused = |it: &Instance| !may_be_allowed(it, &networks);
-                if let Some(refused) = seen.iter().find(|it| is_refused(it)) {
-                    return Some(ServiceReadiness {
-                        address: address(refused).to_owned(),
-                        is_partial: !seen.iter().all(|it| is_refused(it)),
-                        ..readiness(name, Obstacle::Networks)
-                    });
-                }
+        }
+        if visible.is_empty() {
+            return Some(readiness(name, Obstacle::NodeRead));
+        }
+        if connect.is_empty() {
+            return Some(ServiceReadiness {
+                addresses: self.addresses(&visible),
+                ..readiness(name, Obstacle::None)
+            });
+        }
+
+        let mut exports = connect.to_vec();
+        exports.retain(|export| matches_any(&export.services, name));
+        if exports.is_empty() {
+            let obstacle = if self.gives_wan_address(&visible) {
                 Obstacle::None
-            }
+            } else {
+                Obstacle::ConnectExport
+            };
+            return Some(readiness(name, obstacle));
+        }
+
+        let is_found_here = reads_service(self.own_token, name)
+            && visible
+                .iter()
+                .any(|instance| reads_node(self.own_token, instance));
+        if !is_found_here {
+            return Some(readiness(name, Obstacle::OwnToken));
+        }
+
+        let networks = Vec::from_iter(exports.iter().flat_map(|export| &export.networks).copied());
+        let Some(refused) = visible
+            .iter()
+            .find(|instance| !may_be_allowed(instance, &networks))
+        else {
+            return Some(readiness(name, Obstacle::None));
         };
-        Some(readiness(name, obstacle))
+        Some(ServiceReadiness {
+            address: address(refused).to_owned(),
+            is_partial: visible
+                .iter()
+                .any(|instance| may_be_allowed(instance, &networks)),
+            ..readiness(name, Obstacle::Networks)
+        })
     }
 }
 
@@ -177,9 +209,12 @@ pub(super) fn unknown_importers(
     own: &str,
     others: &[String],
 ) -> Option<Finding> {
-    let is_known = |it: &&Connect| it.is_for(own) || others.iter().any(|name| it.is_for(name));
-    let unknown = exports.connect.iter().filter(|it| !is_known(it));
-    let names = BTreeSet::from_iter(unknown.map(|it| it.datacenter.as_str()));
+    let mut names = BTreeSet::new();
+    for export in &exports.connect {
+        if !export.is_for(own) && !others.iter().any(|name| export.is_for(name)) {
+            names.insert(export.datacenter.as_str());
+        }
+    }
     // Without a gateway that answers, no other datacenter is known.
     if names.is_empty() || others.is_empty() {
         return None;

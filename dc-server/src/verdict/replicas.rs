@@ -22,56 +22,14 @@ const MAX_LAG_MS: u64 = 10_000;
 pub(super) fn findings(primary: &Primary, prefixes: &ReplicatedPrefixes) -> Vec<Finding> {
     let parts = &primary.parts;
     let own = &parts.datacenter;
-    // Both texts end with their repair.
-    let explained = |name, summary: String, impact: &str, text: String| {
-        let (detail, advice) = text.split_once(". ").unwrap_or(("", &text));
-        Finding::new(name, Severity::Failure, own, summary)
-            .because(detail)
-            .costs(impact, advice)
-    };
     let mut findings = Vec::new();
-    findings.extend(primary.split().or_else(|| primary.dissent()).map(|text| {
+    if let Some(text) = primary.split().or_else(|| primary.dissent()) {
+        let summary = "the datacenters follow different primaries".to_owned();
         let impact =
             "A token that is deleted in one part of the federation keeps working in the other";
-        explained(
-            Kind::Primary,
-            "the datacenters follow different primaries".to_owned(),
-            impact,
-            text,
-        )
-    }));
-    findings.extend(primary.continuity.problem().map(|text| {
-        let impact =
-            "The replicas keep serving what they have, but no change or revocation reaches them";
-        let holders = primary.continuity.holders();
-        if holders.is_empty() {
-            let source = primary
-                .continuity
-                .held_source()
-                .or_else(|| primary.source());
-            return explained(
-                Kind::Hold,
-                format!("replication is on hold in {own}"),
-                impact,
-                text,
-            )
-            .rooted_in(&source.unwrap_or_default());
-        }
-        let finding = explained(Kind::Hold, format!("{own} has lost data"), impact, text);
-        match primary
-            .standby()
-            .filter(|_| holders.iter().any(|it| it.progress.term.is_some()))
-        {
-            Some(standby) => finding.costs(
-                impact,
-                format!(
-                    "Run `causeway federation promote -force {standby}` in the standby {standby}, \
-                     with the management token. docs/disasters.md has other repairs"
-                ),
-            ),
-            None => finding,
-        }
-    }));
+        findings.push(explained(Kind::Primary, own, summary, impact, &text));
+    }
+    findings.extend(hold(primary));
 
     if primary.started_empty() {
         let summary = format!("{own} started empty, and has not been restored");
@@ -88,12 +46,17 @@ pub(super) fn findings(primary: &Primary, prefixes: &ReplicatedPrefixes) -> Vec<
     }
 
     findings.extend(unfinished_rotation(primary));
-    let acls = parts.acls.as_ref().map(|acls| acls.replication());
-    findings.extend(acls.filter(|it| it.enabled).map(|it| tokens(own, &it)));
+    if let Some(acls) = &parts.acls {
+        let replication = acls.replication();
+        if replication.enabled {
+            findings.push(tokens(own, &replication));
+        }
+    }
     if let Some(source) = primary.config_source() {
         findings.push(config_entries(own, &source));
-        let from = &source.datacenter;
-        findings.extend(queries(own, from).filter(|_| parts.copies_queries));
+        if parts.copies_queries {
+            findings.extend(queries(own, &source.datacenter));
+        }
     }
     findings.extend(
         prefixes
@@ -103,6 +66,44 @@ pub(super) fn findings(primary: &Primary, prefixes: &ReplicatedPrefixes) -> Vec<
             .map(|prefix| keys(own, prefix)),
     );
     findings
+}
+
+/// A failure in `own`. The first sentence of `text` is its evidence, and the rest is the repair.
+fn explained(kind: Kind, own: &str, summary: String, impact: &str, text: &str) -> Finding {
+    let (detail, advice) = text.split_once(". ").unwrap_or(("", text));
+    Finding::new(kind, Severity::Failure, own, summary)
+        .because(detail)
+        .costs(impact, advice)
+}
+
+/// Finds replication that is on hold, either from this datacenter or to it.
+fn hold(primary: &Primary) -> Option<Finding> {
+    let own = &primary.parts.datacenter;
+    let text = primary.continuity.problem()?;
+    let impact =
+        "The replicas keep serving what they have, but no change or revocation reaches them";
+    let holders = primary.continuity.holders();
+    if holders.is_empty() {
+        let source = primary
+            .continuity
+            .held_source()
+            .or_else(|| primary.source());
+        let summary = format!("replication is on hold in {own}");
+        let finding = explained(Kind::Hold, own, summary, impact, &text);
+        return Some(finding.rooted_in(&source.unwrap_or_default()));
+    }
+
+    let summary = format!("{own} has lost data");
+    let mut finding = explained(Kind::Hold, own, summary, impact, &text);
+    if let Some(standby) = primary.standby()
+        && holders.iter().any(|holder| holder.progress.term.is_some())
+    {
+        finding.advice = format!(
+            "Run `causeway federation promote -force {standby}` in the standby {standby}, with \
+             the management token. docs/disasters.md has other repairs"
+        );
+    }
+    Some(finding)
 }
 
 /// Finds tokens to which `federation rotate tokens` has given a successor, and which it has not deleted.
@@ -115,43 +116,49 @@ fn unfinished_rotation(primary: &Primary) -> Option<Finding> {
         .acl_tokens()
         .filter_map(|token| Some(token.description.rsplit_once(REPLACED_BY)?.1));
     let count = successors.filter(|id| uuid::is_valid(id)).count();
-    (count > 0).then(|| {
-        let (own, summary) = (&primary.parts.datacenter, "a rotation of tokens has not finished");
-        Finding::new(Kind::Rotation, Severity::Warning, own, summary)
-            .because(format!("replaced tokens that are still valid: {count}"))
-            .costs(
-                "Whoever has one of the old tokens keeps its permissions",
-                format!("Unless it is still running, repeat `causeway federation rotate tokens` in {own}"),
-            )
-    })
+    if count == 0 {
+        return None;
+    }
+    let own = &primary.parts.datacenter;
+    let summary = "a rotation of tokens has not finished";
+    let advice =
+        format!("Unless it is still running, repeat `causeway federation rotate tokens` in {own}");
+    let finding = Finding::new(Kind::Rotation, Severity::Warning, own, summary)
+        .because(format!("replaced tokens that are still valid: {count}"))
+        .costs(
+            "Whoever has one of the old tokens keeps its permissions",
+            advice,
+        );
+    Some(finding)
 }
 
 /// Finds a standby that a promotion would leave without the secrets of the tokens.
 pub(super) fn standby(primary: &Primary, has_ca_key: bool) -> Option<Finding> {
-    let (own, source) = (&primary.parts.datacenter, primary.source()?);
+    let own = &primary.parts.datacenter;
+    let source = primary.source()?;
     let acls = primary.acls()?;
     // Release 0.3.0 gave a standby only the key.
     let is_standby = acls.is_standby(own) || (has_ca_key && acls.settings().standbys.is_empty());
+    if !is_standby {
+        return None;
+    }
     let state = primary.parts.store.state();
-    let tokens = state
+    let mut global_tokens = state
         .acl_tokens()
-        .filter(|it| is_standby && !it.local && it.accessor_id != ANONYMOUS);
-    let has_secrets = tokens.map(|it| !it.secret_id.is_empty()).max()?;
-    (!has_secrets).then(|| {
-        Finding::new(
-            Kind::Standby,
-            Severity::Warning,
-            own,
-            format!("the standby {own} lacks the secrets of the tokens"),
-        )
-        .costs(
-            "After a promotion by force, they could be neither read nor rotated",
-            format!(
-                "List {source} and {own} in \"acl.standby_datacenters\" on the servers of both, \
-                 and restart them one at a time"
-            ),
-        )
-    })
+        .filter(|token| !token.local && token.accessor_id != ANONYMOUS)
+        .peekable();
+    if global_tokens.peek().is_none() || global_tokens.any(|token| !token.secret_id.is_empty()) {
+        return None;
+    }
+    let summary = format!("the standby {own} lacks the secrets of the tokens");
+    let finding = Finding::new(Kind::Standby, Severity::Warning, own, summary);
+    Some(finding.costs(
+        "After a promotion by force, they could be neither read nor rotated",
+        format!(
+            "List {source} and {own} in \"acl.standby_datacenters\" on the servers of both, \
+             and restart them one at a time"
+        ),
+    ))
 }
 
 /// The state of one replica.
@@ -269,7 +276,11 @@ fn queries(own: &str, source: &str) -> Option<Finding> {
         "{}. To do without them, set replicate_prepared_queries = false",
         check_link(source, own)
     );
-    Some(replica.finding(own, &advice)).filter(|it| it.severity() != Severity::Pass)
+    let finding = replica.finding(own, &advice);
+    if finding.severity() == Severity::Pass {
+        return None;
+    }
+    Some(finding)
 }
 
 fn keys(own: &str, prefix: &Replication) -> Finding {

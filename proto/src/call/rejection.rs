@@ -135,7 +135,7 @@ impl Interruption {
             .map(HeaderValue::as_bytes);
         Self::ALL
             .into_iter()
-            .find(|it| named == Some(it.as_str().as_bytes()))
+            .find(|variant| named == Some(variant.as_str().as_bytes()))
     }
 }
 

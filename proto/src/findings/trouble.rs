@@ -92,8 +92,13 @@ impl Failing {
 
     /// The datacenters that a living member names.
     pub fn of(member: &Member) -> impl Iterator<Item = String> {
-        let names = member.tag(tag::FAILING).split_terminator(',');
-        names.filter(|_| member.is_alive()).map(str::to_owned)
+        let value = if member.is_alive() {
+            member.tag(tag::FAILING)
+        } else {
+            ""
+        };
+        let names = value.split_terminator(',');
+        names.map(str::to_owned)
     }
 
     /// Whether it names a datacenter.
@@ -159,10 +164,10 @@ impl Outcome {
 
     /// The outcome that a living member reports, and its reason.
     pub fn of(member: &Member) -> Option<(Self, &str)> {
-        let (word, reason) = member
-            .tag(tag::TROUBLE)
-            .split_once(':')
-            .filter(|_| member.is_alive())?;
+        if !member.is_alive() {
+            return None;
+        }
+        let (word, reason) = member.tag(tag::TROUBLE).split_once(':')?;
         let all = [
             Self::Unsynced,
             Self::Stale,
@@ -183,7 +188,8 @@ impl Outcome {
             Self::SetAside,
             Self::Unreached,
         ];
-        Some((all.into_iter().find(|it| it.word() == word)?, reason))
+        let outcome = all.into_iter().find(|outcome| outcome.word() == word)?;
+        Some((outcome, reason))
     }
 
     /// The finding on a node that reports it. `None`: the leader compares such a report with what it

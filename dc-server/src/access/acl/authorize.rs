@@ -265,14 +265,15 @@ pub fn authorize(
         }
         Need::ConfigApply => {
             let entry = message::<ConfigApply>(request)?.entry.unwrap_or_default();
-            to_config(&entry.kind, &entry.name, Write).map_or(Ok(AccessDecision::Whole), |needed| {
-                require(authorizer, needed)
-            })
+            match to_config(&entry.kind, &entry.name, Write) {
+                Some(needed) => require(authorizer, needed),
+                None => Ok(AccessDecision::Whole),
+            }
         }
         Need::ConfigList => {
             let decoded: ConfigList = message(request)?;
-            let one = !decoded.kind.is_empty() && !decoded.name.is_empty();
-            if let Some(needed) = to_config(&decoded.kind, &decoded.name, Read).filter(|_| one) {
+            let names_one_entry = !decoded.kind.is_empty() && !decoded.name.is_empty();
+            if names_one_entry && let Some(needed) = to_config(&decoded.kind, &decoded.name, Read) {
                 require(authorizer, needed)?;
             }
             Ok(AccessDecision::Part(ReplyFilter::Configs))
@@ -333,13 +334,13 @@ fn must_write_replaced(
     node: &Node,
     state: &State,
 ) -> Result<AccessDecision, Status> {
-    let owner = (!node.id.is_empty())
-        .then(|| state.node_or_id(&node.id))
-        .flatten();
-    match owner.filter(|row| !row.node().name.eq_ignore_ascii_case(&node.name)) {
-        Some(row) => require_write(authorizer, Kind::Node, &row.node().name),
-        None => Ok(AccessDecision::Whole),
+    if !node.id.is_empty()
+        && let Some(owner) = state.node_or_id(&node.id)
+        && !owner.node().name.eq_ignore_ascii_case(&node.name)
+    {
+        return require_write(authorizer, Kind::Node, &owner.node().name);
     }
+    Ok(AccessDecision::Whole)
 }
 
 /// Whether a check is an existing one of the node, with the same identity.
@@ -465,14 +466,14 @@ fn deregister(
         (id, _) if !id.is_empty() => (
             "service",
             id,
-            row.and_then(|row| row.services().find(|it| it.id == *id))
-                .map(|it| &it.name),
+            row.and_then(|row| row.services().find(|service| service.id == *id))
+                .map(|service| &service.name),
         ),
         (_, id) if !id.is_empty() => (
             "check",
             id,
-            row.and_then(|row| row.checks().find(|it| it.id == *id))
-                .map(|it| &it.service_name),
+            row.and_then(|row| row.checks().find(|check| check.id == *id))
+                .map(|check| &check.service_name),
         ),
         _ => return of_node,
     };
@@ -513,7 +514,10 @@ fn must_read_query(authorizer: &Authorizer, name: &str) -> Result<(), Status> {
 
 /// The name to which the rules of a query apply; `None`: knowing its ID suffices.
 fn query_name(query: &PreparedQuery) -> Option<&str> {
-    (!query.name.is_empty() || is_template(query)).then_some(query.name.as_str())
+    if query.name.is_empty() && !is_template(query) {
+        return None;
+    }
+    Some(query.name.as_str())
 }
 
 /// The permission that a config entry needs; `None`: none.
@@ -830,9 +834,12 @@ pub fn captured(path: &str, request: &Bytes, state: &State) -> Option<(String, b
     }
     let decoded: ExecuteRequest = message(request).ok()?;
     let query = state.resolve_query(&decoded.id_or_name)?;
+    if query.token.is_empty() {
+        return None;
+    }
     // A promoted datacenter has made its copies its own, with their derived keys.
     let is_copied = !query.origin.is_empty() || DerivedToken::parse(&query.token).is_some();
-    (!query.token.is_empty()).then(|| (query.token.clone(), is_copied))
+    Some((query.token.clone(), is_copied))
 }
 
 #[cfg(test)]

@@ -312,7 +312,10 @@ impl Acls {
         credential: Credential<'_>,
     ) -> Option<&'a Arc<Token>> {
         let token = credential.find(state)?;
-        (!self.clock(state).has_expired(token)).then_some(token)
+        if self.clock(state).has_expired(token) {
+            return None;
+        }
+        Some(token)
     }
 
     /// Whether a caller may see the secrets of global tokens that this datacenter stores. A standby
@@ -558,9 +561,11 @@ impl Acls {
                 answer.asked_at = Instant::now();
                 unexpired = Some(identity);
             }
-            // The token's copy has come and gone since: it was deleted, so the cached identity must
-            // not be used.
-            before = answer.identity.clone().filter(|_| same || !copies);
+            // Otherwise the token's copy has come and gone since: it was deleted, so the cached
+            // identity must not be used.
+            if same || !copies {
+                before = answer.identity.clone();
+            }
         }
 
         let fall_back = |reason: &Status| {
@@ -603,7 +608,10 @@ impl Acls {
                     &inner.datacenter,
                     inner.settings.default,
                 );
-                let identity = identity.ok().filter(|_| reply.enabled).map(Arc::new);
+                let identity = match identity {
+                    Ok(identity) if reply.enabled => Some(Arc::new(identity)),
+                    _ => None,
+                };
                 self.cache(key, index, identity.clone());
                 identity.ok_or_else(not_found)
             }

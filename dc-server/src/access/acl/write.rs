@@ -493,9 +493,9 @@ fn links(state: &State, kind: Kind, links: &mut Vec<Link>) -> Result<(), WriteEr
     let what = if kind == Kind::Role { "role" } else { "policy" };
     for link in links.iter_mut() {
         if link.id.is_empty() {
-            let found = state.acl(kind, "", &link.name).0;
-            let Some(found) = found.filter(|_| !link.name.is_empty()) else {
-                return refuse(format!("No such ACL {what} with name {:?}", link.name));
+            let found = match state.acl(kind, "", &link.name).0 {
+                Some(found) if !link.name.is_empty() => found,
+                _ => return refuse(format!("No such ACL {what} with name {:?}", link.name)),
             };
             link.id = crate::store::acl_reference(&found).id;
         } else if link.id.len() != 36 {

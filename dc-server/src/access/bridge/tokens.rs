@@ -106,15 +106,15 @@ impl Tokens {
                 self.cache().pop(&key);
                 Err(Reason::Denied.status(NOT_FOUND))
             }
-            Err(status) => match cached.filter(|_| self.settings.down == DownPolicy::Extend) {
-                Some((_, caller)) => {
+            Err(status) => match cached {
+                Some((_, caller)) if self.settings.down == DownPolicy::Extend => {
                     // Not every call waits for the timeout.
                     if let Some((at, _)) = self.cache().get_mut(&key) {
                         *at = Instant::now();
                     }
                     Ok(caller)
                 }
-                None => Err(Reason::Unreachable.status(format!(
+                _ => Err(Reason::Unreachable.status(format!(
                     "the gateway of {}, which runs Consul, cannot look up the token in {}: {}; \
                      check its primary_datacenter and its link",
                     self.settings.datacenter,

@@ -432,7 +432,11 @@ pub fn authorize(
         filter,
         family,
         node,
-        checks: WithChecks::of(path).filter(|_| all || filter == Filter::Whole),
+        checks: if all || filter == Filter::Whole {
+            WithChecks::of(path)
+        } else {
+            None
+        },
     })
 }
 

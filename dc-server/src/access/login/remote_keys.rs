@@ -415,7 +415,8 @@ async fn send_request(
 ) -> Result<Bytes, FetchError> {
     let fail = |reason: &dyn std::fmt::Display| failed(&key_source.url, reason);
     let target = Target::parse(&key_source.url).map_err(|e| fail(&e))?;
-    let (host, port) = (target.host.clone(), target.port());
+    let host = target.host.clone();
+    let port = target.port();
     let request = request(&target, bearer, body).map_err(|reason| fail(&reason))?;
     if !target.is_https() {
         let stream = TcpStream::connect((host.as_str(), port))
@@ -445,14 +446,16 @@ fn request(
     body: Option<String>,
 ) -> Result<Request<Full<Bytes>>, http::Error> {
     let json = HeaderValue::from_static("application/json");
-    let content_type = body.is_some().then(|| (header::CONTENT_TYPE, json.clone()));
+    let has_body = body.is_some();
     let mut request = match body {
         Some(body) => target.request(Method::POST, body.into()),
         None => target.request(Method::GET, Bytes::new()),
     };
     let headers = request.headers_mut();
-    headers.insert(header::ACCEPT, json);
-    headers.extend(content_type);
+    headers.insert(header::ACCEPT, json.clone());
+    if has_body {
+        headers.insert(header::CONTENT_TYPE, json);
+    }
     if let Some(token) = bearer {
         headers.insert(header::AUTHORIZATION, format!("Bearer {token}").try_into()?);
     }

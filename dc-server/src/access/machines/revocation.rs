@@ -66,19 +66,21 @@ fn has_joined(state: &State, members: &[Member], node: &str) -> Result<bool, Sta
     let has_joined = token_of(state, node).is_some()
         || stored(state, LOCK_OUT).any(|record| record.services == [node]);
     // Such a server would give the new gossip key to every member.
-    let is_outdated = |it: &&Member| {
-        it.is_server()
-            && it.is_alive()
-            && it.unsupported_release().is_some()
-            && !(has_joined && it.name == node)
+    let is_outdated = |member: &&Member| {
+        member.is_server()
+            && member.is_alive()
+            && member.unsupported_release().is_some()
+            && !(has_joined && member.name == node)
     };
     if let Some(Member { name, .. }) = members.iter().find(is_outdated) {
         return refuse(format!(
             "a lock-out needs release 0.7.0 on all servers: upgrade {name}"
         ));
     }
-    let member = members.iter().find(|it| it.name == node);
-    if !has_joined && member.is_some_and(|it| it.is_server() || it.gateway_addr().is_some()) {
+    let member = members.iter().find(|member| member.name == node);
+    if !has_joined
+        && member.is_some_and(|member| member.is_server() || member.gateway_addr().is_some())
+    {
         return refuse(format!(
             "{node} is a server or a gateway, and has more secrets than a lock-out replaces: \
              follow \"After the CA key was stolen\" in docs/certificates.md"
@@ -93,7 +95,7 @@ fn has_joined(state: &State, members: &[Member], node: &str) -> Result<bool, Sta
             state.datacenter()
         ));
     }
-    Ok(has_joined || member.is_some_and(|it| !it.tag(tag::MACHINE).is_empty()))
+    Ok(has_joined || member.is_some_and(|member| !member.tag(tag::MACHINE).is_empty()))
 }
 
 /// Finds joined machines that are still members, although a lock-out has ended their ACL tokens.
@@ -135,7 +137,8 @@ pub(crate) fn decide(
 
     let mut undecided = state.forgotten(members);
     undecided.retain(|check| check.status == "passing");
-    if let Some(node) = undecided.first().filter(|_| all).map(|check| &check.node) {
+    if all && let Some(check) = undecided.first() {
+        let node = &check.node;
         return Err(Reason::Unreachable.status(format!(
             "nothing was revoked, because it is not known yet whether {node} is running: try \
              again or, if it is gone for good, run `causeway force-leave -prune {}`",
@@ -172,19 +175,27 @@ pub(crate) fn decide(
     reply.spared.sort();
     reply.machines.sort();
     let is_new = locked_out.is_some_and(|node| lock_outs_of(state, node).next().is_none());
-    let joined_name = locked_out.filter(|_| !reply.never_joined);
-    let record = (is_new || !hashes.is_empty()).then(|| MachineToken {
-        id: format!("{LOCK_OUT}{now_ms}-{}", state.index()),
-        hash: hashes,
-        node: request.lock_out.clone(),
-        services: Vec::from_iter(joined_name.map(str::to_owned)),
-        created_ms: now_ms,
-        expires_ms: now_ms + MAX_LIFETIME_MS,
-        readmitted: false,
-    });
-    let deletions = (!change.delete.is_empty()).then_some(Command::Acl(change));
+    let mut first_commands = Vec::new();
+    if is_new || !hashes.is_empty() {
+        let joined_names = match locked_out {
+            Some(node) if !reply.never_joined => vec![node.to_owned()],
+            _ => Vec::new(),
+        };
+        let record = MachineToken {
+            id: format!("{LOCK_OUT}{now_ms}-{}", state.index()),
+            hash: hashes,
+            node: request.lock_out.clone(),
+            services: joined_names,
+            created_ms: now_ms,
+            expires_ms: now_ms + MAX_LIFETIME_MS,
+            readmitted: false,
+        };
+        first_commands.push(store(state, &record));
+    }
+    if !change.delete.is_empty() {
+        first_commands.push(Command::Acl(change));
+    }
     // These come first, so that a repeated call still finds the machines of each join token.
-    let stored = record.map(|record| store(state, &record));
-    commands.splice(0..0, stored.into_iter().chain(deletions));
+    commands.splice(0..0, first_commands);
     Ok((commands, reply))
 }

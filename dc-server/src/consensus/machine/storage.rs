@@ -330,7 +330,8 @@ impl RaftStateMachine<Types> for Machine {
         if !force && early && self.bytes < size.max(EARLY_SNAPSHOT_BYTES) {
             return None;
         }
-        (self.begun, self.bytes) = (Some(Instant::now()), 0);
+        self.begun = Some(Instant::now());
+        self.bytes = 0;
         Some(self.builder())
     }
 

@@ -16,7 +16,9 @@ pub(super) struct Answer {
 
 impl Answer {
     fn has(&self, digest: &[u8]) -> bool {
-        self.files.as_ref().is_some_and(|it| it.digest == digest)
+        self.files
+            .as_ref()
+            .is_some_and(|files| files.digest == digest)
     }
 }
 
@@ -24,23 +26,28 @@ impl Answer {
 pub(super) struct Survey(pub(super) Vec<Answer>);
 
 impl Survey {
+    fn voters(&self) -> impl Iterator<Item = &Answer> {
+        self.0.iter().filter(|answer| answer.is_voter)
+    }
+
     /// One missed answer is no evidence that a server is down, so gossip must say so too.
     fn live_voters(&self) -> impl Iterator<Item = &Answer> {
-        let voters = self.0.iter().filter(|it| it.is_voter);
-        voters.filter(|it| it.is_alive || it.files.is_some())
+        self.voters()
+            .filter(|voter| voter.is_alive || voter.files.is_some())
     }
 
     /// Whether all live voters have answered. They must also be a majority, because a server that
     /// has just started knows none of the others from gossip.
     fn is_complete(&self) -> bool {
-        let voters = self.0.iter().filter(|it| it.is_voter).count();
-        2 * self.live_voters().count() > voters && self.live_voters().all(|it| it.files.is_some())
+        let voters = self.voters().count();
+        2 * self.live_voters().count() > voters
+            && self.live_voters().all(|voter| voter.files.is_some())
     }
 
     /// The live voters that are not known to have these files.
     pub(super) fn awaited_by(&self, digest: &[u8]) -> Vec<String> {
-        let others = self.live_voters().filter(|it| !it.has(digest));
-        let mut names = Vec::from_iter(others.map(|it| it.server.clone()));
+        let others = self.live_voters().filter(|voter| !voter.has(digest));
+        let mut names = Vec::from_iter(others.map(|voter| voter.server.clone()));
         names.sort();
         names
     }
@@ -57,17 +64,17 @@ impl Survey {
     /// the number of servers decides.
     pub(super) fn first_policy(&self, expects_others: bool) -> Option<&SharingPolicy> {
         // A restored server leads alone at first, and may be the one with the forgotten file.
-        let is_early = expects_others && self.0.iter().filter(|it| it.is_voter).count() < 2;
+        let is_early = expects_others && self.voters().count() < 2;
         if is_early || !self.is_complete() {
             return None;
         }
         let mut candidates = Vec::new();
-        for files in self.live_voters().filter_map(|it| it.files.as_ref()) {
+        for files in self.live_voters().filter_map(|voter| voter.files.as_ref()) {
             let policy = files.policy.as_ref()?;
             let limits_requests = !policy.open;
             let has_imports = policy.imports.is_some();
             let has_exports = !policy.rules.is_empty();
-            let servers = self.live_voters().filter(|it| it.has(&files.digest));
+            let servers = self.live_voters().filter(|voter| voter.has(&files.digest));
             let rank = (limits_requests, has_imports, has_exports, servers.count());
             candidates.push((rank, policy));
         }
@@ -78,7 +85,7 @@ impl Survey {
     /// The files that differ from those with this digest.
     pub(super) fn pending(&self, applied: &[u8]) -> Vec<PendingChange> {
         let mut by_digest = BTreeMap::<&[u8], PendingChange>::new();
-        for answer in self.0.iter().filter(|it| !it.has(applied)) {
+        for answer in self.0.iter().filter(|answer| !answer.has(applied)) {
             let Some(files) = &answer.files else { continue };
             let change = by_digest.entry(&files.digest).or_default();
             change.servers.push(answer.server.clone());

@@ -55,7 +55,10 @@ impl Leader {
                 Probe::Newer(level) => Some(*level),
                 _ => None,
             });
-            if let Some(level) = newer.filter(|_| !std::mem::replace(&mut outdated, true)) {
+            if let Some(level) = newer
+                && !outdated
+            {
+                outdated = true;
                 tracing::error!(
                     level,
                     knows = feature::KNOWN,
@@ -88,7 +91,9 @@ impl Leader {
     /// Tells the verdict what the first election waits for, and the log whenever that changes.
     fn report(&self, awaited: Option<&Awaited>) {
         let before = std::mem::replace(&mut *self.pilot.awaited.lock(), awaited.cloned());
-        if let Some(Awaited { reason, advice }) = awaited.filter(|it| before.as_ref() != Some(it)) {
+        if let Some(Awaited { reason, advice }) = awaited
+            && before.as_ref() != awaited
+        {
             tracing::info!(reason, advice, "this server belongs to no cluster yet");
         }
     }

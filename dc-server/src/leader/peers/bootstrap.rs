@@ -54,7 +54,7 @@ fn wait(reason: impl Into<String>, advice: impl Into<String>) -> Bootstrap {
 }
 
 fn names(servers: &[&Candidate]) -> String {
-    let mut names = Vec::from_iter(servers.iter().map(|it| it.peer.node.as_str()));
+    let mut names = Vec::from_iter(servers.iter().map(|server| server.peer.node.as_str()));
     names.sort_unstable();
     names.join(", ")
 }
@@ -62,16 +62,20 @@ fn names(servers: &[&Candidate]) -> String {
 /// Decides whether the server `own`, which is among `servers`, bootstraps a cluster.
 pub fn decide(own: u64, servers: &[Candidate], probes: &HashMap<u64, Probe>) -> Bootstrap {
     let probe = |server: &Candidate| probes.get(&server.id).copied();
-    let mut alive = Vec::from_iter(servers.iter().filter(|it| it.status == MemberStatus::Alive));
-    alive.sort_by_key(|it| (it.expect == 0, it.expect, it.id));
+    let mut alive = Vec::from_iter(
+        servers
+            .iter()
+            .filter(|server| server.status == MemberStatus::Alive),
+    );
+    alive.sort_by_key(|server| (server.expect == 0, server.expect, server.id));
 
     let has_cluster =
-        |it: &&Candidate| matches!(probe(it), Some(Probe::Initialised | Probe::Newer(_)));
+        |server: &&Candidate| matches!(probe(server), Some(Probe::Initialised | Probe::Newer(_)));
     if alive.iter().any(has_cluster) || probes.get(&own) == Some(&Probe::OnlyJoins) {
         return Bootstrap::Join;
     }
     let mut silent = alive.clone();
-    silent.retain(|it| it.id != own && probe(it).is_none());
+    silent.retain(|server| server.id != own && probe(server).is_none());
     if !silent.is_empty() {
         return wait(
             format!(
@@ -83,13 +87,13 @@ pub fn decide(own: u64, servers: &[Candidate], probes: &HashMap<u64, Probe>) -> 
         );
     }
 
-    alive.retain(|it| probe(it) != Some(Probe::OnlyJoins));
+    alive.retain(|server| probe(server) != Some(Probe::OnlyJoins));
     let has_enough = |founder: &&&Candidate| {
-        let counts = |it: &&&Candidate| it.expect == founder.expect || it.expect == 0;
+        let counts = |server: &&&Candidate| server.expect == founder.expect || server.expect == 0;
         founder.expect > 0 && alive.iter().filter(counts).count() >= founder.expect
     };
     let first = alive.iter().find(has_enough).or(alive.first());
-    let Some(&first) = first.filter(|it| it.expect > 0) else {
+    let Some(&first) = first.filter(|server| server.expect > 0) else {
         return wait(
             format!(
                 "the first election waits for a server with \"bootstrap_expect\", and has found \
@@ -101,9 +105,11 @@ pub fn decide(own: u64, servers: &[Candidate], probes: &HashMap<u64, Probe>) -> 
         );
     };
     let expect = first.expect;
-    let has_snapshot = |it: &&Candidate| probe(it) == Some(Probe::HasSnapshot);
+    let has_snapshot = |server: &&Candidate| probe(server) == Some(Probe::HasSnapshot);
     let holder = alive.iter().copied().find(has_snapshot);
-    if let Some(holder) = holder.filter(|it| it.expect != expect) {
+    if let Some(holder) = holder
+        && holder.expect != expect
+    {
         let name = &holder.peer.node;
         return wait(
             format!("the first election waits for {name}, which has the snapshot to start from"),
@@ -111,9 +117,11 @@ pub fn decide(own: u64, servers: &[Candidate], probes: &HashMap<u64, Probe>) -> 
         );
     }
 
-    let (mut voters, others): (Vec<_>, Vec<_>) =
-        alive.into_iter().partition(|it| it.expect == expect);
-    let (unset, different): (Vec<_>, Vec<_>) = others.into_iter().partition(|it| it.expect == 0);
+    let (mut voters, others): (Vec<_>, Vec<_>) = alive
+        .into_iter()
+        .partition(|server| server.expect == expect);
+    let (unset, different): (Vec<_>, Vec<_>) =
+        others.into_iter().partition(|server| server.expect == 0);
     let missing = expect.saturating_sub(voters.len());
     voters.extend(unset.into_iter().take(missing));
     if voters.len() < expect {
@@ -146,7 +154,12 @@ pub fn decide(own: u64, servers: &[Candidate], probes: &HashMap<u64, Probe>) -> 
             format!("If this lasts, read the log of {name}"),
         );
     }
-    Bootstrap::Begin(voters.iter().map(|it| (it.id, it.peer.clone())).collect())
+    Bootstrap::Begin(
+        voters
+            .iter()
+            .map(|voter| (voter.id, voter.peer.clone()))
+            .collect(),
+    )
 }
 
 #[cfg(test)]

@@ -104,7 +104,10 @@ impl ReplicatedPrefixes {
             .reports()
             .get(prefix)
             .is_some_and(|report| report.state == "loop");
-        (!idle).then(|| prefix.clone())
+        if idle {
+            return None;
+        }
+        Some(prefix.clone())
     }
 
     /// State of each replication; beyond the configuration, only the leader knows it.
@@ -275,7 +278,8 @@ impl Replicator {
                 _ => "behind",
             };
             self.update_report(prefix, |report| {
-                (report.state, report.error) = (state, status.message().to_owned())
+                report.state = state;
+                report.error = status.message().to_owned();
             });
         };
         follower.run(duty, propose, round, report).await;

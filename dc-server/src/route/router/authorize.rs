@@ -275,10 +275,12 @@ impl Router {
                     .acl_primary()
                     .is_some_and(|record| confinement::was_primary(record, &self.datacenter))
         };
-        let replicator = identity.replicator.as_ref();
-        replicator
-            .filter(|_| confinement::is_replication(call.method.path, &call.body, is_source))
-            .unwrap_or(&identity.authorizer)
+        if let Some(replicator) = &identity.replicator
+            && confinement::is_replication(call.method.path, &call.body, is_source)
+        {
+            return replicator;
+        }
+        &identity.authorizer
     }
 
     /// Answers a call as far as its token allows.

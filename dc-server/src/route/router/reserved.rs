@@ -28,10 +28,11 @@ impl Router {
     /// call.
     pub(super) fn check_reserved(&self, call: &Call) -> Result<(), Status> {
         let is_local = call.meta.from.is_none();
-        // Callers in this process, servers and gateways have none. Without TLS no caller can prove
-        // its role.
-        let agent = client_address(call.parts.extensions.get(), call.caller).filter(|_| self.tls);
-        if is_local && agent.is_none() {
+        // Callers in this process, servers and gateways have no client address. Without TLS no caller
+        // can prove its role.
+        let is_agent =
+            self.tls && client_address(call.parts.extensions.get(), call.caller).is_some();
+        if is_local && !is_agent {
             return Ok(());
         }
 

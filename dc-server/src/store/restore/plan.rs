@@ -105,7 +105,8 @@ fn kinship(live: &State, saved: &Saved, awaited: &BTreeSet<String>) -> Kinship {
         return Kinship::Foreign;
     }
     let saved = &saved.state;
-    let (ours, theirs) = (live.history(), saved.history());
+    let ours = live.history();
+    let theirs = saved.history();
     let is_past = match live.relate_to_snapshot(saved) {
         // Without gateways, only the tokens show where data comes from.
         _ if theirs.identity.is_empty() => have_same_acls(live, saved),
@@ -283,7 +284,7 @@ pub(crate) fn plan(live: &State, saved: &Saved, with: &Circumstances) -> Result<
         kinship == Kinship::Lost
             && !known
                 .iter()
-                .any(|it| (&it.datacenter, &it.service) == (&drain.datacenter, &drain.service))
+                .any(|other| other.datacenter == drain.datacenter && other.service == drain.service)
     });
     let mut summary = summarize(live, &saved.state, &new, drains.len(), with.now_ms);
     summary

@@ -50,6 +50,16 @@ fn name_tokens(state: &State, is_selected: impl Fn(&Token) -> bool) -> Vec<Strin
     shorten(tokens.map(|token| name_token(token)))
 }
 
+/// A copy of a config entry without its indexes and its origin.
+fn content(entry: &Entry) -> Entry {
+    Entry {
+        create_index: 0,
+        modify_index: 0,
+        origin: String::new(),
+        ..entry.clone()
+    }
+}
+
 /// Names the users' data that the snapshot has and the restored state lacks, because a secondary
 /// keeps its replicas.
 fn name_skipped(saved: &State, new: &State, now_ms: u64) -> Vec<String> {
@@ -62,50 +72,50 @@ fn name_skipped(saved: &State, new: &State, now_ms: u64) -> Vec<String> {
             && holder(new, token).is_none()
     });
     // An item that was created again has its old name and a new ID.
-    let policies = saved.acls.policies.values().filter(|it| {
-        new.acl_policy(&it.id).is_none() && !new.acls.policy_names.contains_key(&fold(&it.name))
+    let policies = saved.acls.policies.values().filter(|policy| {
+        new.acl_policy(&policy.id).is_none()
+            && !new.acls.policy_names.contains_key(&fold(&policy.name))
     });
-    let roles = saved.acls.roles.values().filter(|it| {
-        new.acl_role(&it.id).is_none() && !new.acls.role_names.contains_key(&fold(&it.name))
+    let roles = saved.acls.roles.values().filter(|role| {
+        new.acl_role(&role.id).is_none() && !new.acls.role_names.contains_key(&fold(&role.name))
     });
     let entries = saved
         .configs
         .iter()
         .filter(|(key, _)| !new.configs.contains_key(*key));
-    let queries = saved.queries().0.into_iter().filter(|it| {
-        !new.queries.contains_key(it.id.as_str())
-            && (it.name.is_empty() || !new.query_names.contains_key(&fold(&it.name)))
+    let queries = saved.queries().0.into_iter().filter(|query| {
+        !new.queries.contains_key(query.id.as_str())
+            && (query.name.is_empty() || !new.query_names.contains_key(&fold(&query.name)))
     });
     let changed_policies = saved.acls.policies.values().filter(|old| {
         new.acl_policy(&old.id)
-            .is_some_and(|it| it.rules != old.rules)
+            .is_some_and(|policy| policy.rules != old.rules)
     });
-    let content = |it: &Entry| Entry {
-        create_index: 0,
-        modify_index: 0,
-        origin: String::new(),
-        ..it.clone()
-    };
     let changed_entries = saved.configs.iter().filter(|(key, old)| {
         new.configs
             .get(*key)
-            .is_some_and(|it| content(it) != content(old))
+            .is_some_and(|entry| content(entry) != content(old))
     });
-    shorten(
-        policies
-            .map(|it| format!("policy {}", it.name))
-            .chain(roles.map(|it| format!("role {}", it.name)))
-            .chain(entries.map(|(_, it)| format!("config entry {}/{:.200}", it.kind, it.name)))
-            .chain(queries.map(|it| format!("prepared query {} {:.200}", it.id, it.name)))
-            .chain(tokens.map(|it| format!("token {}", name_token(it))))
-            .chain(changed_policies.map(|it| format!("the earlier rules of policy {}", it.name)))
-            .chain(changed_entries.map(|(_, it)| {
-                format!(
-                    "the earlier content of config entry {}/{:.200}",
-                    it.kind, it.name
-                )
-            })),
-    )
+    let policies = policies.map(|policy| format!("policy {}", policy.name));
+    let roles = roles.map(|role| format!("role {}", role.name));
+    let entries =
+        entries.map(|(_, entry)| format!("config entry {}/{:.200}", entry.kind, entry.name));
+    let queries = queries.map(|query| format!("prepared query {} {:.200}", query.id, query.name));
+    let tokens = tokens.map(|token| format!("token {}", name_token(token)));
+    let changed_policies =
+        changed_policies.map(|policy| format!("the earlier rules of policy {}", policy.name));
+    let changed_entries = changed_entries.map(|(_, entry)| {
+        format!(
+            "the earlier content of config entry {}/{:.200}",
+            entry.kind, entry.name
+        )
+    });
+    let missing = policies
+        .chain(roles)
+        .chain(entries)
+        .chain(queries)
+        .chain(tokens);
+    shorten(missing.chain(changed_policies).chain(changed_entries))
 }
 
 /// `drains`: the number of drains that return.
@@ -150,7 +160,7 @@ pub(super) fn summarize(
             ..TableChange::default()
         },
     ];
-    tables.retain(|it| it.added + it.changed + it.removed > 0);
+    tables.retain(|table| table.added + table.changed + table.removed > 0);
     // An outdated configuration may have created a token again that the snapshot knows as revoked.
     let was_revoked = |token: &Token| {
         new.is_generated(token) && holder(saved, token).is_none() && saved.was_configured(token)

@@ -123,7 +123,9 @@ impl<'a> Reader<'a> {
             return true;
         }
         let is_match = !self.is_case_sensitive && word.text.eq_ignore_ascii_case(keyword);
-        self.capitals.extend(is_match.then_some(word));
+        if is_match {
+            self.capitals.push(word);
+        }
         is_match
     }
 
@@ -155,9 +157,15 @@ impl<'a> Reader<'a> {
             }
         }
 
-        let is_among = |all: &[&str]| all.iter().any(|it| word.text.eq_ignore_ascii_case(it));
+        let is_among = |all: &[&str]| {
+            all.iter()
+                .any(|keyword| word.text.eq_ignore_ascii_case(keyword))
+        };
         let problem = if is_among(&LATER_SETTINGS) {
-            (!matches!(member.value, Node::Text(_))).then_some((word, Problem::Malformed))
+            match member.value {
+                Node::Text(_) => None,
+                _ => Some((word, Problem::Malformed)),
+            }
         } else if is_among(&LATER_BLOCKS) {
             // It is written like the rule of a service, and may hide a misplaced rule as well.
             let block = Block {
@@ -228,7 +236,8 @@ impl<'a> Reader<'a> {
         name: &'a str,
         members: &'a [Member],
     ) -> Result<(), RuleError> {
-        let (mut policy, mut intentions) = (None, None);
+        let mut policy = None;
+        let mut intentions = None;
         for member in members {
             let word = Word::of(member);
             let slot = match member.keys.len() {
@@ -316,7 +325,8 @@ fn members(text: &str) -> Result<Vec<Member>, RuleError> {
 /// The rules of a stored policy, and its first flaw.
 fn read(text: &str) -> Result<(Ruleset, Option<Flaw>), RuleError> {
     let members = members(text)?;
-    let (mut rules, mut problem) = (Ruleset::default(), None);
+    let mut rules = Ruleset::default();
+    let mut problem = None;
     for member in &members {
         let read = Reader::stored(member)?;
         problem = problem.or(read.problem);

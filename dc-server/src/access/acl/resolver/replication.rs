@@ -367,9 +367,10 @@ impl Acls {
         })
         .await;
         let written = self.0.store.state().primary_term() >= primary_record.term;
-        written
-            .then_some(())
-            .ok_or_else(|| Reason::Internal.status("cannot record the primary datacenter"))
+        if !written {
+            return Err(Reason::Internal.status("cannot record the primary datacenter"));
+        }
+        Ok(())
     }
 
     /// Logs which configured tokens are missing. They are not created again, since they may have
