@@ -54,7 +54,8 @@ fn served(root: &Path, directory: &str, found: &mut Vec<String>) -> Result<(), B
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=../ui");
-    let (root, out) = (Path::new("../ui"), env::var("OUT_DIR")?);
+    let root = Path::new("../ui");
+    let out = env::var("OUT_DIR")?;
     let mut names = Vec::new();
     served(root, "", &mut names)?;
     names.sort();

@@ -63,7 +63,9 @@ pub fn service(service: &ServiceDefinition) -> Result<(), ValueError> {
     // A written ID may also repeat a generated one.
     let mut complete = service.clone();
     complete.complete();
-    complete.checks.iter().try_for_each(|it| check_id(&it.id))?;
+    for check in &complete.checks {
+        check_id(&check.id)?;
+    }
     distinct_checks(&complete.checks, |check| &check.id)
 }
 
@@ -84,15 +86,24 @@ pub fn catalog_service(service: &catalog::Service) -> Result<(), ValueError> {
 /// Validates a node for the catalog.
 pub fn catalog_node(node: &catalog::Node) -> Result<(), ValueError> {
     address("Address", &node.address)?;
-    let mut served = node.tagged_addresses.iter().filter(|it| is_served(it.0));
-    served.try_for_each(|(name, text)| address(&format!("TaggedAddresses.{name}"), text))
+    for (name, text) in &node.tagged_addresses {
+        if is_served(name) {
+            address(&format!("TaggedAddresses.{name}"), text)?;
+        }
+    }
+    Ok(())
 }
 
 /// Validates a registration with the catalog.
 pub fn registration(request: &catalog::RegisterRequest) -> Result<(), ValueError> {
-    let node = request.node.as_ref().filter(|_| !request.skip_node_update);
-    node.map_or(Ok(()), catalog_node)?;
-    request.service.as_ref().map_or(Ok(()), catalog_service)?;
+    if !request.skip_node_update
+        && let Some(node) = &request.node
+    {
+        catalog_node(node)?;
+    }
+    if let Some(service) = &request.service {
+        catalog_service(service)?;
+    }
     distinct_checks(&request.checks, |check| &check.id)
 }
 
@@ -118,7 +129,7 @@ pub fn location(
     if !is_socket(own) {
         port("Port", own_port)?;
     }
-    for (name, at) in tagged.iter().filter(|it| is_served(it.0)) {
+    for (name, at) in tagged.iter().filter(|(name, _)| is_served(name)) {
         address(&format!("TaggedAddresses.{name}.Address"), &at.address)?;
         port(&format!("TaggedAddresses.{name}.Port"), at.port)?;
     }
@@ -238,7 +249,9 @@ fn address(field: &str, text: &str) -> Result<(), ValueError> {
     }
     let is_number = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
     let has_port = text.parse::<SocketAddr>().is_ok()
-        || text.split_once(':').is_some_and(|it| is_number(it.1));
+        || text
+            .split_once(':')
+            .is_some_and(|(_, port)| is_number(port));
     let is_numeric = |b: u8| b.is_ascii_digit() || b"./, ".contains(&b);
     let problem = if text.contains("://") {
         "which is a URL; write only its host"

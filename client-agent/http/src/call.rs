@@ -119,12 +119,13 @@ impl Call<'_> {
 
     /// The origin of the request. That of a read is only needed for the audit log, if it is denied.
     fn source(&self) -> Option<Box<Source>> {
-        (self.method != Method::GET || audit::is_enabled()).then(|| {
-            Box::new(Source {
-                address: self.from.map(|ip| ip.to_canonical()),
-                node: self.ctx.info.node_name.clone(),
-            })
-        })
+        if self.method == Method::GET && !audit::is_enabled() {
+            return None;
+        }
+        Some(Box::new(Source {
+            address: self.from.map(|ip| ip.to_canonical()),
+            node: self.ctx.info.node_name.clone(),
+        }))
     }
 
     /// The configured timeout of calls that do not block; `None`: the default one.
@@ -308,11 +309,12 @@ impl Call<'_> {
             &ctx.reads,
             self.discovery,
         )?;
+        let is_blocking = options.meta.min_index > 0;
         options.meta.trace = Some(self.trace);
         options.meta.source = self.source();
-        options.meta.timeout = self.timeout().filter(|_| options.meta.min_index == 0);
+        options.meta.timeout = if is_blocking { None } else { self.timeout() };
         options.meta.token = self.or_default(options.meta.token.take());
-        if let Some(left) = self.left.filter(|_| options.meta.min_index > 0) {
+        if is_blocking && let Some(left) = self.left {
             options.meta.wait = Some(left);
             // Calls count milliseconds, and 0 means the default.
             if left < Duration::from_millis(1) {
@@ -359,12 +361,14 @@ impl Call<'_> {
 
     /// The circumstances that decide which targets and addresses the client can use.
     pub(crate) fn asker(&self) -> Asker<'_> {
-        let (tunnel, from) = (self.ctx.tunnel.as_ref(), self.from);
-        let is_here = from.is_none_or(|from| from.to_canonical().is_loopback());
+        let tunnel = self.ctx.tunnel.as_ref();
+        let is_here = self
+            .from
+            .is_none_or(|from| from.to_canonical().is_loopback());
         Asker {
             tunnel,
             own: &self.ctx.info.datacenter,
-            origin: Origin::of(tunnel, is_here, from),
+            origin: Origin::of(tunnel, is_here, self.from),
             family: Family::Any,
             assumes_port: false,
             names_passing: self.params.flag("passing").is_ok_and(|is_set| is_set),
@@ -492,7 +496,8 @@ where
     Fut: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 {
     loop {
-        let (meta, transfer) = (&options.meta, Transfer::default());
+        let meta = &options.meta;
+        let transfer = Transfer::default();
         let channel = match meta.datacenter {
             Some(_) => transfer.watch(channel.clone()),
             None => channel.clone(),

@@ -334,7 +334,8 @@ impl Routing {
         if let Some(Failover {
             datacenters,
             nearest,
-        }) = typed.filter(|_| routing.failover.is_empty())
+        }) = typed
+            && routing.failover.is_empty()
         {
             let rule = FailoverRule {
                 datacenters,
@@ -441,7 +442,10 @@ impl Routing {
         let is_plain = is_same(&rule.default)
             && (rule.targets.is_empty() && rule.default == Reference::default()
                 || !listed.is_empty() && listed.iter().all(is_elsewhere));
-        is_plain.then(|| Failover {
+        if !is_plain {
+            return None;
+        }
+        Some(Failover {
             datacenters: listed.iter().map(|to| to.place().to_owned()).collect(),
             nearest: rule.nearest,
         })

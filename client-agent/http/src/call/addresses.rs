@@ -168,7 +168,8 @@ impl<'a> Addresses<'a> {
             service
                 .tagged_addresses
                 .insert("catalog".to_owned(), registered);
-            (service.address, service.port) = (address.to_string(), usable_port);
+            service.address = address.to_string();
+            service.port = usable_port;
             if let Addressing::Listener(_) = addressing {
                 // A listener has only one port.
                 service.ports.clear();

@@ -62,7 +62,8 @@ impl QueryKey {
             // The read that it waits for has a timeout of its own, unless it makes progress.
             0 if large && meta.datacenter.is_some() => MAX_TRANSFER_TIME,
             0 if large => meta.timeout.unwrap_or(CALL_TIMEOUT),
-            0 => (may_share && meta.datacenter.is_none()).then_some(SHARE_TIMEOUT)?,
+            0 if may_share && meta.datacenter.is_none() => SHARE_TIMEOUT,
+            0 => return None,
             _ => meta.wait?,
         };
         let rest = call.rest.clone();

@@ -150,12 +150,10 @@ impl Read<'_> {
         let Some(reader) = self.reader else {
             return Ok(None);
         };
-        let wait = self
-            .options
-            .meta
-            .wait
-            .filter(|_| self.is_watch)
-            .unwrap_or_default();
+        let wait = match self.options.meta.wait {
+            Some(wait) if self.is_watch => wait,
+            _ => Duration::ZERO,
+        };
         let deadline = now() + wait.clamp(FIRST_SNAPSHOT_TIMEOUT, WATCHED_SNAPSHOT_TIMEOUT);
         let names = self.names();
         let sought = self.sought(&names, reports_hidden);
@@ -179,7 +177,11 @@ impl Read<'_> {
             consistency: self.options.meta.consistency,
             corrections: live.corrections,
             is_hit: Some(seen.is_hit),
-            reason: live.down.filter(|_| age.is_some()).map(Reason::as_str),
+            reason: if age.is_some() {
+                live.down.map(Reason::as_str)
+            } else {
+                None
+            },
         }
     }
 
@@ -246,7 +248,8 @@ impl Read<'_> {
         loop {
             let mut inputs = Inputs::default();
             let seen = self.look(reports_hidden, &mut inputs).await.ok()??;
-            let (live, is_over) = (seen.live(), known == 0 || now() >= end);
+            let live = seen.live();
+            let is_over = known == 0 || now() >= end;
             let is_current = live.age(now()).is_none();
             // For a service without instances, the servers have another index than its view.
             if self.is_watch && !self.is_chosen && is_current && seen.is_empty() {
@@ -264,7 +267,10 @@ impl Read<'_> {
                     || self.is_chosen && is_current && live.index != known
                     || live.corrections != self.corrections;
                 if has_changed || is_over {
-                    return self.is_allowed().await.then(|| self.found(&seen));
+                    if !self.is_allowed().await {
+                        return None;
+                    }
+                    return Some(self.found(&seen));
                 }
                 catch_up_by = None;
             } else {
@@ -314,9 +320,9 @@ impl Read<'_> {
     /// least as new. A filtered read that must be current is not worth fetching all instances for.
     pub(crate) fn keep_for_outage(&self) {
         let is_worthwhile = self.options.filter.is_none() || self.accepts_last_known();
-        if let Some(reader) = self
-            .reader
-            .filter(|_| self.options.remote() && is_worthwhile)
+        if let Some(reader) = self.reader
+            && self.options.remote()
+            && is_worthwhile
         {
             reader.prefetch(self.sought(&self.names(), false));
         }
@@ -368,12 +374,14 @@ pub(crate) fn for_leader_if_older(
     else {
         return None;
     };
-    (live.up && !live.behind && newest(&live) > answer.index).then(|| {
-        let mut options = options.clone();
-        (options.meta.consistency, options.meta.min_index) = (Consistency::Default, 0);
-        options.meta.timeout = Some(LEADER_TIMEOUT);
-        options
-    })
+    if !live.up || live.behind || newest(&live) <= answer.index {
+        return None;
+    }
+    let mut options = options.clone();
+    options.meta.consistency = Consistency::Default;
+    options.meta.min_index = 0;
+    options.meta.timeout = Some(LEADER_TIMEOUT);
+    Some(options)
 }
 
 /// Marks a stored response of this age, served while its datacenter is unreachable.

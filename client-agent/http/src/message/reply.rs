@@ -233,7 +233,10 @@ impl Reply {
             lines,
             ..
         } = self;
-        lines.is_none().then(|| BufferedReply {
+        if lines.is_some() {
+            return None;
+        }
+        Some(BufferedReply {
             status: *status,
             headers: headers.clone(),
             body: body.clone(),

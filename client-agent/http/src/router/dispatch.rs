@@ -73,8 +73,15 @@ pub(super) async fn answer<B: RequestBody>(
     let headers = &parts.headers;
     let path = parts.uri.path();
 
-    let blocked =
-        |failure: &Failure| audit::blocked(ctx, method, found.map(|it| it.endpoint), from, failure);
+    let blocked = |failure: &Failure| {
+        audit::blocked(
+            ctx,
+            method,
+            found.map(|found| found.endpoint),
+            from,
+            failure,
+        )
+    };
     ctx.access.admit(method, path, from).inspect_err(blocked)?;
     let browsers = &ctx.access.browsers;
     browsers.admit_host(headers).inspect_err(blocked)?;

@@ -50,7 +50,7 @@ pub(super) async fn of(
     // The files of the web interface are compressed in advance.
     let ready = shared.as_ref().and_then(|cell| cell.get());
     let is_worthwhile =
-        body.len() > MIN_COMPRESS_BYTES || ready.is_some_and(|it| it.len() < body.len());
+        body.len() > MIN_COMPRESS_BYTES || ready.is_some_and(|gzipped| gzipped.len() < body.len());
     // If compression fails, as it does while the runtime shuts down, the body is sent uncompressed.
     if is_worthwhile
         && !is_archive()

@@ -115,11 +115,10 @@ pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
     }
 
     let notice = fields.get("Service").and_then(no_effect::of_service);
-    let name = request
-        .service
-        .as_ref()
-        .filter(|_| notice.is_some())
-        .map(|service| service.name.clone());
+    let name = match &request.service {
+        Some(service) if notice.is_some() => service.name.clone(),
+        _ => String::new(),
+    };
 
     // A server in this process writes if it can, else any other one.
     let written = async |request: RegisterRequest| {
@@ -135,7 +134,7 @@ pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
     once(&meta, written(request)).await?;
 
     let reply = call.json(&true)?;
-    Ok(no_effect::report(reply, &name.unwrap_or_default(), notice))
+    Ok(no_effect::report(reply, &name, notice))
 }
 
 pub(crate) async fn deregister(call: &Call<'_>) -> Result<Reply, Failure> {
@@ -217,10 +216,10 @@ async fn rendering_of_service<'a>(
     let rendering = call.rendering(&options.meta);
     let datacenter = rendering.datacenter.to_lowercase();
     let address = async {
-        let tunnel = call
-            .asker()
-            .tunnel_to(&datacenter)
-            .filter(|_| has_instances)?;
+        let tunnel = call.asker().tunnel_to(&datacenter)?;
+        if !has_instances {
+            return None;
+        }
         let resolver = call.ctx.resolver.as_ref()?;
         let matcher = Matcher::new(Selector {
             tags: normalized(call.params.all("tag")),
@@ -295,7 +294,8 @@ pub(crate) async fn service(call: &Call<'_>) -> Result<Reply, Failure> {
         corrections: 0,
     });
     // The index of a view also rises with health, so blocking queries wait at a server.
-    if let Some(read) = of_view.as_ref().filter(|_| options.meta.min_index == 0)
+    if options.meta.min_index == 0
+        && let Some(read) = &of_view
         && let Some(found) = Box::pin(read.ask_view(now())).await
     {
         return Box::pin(list_found(read, &found)).await;

@@ -40,11 +40,11 @@ pub(crate) async fn write(call: &Call<'_>) -> Result<Reply, Failure> {
         handed_on: false,
     };
     let (reply, _) = call_once!(call, meta, ConfigClient<_>, apply, request)?;
-    Ok(no_effect::report(
-        call.json(&reply.done)?,
-        &name,
-        notice.filter(|_| reply.done),
-    ))
+    let response = call.json(&reply.done)?;
+    if !reply.done {
+        return Ok(response);
+    }
+    Ok(no_effect::report(response, &name, notice))
 }
 
 /// Adds Consul's headers of a read, and the age of a replica.

@@ -296,7 +296,7 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
         &report.standby,
     ));
     let here = report.findings;
-    let is_explained = here.iter().any(|it| match it.kind() {
+    let is_explained = here.iter().any(|finding| match finding.kind() {
         // The servers would have forwarded the request to a gateway.
         Some(Kind::Servers | Kind::Gateways) => call.ctx.federation.is_none(),
         // The gateway no longer has an address of the selected datacenter.
@@ -312,7 +312,7 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
     // The verdict covers the certificates of servers and gateways only.
     let is_found = findings
         .iter()
-        .any(|it| it.is(Kind::Certificate) && it.subject == call.ctx.info.node_name);
+        .any(|finding| finding.is(Kind::Certificate) && finding.subject == call.ctx.info.node_name);
     let notice = call.ctx.notice.load_full();
     if let Some(notice) = notice.as_ref().and_then(|notice| notice.to_str().ok())
         && !is_found
@@ -348,10 +348,10 @@ async fn examine(call: &Call<'_>, datacenter: String) -> Result<Vec<Finding>, Fa
 }
 
 fn peer(status: &GatewayStatus) -> Option<Peering> {
-    let record = status
-        .record
-        .as_ref()
-        .filter(|_| !status.local && status.state() != GatewayState::Left)?;
+    if status.local || status.state() == GatewayState::Left {
+        return None;
+    }
+    let record = status.record.as_ref()?;
     Some(Peering {
         id: record.datacenter.clone(),
         name: record.datacenter.clone(),

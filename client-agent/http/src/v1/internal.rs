@@ -58,7 +58,9 @@ fn hide_names(call: &Call<'_>, kind: Kind, names: &mut Vec<String>) -> bool {
         name.is_empty() || call.may(|token| token.allows(Permission::Of(kind, name, Access::Read)))
     });
     let is_filtered = names.len() < count;
-    names.extend(is_filtered.then(|| HIDDEN.to_owned()));
+    if is_filtered {
+        names.push(HIDDEN.to_owned());
+    }
     is_filtered
 }
 

@@ -88,10 +88,13 @@ async fn from_memory(
     key: &str,
 ) -> Option<(Option<Arc<Entry>>, ResponseMeta)> {
     let (entry, answer) = call.ctx.in_process()?.kv_get(&options.meta, key).await?;
-    options
+    if options
         .max_stale
-        .is_none_or(|max| answer.last_contact <= max)
-        .then_some((entry, answer))
+        .is_some_and(|max| answer.last_contact > max)
+    {
+        return None;
+    }
+    Some((entry, answer))
 }
 
 async fn from_server(

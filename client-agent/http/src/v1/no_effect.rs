@@ -104,7 +104,10 @@ pub(super) fn of_config_entry(entry: &Entry) -> Option<String> {
     }
     notices.push(listed(&unused, NO_MESH));
     let notices: Vec<String> = notices.into_iter().flatten().collect();
-    (!notices.is_empty()).then(|| notices.join("; "))
+    if notices.is_empty() {
+        return None;
+    }
+    Some(notices.join("; "))
 }
 
 /// The notice for the definition of a service.
@@ -123,8 +126,10 @@ pub(super) fn of_service(service: &Value) -> Option<String> {
 
 /// The notice for the definitions of checks.
 pub(super) fn of_checks(checks: &[&Value]) -> Option<String> {
-    let fields = checks.iter().filter_map(|it| Fields::of(it, true).ok());
-    let unused = BTreeSet::from_iter(fields.flat_map(|it| values::unused_options(&it)));
+    let fields = checks
+        .iter()
+        .filter_map(|check| Fields::of(check, true).ok());
+    let unused = BTreeSet::from_iter(fields.flat_map(|check| values::unused_options(&check)));
     listed(&Vec::from_iter(unused), values::OTHER_KIND)
 }
 
@@ -146,8 +151,11 @@ pub(super) fn of_autopilot(config: &Autopilot) -> Option<String> {
 }
 
 fn listed(fields: &[&str], reason: &str) -> Option<String> {
+    if fields.is_empty() {
+        return None;
+    }
     let verb = if fields.len() == 1 { "has" } else { "have" };
-    (!fields.is_empty()).then(|| format!("{} {verb} no effect: {reason}", fields.join(", ")))
+    Some(format!("{} {verb} no effect: {reason}", fields.join(", ")))
 }
 
 /// Whether a value holds anything but the zero values that Go's clients send for unset fields.

@@ -74,16 +74,19 @@ pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
     {
         return Err(failure.clone());
     }
-    let denied = answers.iter().filter(|(_, answer)| {
-        answer
-            .as_ref()
-            .map_or_else(|it| it.lacks_permission, |it| it.is_denied)
-    });
-    let denied = BTreeSet::from_iter(denied.map(|(name, _)| name.clone()));
-    let mut reports = BTreeMap::from_iter(answers.into_iter().map(|(name, answer)| {
+    let mut denied = BTreeSet::new();
+    let mut reports = BTreeMap::new();
+    for (name, answer) in answers {
+        let is_denied = match &answer {
+            Ok(report) => report.is_denied,
+            Err(failure) => failure.lacks_permission,
+        };
+        if is_denied {
+            denied.insert(name.clone());
+        }
         let report = or_finding(&name, answer);
-        (name, report)
-    }));
+        reports.insert(name, report);
+    }
     note_scope(&call.ctx.info.datacenter, &denied, &mut reports);
     let now_ms = clock::unix_ms(SystemTime::now());
     for (name, report) in &mut reports {
@@ -95,51 +98,68 @@ pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
             .into_iter()
             .map(|(name, report)| verdict(name, report, &outages)),
     );
-    verdicts.sort_by_key(|it| it.datacenter == UNLISTED);
+    verdicts.sort_by_key(|verdict| verdict.datacenter == UNLISTED);
     call.json(&verdicts)
 }
 
 /// Recognises the token of one datacenter's operators, from which all others are hidden by design.
 fn note_scope(own: &str, denied: &BTreeSet<String>, reports: &mut BTreeMap<String, ReportReply>) {
-    let fits = |(name, report): (&String, &ReportReply)| match name == own {
-        true => !report.findings.iter().any(|it| it.is(Kind::Hidden)),
-        false => !report.has_leader || denied.contains(name),
+    let Some(here) = reports.get(own) else {
+        return;
     };
-    if reports.contains_key(own) && reports.iter().all(fits) {
-        let note = Finding::new(
-            Kind::Hidden,
-            Severity::Note,
-            "",
-            format!("this token sees only {own}"),
-        )
-        .costs(
-            "Failures inside the other datacenters are not shown",
-            "To see them, use a global token with operator:read, node:read and service:read",
-        );
-        let all = reports.values_mut().flat_map(|it| &mut it.findings);
-        all.filter(|it| it.is(Kind::Hidden))
-            .for_each(|it| it.clone_from(&note));
+    if hides_something(here) {
+        return;
     }
+    let sees_another = reports
+        .iter()
+        .any(|(name, report)| name != own && report.has_leader && !denied.contains(name));
+    if sees_another {
+        return;
+    }
+
+    let note = Finding::new(
+        Kind::Hidden,
+        Severity::Note,
+        "",
+        format!("this token sees only {own}"),
+    )
+    .costs(
+        "Failures inside the other datacenters are not shown",
+        "To see them, use a global token with operator:read, node:read and service:read",
+    );
+    for report in reports.values_mut() {
+        for finding in &mut report.findings {
+            if finding.is(Kind::Hidden) {
+                finding.clone_from(&note);
+            }
+        }
+    }
+}
+
+/// Whether a report says that a part of its datacenter is hidden from the caller.
+fn hides_something(report: &ReportReply) -> bool {
+    report
+        .findings
+        .iter()
+        .any(|finding| finding.is(Kind::Hidden))
 }
 
 /// Asks one datacenter with the caller's token.
 pub(super) async fn ask(call: &Call<'_>, name: &str, request: ReportRequest) -> Answer {
     let answer = ask_servers(call, name, request).await;
-    let has_answered = answer
-        .as_ref()
-        .map_or_else(|it| it.code == StatusCode::FORBIDDEN, |_| true);
-    // Servers that answer know better than this agent what is wrong with them.
-    let own = call.ctx.own_finding.load_full();
-    match own
-        .filter(|it| name == call.ctx.info.datacenter && !(has_answered && it.is(Kind::Servers)))
-    {
-        None => answer,
-        Some(finding) => {
-            let mut report = answer.unwrap_or_default();
-            report.reply.findings.insert(0, Finding::clone(&finding));
-            Ok(report)
-        }
+    if name != call.ctx.info.datacenter {
+        return answer;
     }
+    let Some(finding) = call.ctx.own_finding.load_full() else {
+        return answer;
+    };
+    // Servers that answer know better than this agent what is wrong with them.
+    if finding.is(Kind::Servers) && !is_silent(&answer) {
+        return answer;
+    }
+    let mut report = answer.unwrap_or_default();
+    report.reply.findings.insert(0, Finding::clone(&finding));
+    Ok(report)
 }
 
 async fn ask_servers(call: &Call<'_>, name: &str, request: ReportRequest) -> Answer {
@@ -228,19 +248,21 @@ async fn of_this_agent(call: &Call<'_>) -> Option<Finding> {
     let token = call.ctx.tokens.as_ref()?.tokens.dns()?;
     let resolved = call.ctx.acls.as_ref()?.resolve(Some(&*token)).await;
     let node = &call.ctx.info.node_name;
-    matches!(resolved, Err(AclError::NotFound)).then(|| {
-        Finding::new(
-            Kind::Lookups,
-            Severity::Failure,
-            node,
-            format!("no name resolves on {node}"),
-        )
-        .because("its DNS token does not exist")
-        .costs(
-            "DNS finds no service with this token",
-            "Set a valid token as \"acl.tokens.dns\", and run `systemctl reload causeway`",
-        )
-    })
+    if !matches!(resolved, Err(AclError::NotFound)) {
+        return None;
+    }
+    let finding = Finding::new(
+        Kind::Lookups,
+        Severity::Failure,
+        node,
+        format!("no name resolves on {node}"),
+    )
+    .because("its DNS token does not exist")
+    .costs(
+        "DNS finds no service with this token",
+        "Set a valid token as \"acl.tokens.dns\", and run `systemctl reload causeway`",
+    );
+    Some(finding)
 }
 
 /// Whether a datacenter has given no answer, not even a refusal.
@@ -250,9 +272,10 @@ fn is_silent(answer: &Answer) -> bool {
 
 /// The fault of the agent's own datacenter that can keep every other one from answering.
 fn own_outage(own: &str, here: &Answer) -> Option<Finding> {
-    let Ok(report) = here else {
-        return is_silent(here).then(|| Finding::no_leader(own));
-    };
+    if is_silent(here) {
+        return Some(Finding::no_leader(own));
+    }
+    let report = here.as_ref().ok()?;
     let is_outage = |finding: &&Finding| {
         finding.severity() == Severity::Failure
             && (finding.is(Kind::Gateways) || finding.is(Kind::Servers))
@@ -316,7 +339,7 @@ async fn of_all(call: &Call<'_>, request: ReportRequest) -> BTreeMap<String, Ans
     let mut answers = BTreeMap::new();
     let mut names = here
         .as_ref()
-        .map(|it| it.reply.datacenters.clone())
+        .map(|report| report.reply.datacenters.clone())
         .unwrap_or_default();
     if names.is_empty() {
         // The catalog's list lacks the datacenters that were shut down or are long gone.
@@ -324,20 +347,23 @@ async fn of_all(call: &Call<'_>, request: ReportRequest) -> BTreeMap<String, Ans
         names.extend(listed.iter().flatten().filter(|name| *name != own).cloned());
         let doubt = match listed {
             Err(failure) => Some(failure),
-            Ok(_) => (!names.is_empty()).then(|| {
-                Failure::new(
-                    StatusCode::FORBIDDEN,
-                    format!("only the verdict of {own} lists the datacenters that are gone"),
-                )
-            }),
+            Ok(_) if names.is_empty() => None,
+            Ok(_) => Some(Failure::new(
+                StatusCode::FORBIDDEN,
+                format!("only the verdict of {own} lists the datacenters that are gone"),
+            )),
         };
-        answers.extend(doubt.map(|failure| (UNLISTED.to_owned(), Err(failure))));
+        if let Some(failure) = doubt {
+            answers.insert(UNLISTED.to_owned(), Err(failure));
+        }
     }
     for link in lost_links(&here) {
         answers.insert(link.subject.clone(), Ok(Report::of(link)));
     }
     let outage = own_outage(own, &here);
-    if let Some(outage) = outage.as_ref().filter(|it| it.is(Kind::Gateways)) {
+    if let Some(outage) = &outage
+        && outage.is(Kind::Gateways)
+    {
         // Each question would only wait for the same gateways.
         for name in &names {
             answers.insert(name.clone(), Ok(not_known(name, own, outage)));
@@ -368,38 +394,37 @@ async fn of_all(call: &Call<'_>, request: ReportRequest) -> BTreeMap<String, Ans
     let unreachable = Vec::from_iter(lost_links(&here).map(|link| link.subject.clone()));
     let primary = here
         .as_ref()
-        .map(|it| it.reply.primary.clone())
+        .map(|report| report.reply.primary.clone())
         .unwrap_or_default();
     answers.insert(own.clone(), here);
 
-    // Only a standby knows that it is the one to promote.
-    let of_standbys = answers
-        .values()
-        .flatten()
-        .filter(|it| it.reply.is_standby)
-        .flat_map(|it| &it.reply.findings);
-    let repairs = BTreeMap::from_iter(
-        of_standbys
-            .filter(|it| it.is(Kind::Link))
-            .map(|it| (it.subject.clone(), it.advice.clone())),
-    );
+    let repairs = advice_of_standbys(&answers);
     for (name, answer) in &mut answers {
         let Ok(Report { reply: report, .. }) = answer else {
             continue;
         };
-        for link in report.findings.iter_mut().filter(|it| it.is(Kind::Link)) {
-            if let Some(advice) = repairs.get(&link.subject) {
-                link.advice.clone_from(advice);
+        for finding in &mut report.findings {
+            if finding.is(Kind::Link)
+                && let Some(advice) = repairs.get(&finding.subject)
+            {
+                finding.advice.clone_from(advice);
             }
         }
         // An unreachable datacenter is one finding, however many others miss it.
-        report.findings.retain(|it| {
-            !it.is(Kind::Link) || it.subject == *name || !unreachable.contains(&it.subject)
+        report.findings.retain(|finding| {
+            !finding.is(Kind::Link)
+                || finding.subject == *name
+                || !unreachable.contains(&finding.subject)
         });
         // The servers report a split themselves, but not primaries that never had a common past.
         let is_apart =
             !primary.is_empty() && !report.primary.is_empty() && report.primary != primary;
-        if is_apart && report.findings.iter().all(|it| !it.is(Kind::Primary)) {
+        if is_apart
+            && report
+                .findings
+                .iter()
+                .all(|finding| !finding.is(Kind::Primary))
+        {
             let summary = format!(
                 "{name} has the primary {}, and {own} has {primary}",
                 report.primary
@@ -416,6 +441,20 @@ async fn of_all(call: &Call<'_>, request: ReportRequest) -> BTreeMap<String, Ans
     answers
 }
 
+/// The advice of the standbys on their lost links, by the datacenter that is lost. Only a standby
+/// knows that it is the one to promote.
+fn advice_of_standbys(answers: &BTreeMap<String, Answer>) -> BTreeMap<String, String> {
+    let mut advice = BTreeMap::new();
+    for answer in answers.values() {
+        if answer.as_ref().is_ok_and(|report| report.reply.is_standby) {
+            for link in lost_links(answer) {
+                advice.insert(link.subject.clone(), link.advice.clone());
+            }
+        }
+    }
+    advice
+}
+
 async fn in_catalog(call: &Call<'_>) -> Result<Vec<String>, Failure> {
     let meta = call.meta()?;
     let (reply, _) = call_once!(
@@ -430,7 +469,7 @@ async fn in_catalog(call: &Call<'_>) -> Result<Vec<String>, Failure> {
 
 /// Turns the lack of a report into a finding.
 pub(super) fn or_finding(name: &str, answer: Answer) -> ReportReply {
-    answer.map(|it| it.reply).unwrap_or_else(|failure| {
+    answer.map(|report| report.reply).unwrap_or_else(|failure| {
         let is_hidden = failure.code == StatusCode::FORBIDDEN;
         let finding = match name {
             UNLISTED if is_hidden => Finding {
@@ -469,45 +508,54 @@ pub(super) fn or_finding(name: &str, answer: Answer) -> ReportReply {
 
 /// The worst of the reasons why a report may lack findings.
 pub(super) fn why_incomplete(report: &ReportReply) -> Option<String> {
-    let gaps = report.findings.iter().filter(|it| {
-        !report.has_leader || it.severity() == Severity::Unknown || it.is(Kind::Hidden)
+    let gaps = report.findings.iter().filter(|finding| {
+        !report.has_leader || finding.severity() == Severity::Unknown || finding.is(Kind::Hidden)
     });
-    let worst = gaps.min_by_key(|it| it.severity().rank())?;
+    let worst = gaps.min_by_key(|gap| gap.severity().rank())?;
     Some(finding(worst.clone()).text())
 }
 
 fn verdict(name: String, mut report: ReportReply, outages: &Outages) -> Verdict {
-    report.findings.retain(|it| it.severity() != Severity::Pass);
-    report.findings.sort_by_key(|it| it.severity().rank());
-    report.checks.sort_by_key(|it| {
+    report
+        .findings
+        .retain(|finding| finding.severity() != Severity::Pass);
+    report
+        .findings
+        .sort_by_key(|finding| finding.severity().rank());
+    // Failures come first, then warnings, and last the checks that are meant not to pass.
+    report.checks.sort_by_key(|check| {
         (
-            [MAINTENANCE, STANDBY].contains(&it.status.as_str()),
-            it.status == "warning",
+            [MAINTENANCE, STANDBY].contains(&check.status.as_str()),
+            check.status == "warning",
         )
     });
     let state = match report.findings.first().map(Finding::severity) {
         _ if !report.has_leader => "unavailable",
         Some(Severity::Failure | Severity::Warning) => "failing",
         Some(Severity::Unknown) => "hidden",
-        _ if report.findings.iter().any(|it| it.is(Kind::Hidden)) => "hidden",
+        _ if hides_something(&report) => "hidden",
         _ => "healthy",
     };
-    let explained = |it| document::Finding {
-        cause: outages.cause(&name, &it),
-        ..finding(it)
-    };
+    let incomplete = why_incomplete(&report);
+    let findings = report.findings.into_iter().map(|found| document::Finding {
+        cause: outages.cause(&name, &found),
+        ..finding(found)
+    });
     Verdict {
         datacenter: name.clone(),
         state: state.to_owned(),
         primary: report.primary.clone(),
-        incomplete: why_incomplete(&report),
-        findings: report.findings.into_iter().map(explained).collect(),
+        incomplete,
+        findings: findings.collect(),
         checks: report.checks.into_iter().map(check).collect(),
     }
 }
 
 fn date(unix_ms: u64) -> Option<String> {
-    (unix_ms > 0).then(|| time::format(unix_ms.saturating_mul(1_000_000)))
+    if unix_ms == 0 {
+        return None;
+    }
+    Some(time::format(unix_ms.saturating_mul(1_000_000)))
 }
 
 pub(super) fn finding(finding: Finding) -> document::Finding {

@@ -176,14 +176,15 @@ impl Waiter<'_> {
         let early = (is_stored || tries < MAX_RETRIES)
             && self.left() > MIN_TIME_LEFT
             && !self.key.has_change(answer, false);
-        early.then(|| {
-            backoff::delay(
-                FIRST_RETRY_DELAY,
-                MAX_RETRY_DELAY,
-                tries.saturating_add(1),
-                rand::random(),
-            )
-        })
+        if !early {
+            return None;
+        }
+        Some(backoff::delay(
+            FIRST_RETRY_DELAY,
+            MAX_RETRY_DELAY,
+            tries.saturating_add(1),
+            rand::random(),
+        ))
     }
 
     /// Whether this is a blocking query.

@@ -65,7 +65,11 @@ impl Responses {
                 if !oldest.is_zero() && failure.reason == Some(Reason::Unreachable.as_str()) =>
             {
                 let is_in_memory = self.last.lock().peek(&read).is_some();
-                let saved = (!is_in_memory).then(|| saved::get(call, &read)).flatten();
+                let saved = if is_in_memory {
+                    None
+                } else {
+                    saved::get(call, &read)
+                };
                 if !is_in_memory && saved.is_none() {
                     return Err(failure);
                 }
@@ -73,7 +77,8 @@ impl Responses {
                     return Err(failure);
                 };
                 let resolver = call.ctx.resolver.as_ref();
-                let limit = resolver.map_or(Duration::MAX, |it| it.views().stale_limit());
+                let limit =
+                    resolver.map_or(Duration::MAX, |resolver| resolver.views().stale_limit());
                 let last = self.last.lock().get(
                     Instant::now(),
                     &read,
@@ -83,11 +88,13 @@ impl Responses {
                 if let Some((Content::Reply(whole), age)) = last {
                     return Ok(view::aged(whole.into(), age));
                 }
-                let saved = saved.and_then(|(whole, age, version)| {
-                    let may_read = version == saved::version(permissions.as_ref());
-                    (may_read && age <= oldest.min(limit)).then_some((whole, age))
-                });
-                let (whole, age) = saved.ok_or(failure)?;
+                let Some((whole, age, version)) = saved else {
+                    return Err(failure);
+                };
+                let may_read = version == saved::version(permissions.as_ref());
+                if !may_read || age > oldest.min(limit) {
+                    return Err(failure);
+                }
                 Ok(view::aged(whole.into(), age))
             }
             Err(failure) => {

@@ -32,13 +32,10 @@ pub(super) fn version(permissions: Option<&Permissions>) -> u64 {
 }
 
 fn views<'a>(call: &Call<'a>) -> Option<&'a Views> {
-    Some(
-        call.ctx
-            .resolver
-            .as_ref()
-            .filter(|_| call.discovery)?
-            .views(),
-    )
+    if !call.discovery {
+        return None;
+    }
+    Some(call.ctx.resolver.as_ref()?.views())
 }
 
 pub(super) fn keep(call: &Call<'_>, read: &QueryKey, reply: &Reply, version: u64) {

@@ -131,7 +131,10 @@ impl Table {
             (then, now) => then.is_none() && now.is_none(),
         };
         let age = now.saturating_duration_since(entry.current_at.unwrap_or(now));
-        (is_permitted && age <= max_age).then(|| (entry.content.clone(), age))
+        if !is_permitted || age > max_age {
+            return None;
+        }
+        Some((entry.content.clone(), age))
     }
 }
 

@@ -14,22 +14,22 @@ use crate::message::failure::Failure;
 fn datacenters(item: &Of) -> Vec<&String> {
     let (services, nodes, templated) = match item {
         Of::Policy(policy) => return policy.datacenters.iter().collect(),
-        Of::Token(it) => (
-            &it.service_identities,
-            &it.node_identities,
-            &it.templated_policies,
+        Of::Token(token) => (
+            &token.service_identities,
+            &token.node_identities,
+            &token.templated_policies,
         ),
-        Of::Role(it) => (
-            &it.service_identities,
-            &it.node_identities,
-            &it.templated_policies,
+        Of::Role(role) => (
+            &role.service_identities,
+            &role.node_identities,
+            &role.templated_policies,
         ),
         _ => return Vec::new(),
     };
-    let mut all = Vec::from_iter(services.iter().flat_map(|it| &it.datacenters));
-    all.extend(templated.iter().flat_map(|it| &it.datacenters));
+    let mut all = Vec::from_iter(services.iter().flat_map(|identity| &identity.datacenters));
+    all.extend(templated.iter().flat_map(|policy| &policy.datacenters));
     // The servers refuse an empty one as Consul does.
-    let of_nodes = nodes.iter().map(|it| &it.datacenter);
+    let of_nodes = nodes.iter().map(|identity| &identity.datacenter);
     all.extend(of_nodes.filter(|name| !name.is_empty()));
     all
 }

@@ -21,7 +21,10 @@ fn hash(contents: &impl Message) -> String {
 
 /// The variables of a templated policy; `None` if the template has no variable.
 pub(super) fn variables_document(name: &str) -> Option<documents::TemplateVariables> {
-    (!name.is_empty()).then(|| documents::TemplateVariables {
+    if name.is_empty() {
+        return None;
+    }
+    Some(documents::TemplateVariables {
         name: name.to_owned(),
     })
 }

@@ -28,7 +28,9 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// A member as JSON. `addr`: its IP address as text.
 pub(crate) fn shown<'a>(call: &Call<'_>, member: &'a Member, addr: &'a str) -> MemberJson<'a> {
     let mut tags = member_tags(member);
-    if let Some(report) = tags.get_mut(tag::TROUBLE).filter(|_| !reads_reasons(call)) {
+    if let Some(report) = tags.get_mut(tag::TROUBLE)
+        && !reads_reasons(call)
+    {
         *report = report
             .split_once(':')
             .map_or(HIDDEN, |(outcome, _)| outcome);

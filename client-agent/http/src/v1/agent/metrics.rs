@@ -35,12 +35,14 @@ pub(crate) fn show(call: &Call<'_>) -> Result<Reply, Failure> {
     call.ctx.metrics_read.notify_one();
     let metrics = call.ctx.metrics.as_deref();
     if call.params.get("format") == "prometheus" || is_scraper(call.headers) {
-        return match metrics.filter(|_| call.ctx.prometheus) {
-            Some(metrics) => Ok(Reply::text(metrics.prometheus(rights(call))).header(
-                header::CONTENT_TYPE,
-                "text/plain; version=0.0.4; charset=utf-8",
-            )),
-            None => Err(Failure::new(
+        return match metrics {
+            Some(metrics) if call.ctx.prometheus => {
+                Ok(Reply::text(metrics.prometheus(rights(call))).header(
+                    header::CONTENT_TYPE,
+                    "text/plain; version=0.0.4; charset=utf-8",
+                ))
+            }
+            _ => Err(Failure::new(
                 StatusCode::UNSUPPORTED_MEDIA_TYPE,
                 "Prometheus is not enabled since its retention time is not positive",
             )),

@@ -182,7 +182,8 @@ pub(super) async fn read_names(
             let reader = resolver.reader(options.meta.token.as_deref()).await;
             reader.permissions_version()
         }
-        _ => call.ctx.acls.is_none().then_some(0),
+        _ if call.ctx.acls.is_none() => Some(0),
+        _ => None,
     };
     if let Some(permissions) = permissions {
         // Refreshes do not belong to the trace of this request.
@@ -210,7 +211,11 @@ pub(super) async fn read_names(
             let request = meta.request(request.clone());
             Box::pin(async move { once(&meta, client.list_services(request)).await })
         });
-        let resolver = call.ctx.resolver.as_ref().filter(|_| options.remote());
+        let resolver = if options.remote() {
+            call.ctx.resolver.as_ref()
+        } else {
+            None
+        };
         let stale_limit = resolver.map_or(Duration::MAX, |resolver| resolver.views().stale_limit());
         let get = |max_age| call.ctx.responses.services(&key, max_age, &fetch);
         let (mut found, mut age) = get(cached::max_age(call.headers, stale_limit)).await?;

@@ -62,7 +62,8 @@ pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
                 all: call.params.has("all"),
                 lock_out: call.params.get("lock-out").to_owned(),
             };
-            let (has_id, locks_out) = (!request.id.is_empty(), !request.lock_out.is_empty());
+            let has_id = !request.id.is_empty();
+            let locks_out = !request.lock_out.is_empty();
             if u8::from(has_id) + u8::from(request.all) + u8::from(locks_out) != 1
                 || !matches!(call.params.get("all"), "" | "true")
             {

@@ -39,7 +39,10 @@ impl Listing {
             .bypassed
             .as_ref()
             .filter(|local| !local.instances.is_empty());
-        index_of_parts(self.serving.answer.index, local.map(|it| it.answer.index))
+        index_of_parts(
+            self.serving.answer.index,
+            local.map(|local| local.answer.index),
+        )
     }
 
     /// The fingerprint of the agent's corrections, or 0.

@@ -31,9 +31,11 @@ impl Query<'_> {
         listing: &Listing,
     ) -> Result<(Reply, Option<u64>), Failure> {
         let Selection { plan, target, .. } = selection;
-        let (call, serving) = (self.call, &listing.serving);
+        let call = self.call;
+        let serving = &listing.serving;
         let is_remote = !plan.is_own(&target.id.datacenter);
-        let (mut offered, mut usable) = (None, None);
+        let mut offered = None;
+        let mut usable = None;
         if is_remote {
             let view = ServiceView {
                 instances: serving.instances.clone(),
@@ -71,11 +73,11 @@ impl Query<'_> {
         let mut local = Vec::new();
         if let Some(bypassed_ones) = &listing.bypassed {
             // Two subsets of one service may overlap.
-            let served: HashSet<_> = found
-                .iter()
-                .filter(|_| !is_remote)
-                .map(|row| identity(row))
-                .collect();
+            let served: HashSet<_> = if is_remote {
+                HashSet::new()
+            } else {
+                found.iter().map(|row| identity(row)).collect()
+            };
             let others = listed(plan, &plan.first, bypassed_ones).into_iter();
             let others = others.filter(|row| !served.contains(&identity(row)));
             local.extend(others.map(|row| bypassed(row, &target.id)));
@@ -202,10 +204,11 @@ pub(super) fn listed<'a>(plan: &Plan, target: &Target, found: &'a Found) -> Vec<
     let all = found.instances.iter().map(|entry| &**entry);
     let named = plan.request.matcher.selector();
     // A list with failing instances is for monitoring, and stays whole.
-    let area = named
-        .only_passing
-        .then(|| plan.area(target, all.clone()))
-        .flatten();
+    let area = if named.only_passing {
+        plan.area(target, all.clone())
+    } else {
+        None
+    };
     let is_listed = |entry: &&ServiceHealth| {
         let is_near = area.as_ref().is_none_or(|area| area.contains(entry));
         let is_in_subset = target.id.subset.is_empty()

@@ -134,13 +134,10 @@ pub(crate) async fn query_gateway(
 ) -> Result<(DirectoryReply, ResponseMeta), Failure> {
     let mut options = call.options()?;
     let datacenter = options.meta.datacenter.clone();
-    let gateway = call
-        .ctx
-        .federation
-        .as_ref()
-        .filter(|_| datacenter.is_none())
-        .map(|port| port.directory());
-    let channel = gateway.unwrap_or_else(|| call.channel());
+    let channel = match &call.ctx.federation {
+        Some(gateway) if datacenter.is_none() => gateway.directory(),
+        _ => call.channel(),
+    };
     let pending = current(&channel, &mut options, |channel, meta| {
         let mut client =
             DirectoryClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);

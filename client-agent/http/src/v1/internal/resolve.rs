@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use causeway_agent::resolver::runtime::{Explanation, Pool, Resolver, Selection};
 use causeway_agent::resolver::{Availability, Place, Request, Target, TargetId, Way};
-use causeway_agent::views::{LiveValue, ServiceView, ViewError};
+use causeway_agent::views::{LiveValue, ServiceView};
 use causeway_api::documents::resolve::{ConsideredInstance, ConsideredTarget, Resolution};
 use causeway_api::wan_address::{node_address, service_address};
 use causeway_proto::access::Access;
@@ -94,15 +94,17 @@ pub(crate) async fn explain(call: &Call<'_>) -> Result<Reply, Failure> {
     }
     let mut unusable = unusable.into_inner();
     // No lookup has needed the way to a standby yet, but an operator wants to know it.
-    let tunnel = call
-        .ctx
-        .tunnel
-        .as_ref()
-        .filter(|_| !call.ctx.translate_wan_addrs);
+    let tunnel = if call.ctx.translate_wan_addrs {
+        None
+    } else {
+        call.ctx.tunnel.as_ref()
+    };
     let unexported = explanation.targets.iter().map(|(target, view)| async move {
-        let tunnel = tunnel.filter(|_| view.as_ref().is_ok_and(|live| live.up))?;
-        let is_missing = tunnel.lacks_export(target).await;
-        is_missing.then(|| (target.id.clone(), NO_EXPORT.to_owned()))
+        let is_up = view.as_ref().is_ok_and(|live| live.up);
+        if !is_up || !tunnel?.lacks_export(target).await {
+            return None;
+        }
+        Some((target.id.clone(), NO_EXPORT.to_owned()))
     });
     unusable.extend(Box::pin(join_all(unexported)).await.into_iter().flatten());
 
@@ -264,13 +266,12 @@ fn describe_rules(
     });
 
     for (target, _) in &explanation.targets {
-        let kept = plan.kept_percent(target);
-        rules.extend(kept.map(|kept| {
-            format!(
+        if let Some(kept) = plan.kept_percent(target) {
+            rules.push(format!(
                 "{} is drained, and keeps {kept}% of its lookups.",
                 target.id
-            )
-        }));
+            ));
+        }
     }
     if let Some(split) = &explanation.selection.split {
         let parts = split
@@ -534,10 +535,8 @@ async fn add_addresses(
     selection: &Selection,
     (live, sight): (&LiveValue<ServiceView>, &Sight),
 ) {
-    let (now, deadline) = (
-        resolver.deadline(Duration::ZERO),
-        resolver.deadline(EXPLAIN_TIMEOUT),
-    );
+    let now = resolver.deadline(Duration::ZERO);
+    let deadline = resolver.deadline(EXPLAIN_TIMEOUT);
     let target = &selection.target;
     let matcher = selection.plan.answer_matcher(target, &live.value);
     resolution.rules.extend(matcher.exception());

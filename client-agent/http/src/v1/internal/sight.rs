@@ -35,8 +35,11 @@ impl Sight {
     ) -> Result<Self, Failure> {
         if call.identity.is_none() || *id.datacenter == *resolver.datacenter() {
             let nodes = view.value.instances.iter().flat_map(|one| &one.node);
-            let readable = nodes.filter(|it| call.may(|token| token.node(&it.name, Access::Read)));
-            return Ok(Self::Nodes(readable.map(|it| it.name.clone()).collect()));
+            let readable =
+                nodes.filter(|node| call.may(|token| token.node(&node.name, Access::Read)));
+            return Ok(Self::Nodes(
+                readable.map(|node| node.name.clone()).collect(),
+            ));
         }
         let reader = resolver.reader(call.meta()?.token.as_deref()).await;
         let nodes = Box::pin(reader.readable_nodes(id, view, resolver.deadline(ASK_TIMEOUT))).await;
@@ -52,6 +55,6 @@ impl Sight {
 
     /// Whether the caller may see the service and all its instances.
     pub(super) fn is_whole(&self, view: &ServiceView) -> bool {
-        matches!(self, Self::Nodes(_)) && view.instances.iter().all(|it| self.shows(it))
+        matches!(self, Self::Nodes(_)) && view.instances.iter().all(|instance| self.shows(instance))
     }
 }

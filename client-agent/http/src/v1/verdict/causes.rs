@@ -18,8 +18,9 @@ impl Outages {
         let mut outages = BTreeMap::new();
         let mut cut_off = BTreeSet::new();
         for (name, report) in reports {
-            let has_no_gateway =
-                |it: &Finding| it.is(Kind::Gateways) && it.severity() == Severity::Failure;
+            let has_no_gateway = |finding: &Finding| {
+                finding.is(Kind::Gateways) && finding.severity() == Severity::Failure
+            };
             if report.findings.iter().any(has_no_gateway) {
                 cut_off.insert(name.clone());
             }
@@ -27,9 +28,14 @@ impl Outages {
                 report
                     .findings
                     .iter()
-                    .filter(|it| it.outage_rank().is_some()),
+                    .filter(|finding| finding.outage_rank().is_some()),
             );
-            all.sort_by_key(|it| (it.outage_rank(), it.origin(name) != it.subject));
+            all.sort_by_key(|finding| {
+                (
+                    finding.outage_rank(),
+                    finding.origin(name) != finding.subject,
+                )
+            });
             for finding in all {
                 let key = |at: &str| [at, name].map(str::to_owned);
                 let root = outages
@@ -72,15 +78,19 @@ impl Outages {
         let mut known = [origin, reporter]
             .into_iter()
             .filter_map(|lister| self.basic.get(&[origin, lister].map(str::to_owned)));
-        let outage = known.find(|outage| finding.follows_from(outage))?;
+        let mut outage = known.find(|outage| finding.follows_from(outage))?;
         // The outage may itself have a cause in a third datacenter.
         let basic = outage.origin(origin);
-        let outage = self
-            .basic
-            .get(&[basic, basic].map(str::to_owned))
-            .filter(|it| outage.is(Kind::Link) && it.is(Kind::Link))
-            .unwrap_or(outage);
-        (finding != outage).then(|| Cause {
+        if let Some(deeper) = self.basic.get(&[basic, basic].map(str::to_owned))
+            && outage.is(Kind::Link)
+            && deeper.is(Kind::Link)
+        {
+            outage = deeper;
+        }
+        if finding == outage {
+            return None;
+        }
+        Some(Cause {
             datacenter: outage.subject.clone(),
             name: outage.name.clone(),
         })

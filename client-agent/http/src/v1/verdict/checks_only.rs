@@ -53,22 +53,24 @@ pub(super) async fn report(
     }
     mark_maintenance(&mut report.checks);
 
-    let failing = report.checks.iter().filter(|it| it.status != MAINTENANCE);
-    report
-        .findings
-        .extend(failing.map(|it| it.status_time_ms).min().map(|since| {
-            Finding::new(
-                Kind::Service,
-                Severity::Failure,
-                name,
-                format!("health checks fail in {name}"),
-            )
-            .since(since)
-            .costs(
-                "Services have fewer healthy instances there, or none",
-                "Repair what the checks report, which `causeway health` lists",
-            )
-        }));
+    let failing = report
+        .checks
+        .iter()
+        .filter(|check| check.status != MAINTENANCE);
+    if let Some(since) = failing.map(|check| check.status_time_ms).min() {
+        let finding = Finding::new(
+            Kind::Service,
+            Severity::Failure,
+            name,
+            format!("health checks fail in {name}"),
+        )
+        .since(since)
+        .costs(
+            "Services have fewer healthy instances there, or none",
+            "Repair what the checks report, which `causeway health` lists",
+        );
+        report.findings.push(finding);
+    }
     if is_filtered {
         report
             .findings

@@ -78,8 +78,8 @@ async fn ask(call: &Call<'_>, status: &DatacenterStatus) -> Answer {
     }
 
     let read = call.with_query(&format!("brief&{}", stale_in(name)));
-    let outlook = report.as_mut().and_then(|it| it.outlook.as_mut());
-    let counts = outlook.and_then(|it| it.counts.take());
+    let outlook = report.as_mut().and_then(|report| report.outlook.as_mut());
+    let counts = outlook.and_then(|outlook| outlook.counts.take());
     let reply = if counts.is_some() {
         let inventory = InventoryReply {
             counts,
@@ -149,7 +149,8 @@ fn add_report(federation: &mut Federation, name: &str, report: ReportReply) -> R
         federation.rtts_us.insert(name.to_owned(), rtts_us);
     }
 
-    let (mut is_hidden, mut gaps) = (false, Vec::new());
+    let mut is_hidden = false;
+    let mut gaps = Vec::new();
     for finding in report.findings {
         let is_note = finding.severity() == Severity::Note && finding.services.is_empty();
         match finding.kind() {

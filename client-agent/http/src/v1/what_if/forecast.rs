@@ -158,15 +158,15 @@ impl Federation {
             ("critical", tally.critical),
         ];
         for (status, count) in counts.into_iter().filter(|(_, count)| *count > 0) {
-            let meta = tally
-                .stays_local
-                .then(|| (STAY_LOCAL_KEY.to_owned(), "true".to_owned()));
+            let mut service = Service::default();
+            if tally.stays_local {
+                service
+                    .meta
+                    .insert(STAY_LOCAL_KEY.to_owned(), "true".to_owned());
+            }
             let instance = Arc::new(ServiceHealth {
                 node: Some(Node::default()),
-                service: Some(Service {
-                    meta: meta.into_iter().collect(),
-                    ..Service::default()
-                }),
+                service: Some(service),
                 checks: vec![Check {
                     status: status.to_owned(),
                     ..Check::default()
@@ -182,12 +182,13 @@ impl Federation {
     pub(super) fn add_finding(&mut self, caller: &str, finding: Finding) {
         if finding.services.is_empty() || !finding.served_by.is_empty() {
             let reports = self.reports.entry(caller.to_owned()).or_default();
-            return reports.extend((finding.severity != "note").then_some(finding));
+            if finding.severity != "note" {
+                reports.push(finding);
+            }
+            return;
         }
-        let (obstacles, finding) = (
-            self.obstacles.entry(caller.to_owned()).or_default(),
-            Arc::new(finding),
-        );
+        let obstacles = self.obstacles.entry(caller.to_owned()).or_default();
+        let finding = Arc::new(finding);
         for service in &finding.services {
             let place = (finding.subject.clone(), service.clone());
             obstacles.entry(place).or_insert_with(|| finding.clone());
@@ -233,10 +234,12 @@ impl Federation {
     ) -> (Arc<Rules>, Vec<KnownDatacenter>) {
         let mut rules = Rules::new(own, &self.entries, None);
         rules.drains.clone_from(&self.drains);
-        rules.drains.extend(is_drained.then(|| Drain {
-            datacenter: own.to_owned(),
-            ..Drain::default()
-        }));
+        if is_drained {
+            rules.drains.push(Drain {
+                datacenter: own.to_owned(),
+                ..Drain::default()
+            });
+        }
         let rtts_us = self.rtts_us.get(own);
         let known = self.links.keys().map(|name| KnownDatacenter {
             datacenter: name.as_str().into(),
@@ -254,10 +257,11 @@ impl Federation {
         caller: Option<&str>,
     ) -> Option<Answer> {
         let plan = rules.plan(&Request::plain(name)).ok()?;
-        let view = |target: &Target| match caller.and_then(|it| self.obstacle(it, &target.id)) {
-            Some(_) => Arc::default(),
-            None => self.view(&place(&target.id)),
-        };
+        let view =
+            |target: &Target| match caller.and_then(|caller| self.obstacle(caller, &target.id)) {
+                Some(_) => Arc::default(),
+                None => self.view(&place(&target.id)),
+            };
         let snapshot = |target: &Target| Some(Snapshot::of(view(target), true));
         let found = resolve(
             &plan,
@@ -276,7 +280,8 @@ impl Federation {
             chosen.push(&found.target);
         }
 
-        let (mut serving, mut equals) = (BTreeMap::new(), BTreeMap::new());
+        let mut serving = BTreeMap::new();
+        let mut equals = BTreeMap::new();
         for one in &found.considered {
             let count = || one.target.select(&view(&one.target)).count();
             if one.availability >= Some(Availability::Drained) && chosen.contains(&&one.target) {
@@ -288,7 +293,8 @@ impl Federation {
                 equals.insert(one.target.id.clone(), count());
             }
         }
-        let (mut listed, mut down) = (Vec::new(), Vec::new());
+        let mut listed = Vec::new();
+        let mut down = Vec::new();
         for one in &found.considered {
             if plan.can_fail_over() && !plan.is_by_distance() {
                 listed.push(one.target.id.clone());
@@ -305,7 +311,7 @@ impl Federation {
             stays_local: plan.can_fail_over() && plan.stays_local(&view(&plan.first)),
             can_fail_over: plan.can_fail_over(),
             expects_standby: plan.can_fail_over()
-                && (!plan.is_for_all() || found.considered.iter().skip(1).any(|it| it.is_down)),
+                && (!plan.is_for_all() || found.considered.iter().skip(1).any(|one| one.is_down)),
         })
     }
 
@@ -316,13 +322,13 @@ impl Federation {
         name: &str,
         caller: &str,
     ) -> Vec<&Arc<Finding>> {
-        let ideal = self
-            .obstacles
-            .get(caller)
-            .and_then(|_| self.ask(agent, name, None));
-        let targets = ideal
-            .iter()
-            .flat_map(|it| it.serving.keys().chain(it.equals.keys()));
+        if !self.obstacles.contains_key(caller) {
+            return Vec::new();
+        }
+        let Some(ideal) = self.ask(agent, name, None) else {
+            return Vec::new();
+        };
+        let targets = ideal.serving.keys().chain(ideal.equals.keys());
         targets.filter_map(|id| self.obstacle(caller, id)).collect()
     }
 
@@ -333,9 +339,13 @@ impl Federation {
         name: &str,
         datacenters: &BTreeSet<&String>,
     ) -> Vec<&Arc<Finding>> {
-        let all = self.obstacles.get(caller);
-        let find = |there: &&String| all?.get(&((*there).clone(), name.to_owned()));
-        datacenters.iter().filter_map(find).collect()
+        let Some(obstacles) = self.obstacles.get(caller) else {
+            return Vec::new();
+        };
+        datacenters
+            .iter()
+            .filter_map(|there| obstacles.get(&((*there).clone(), name.to_owned())))
+            .collect()
     }
 
     /// The clusters of which no group would have a majority, with the numbers in words.
@@ -390,7 +400,11 @@ impl Federation {
         }
         // Any datacenter may be the nearest, unless it is known not to have had the service.
         let mut unknown = Vec::from_iter(self.unknown.iter().cloned());
-        unknown.retain(|there| self.last_seen.get(there).is_none_or(|it| it.contains(name)));
+        unknown.retain(|there| {
+            self.last_seen
+                .get(there)
+                .is_none_or(|seen| seen.contains(name))
+        });
         unknown
     }
 
@@ -417,7 +431,7 @@ impl Federation {
             let is_unused = usual.serving.is_empty()
                 && usual.down.is_empty()
                 && !usual.listed.iter().any(is_registered);
-            if is_unused && agent.0.names().any(|it| it == name) {
+            if is_unused && agent.0.names().any(|ruled| ruled == name) {
                 trials.unused_rules.push(name);
             }
             if lost.is_some() {
@@ -500,12 +514,13 @@ impl Federation {
             .collect();
         let is_there = |id: &TargetId| *id.datacenter == *lost;
 
-        let mut movers = BTreeSet::new();
+        let mut movers = BTreeSet::<&str>::new();
         let blocked = self.obstacles.values().flat_map(BTreeMap::keys);
         let blocked = BTreeSet::from_iter(blocked.map(|(datacenter, _)| datacenter));
         for name in self.names() {
             let mut unanswered = Vec::new();
-            let (mut takers, mut gone) = (BTreeMap::new(), BTreeMap::new());
+            let mut takers = BTreeMap::new();
+            let mut gone = BTreeMap::new();
             let mut moves = BTreeMap::<_, Vec<TargetId>>::new();
             for (caller, before, after) in &agents {
                 let Some(mut usual) = self.ask(before, &name, Some(caller)) else {
@@ -535,18 +550,19 @@ impl Federation {
                 if !usual.serving.is_empty() {
                     obstacles = self.in_the_way(after, &name, caller);
                 }
-                let then = self.ask(after, &name, Some(caller));
-                let then = then.filter(|it| !it.serving.is_empty());
-                let stays = then
-                    .as_ref()
-                    .is_none_or(|it| !it.stays_local && it.serving.keys().any(is_there));
+                let afterwards = self.ask(after, &name, Some(caller));
+                let afterwards = afterwards.filter(|answer| !answer.serving.is_empty());
+                let stays = afterwards.as_ref().is_none_or(|answer| {
+                    !answer.stays_local && answer.serving.keys().any(is_there)
+                });
                 // A hidden or misspelt target has no instances that could have been chosen.
                 if stays && !usual.serving.is_empty() {
                     forecast.needed.extend(self.possible_targets(&usual, &name));
                     for finding in self.named_obstacles(caller, &name, &blocked) {
-                        match finding.severity.as_str() {
-                            "warning" | "failure" => obstacles.push(finding),
-                            _ => drop(forecast.doubts.insert(finding.text())),
+                        if matches!(finding.severity.as_str(), "warning" | "failure") {
+                            obstacles.push(finding);
+                        } else {
+                            forecast.doubts.insert(finding.text());
                         }
                     }
                 }
@@ -554,14 +570,16 @@ impl Federation {
                 let is_in_use = self
                     .views
                     .contains_key(&((*caller).to_owned(), name.clone()));
-                let faults = obstacles.iter().filter(|it| match it.severity.as_str() {
-                    "note" => is_in_use,
-                    severity => severity != "planned",
-                });
-                forecast
-                    .broken
-                    .extend(faults.map(|it| (it.text(), Arc::clone(it))));
-                let Some(then) = then else {
+                for &finding in &obstacles {
+                    let is_fault = match finding.severity.as_str() {
+                        "note" => is_in_use,
+                        severity => severity != "planned",
+                    };
+                    if is_fault {
+                        forecast.broken.insert(finding.text(), Arc::clone(finding));
+                    }
+                }
+                let Some(afterwards) = afterwards else {
                     unanswered.push(*caller);
                     let is_served_there = !usual.serving.is_empty();
                     // A role has one healthy instance by design, and a blocked target has a finding.
@@ -574,20 +592,22 @@ impl Federation {
                     }
                     continue;
                 };
-                let hold = match then.stays_local {
-                    true => Some(format!("it sets {STAY_LOCAL_KEY}")),
-                    false => obstacles.first().map(|it| it.detail.clone()),
+                let hold = if afterwards.stays_local {
+                    Some(format!("it sets {STAY_LOCAL_KEY}"))
+                } else {
+                    obstacles.first().map(|finding| finding.detail.clone())
                 };
-                if let Some(reason) = hold.filter(|_| then.serving.keys().any(is_there)) {
+                let is_still_there = afterwards.serving.keys().any(is_there);
+                if is_still_there && let Some(reason) = hold {
                     forecast.held.insert(name.clone(), reason);
-                } else if then.serving.keys().any(is_there) {
-                    let reason = if then.can_fail_over {
+                } else if is_still_there {
+                    let reason = if afterwards.can_fail_over {
                         "its other targets have no healthy instance, or are drained"
                     } else {
                         NO_RULE
                     };
                     forecast.unmoved.insert(name.clone(), reason.to_owned());
-                    if then.expects_standby && needs_standby {
+                    if afterwards.expects_standby && needs_standby {
                         forecast.without_standby.push(name.clone());
                     }
                 } else if !usual.serving.is_empty() && !broken.contains_key(name.as_str()) {
@@ -595,8 +615,8 @@ impl Federation {
                         forecast.unlisted.push(name.clone());
                     }
                     gone.extend(usual.serving);
-                    moves.insert(*caller, Vec::from_iter(then.serving.keys().cloned()));
-                    takers.extend(then.serving.into_iter().chain(then.equals));
+                    moves.insert(*caller, Vec::from_iter(afterwards.serving.keys().cloned()));
+                    takers.extend(afterwards.serving.into_iter().chain(afterwards.equals));
                 }
             }
 
@@ -625,13 +645,13 @@ impl Federation {
         forecast
             .doubts
             .retain(|text| !forecast.broken.contains_key(text));
-        let reports = movers
-            .into_iter()
-            .filter_map(|it| self.reports.get(it))
-            .flatten();
-        forecast
-            .broken
-            .extend(reports.map(|it| (it.text(), Arc::new(it.clone()))));
+        for caller in movers {
+            for finding in self.reports.get(caller).into_iter().flatten() {
+                forecast
+                    .broken
+                    .insert(finding.text(), Arc::new(finding.clone()));
+            }
+        }
         forecast
     }
 }
