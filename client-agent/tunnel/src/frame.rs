@@ -220,10 +220,12 @@ impl Refusal {
         }
     }
 
-    /// Of an unknown `miss`, only the kind of the refusal counts.
+    /// Decodes a refusal. If `miss` is unknown, the result still has the kind that `code` names.
     fn from_codes(code: u32, miss: u32) -> Self {
-        let of_kind = Self::ALL.into_iter().filter(|it| it.code() == code);
-        let closest = of_kind.max_by_key(|it| it.miss_code() == miss);
+        let of_kind = Self::ALL
+            .into_iter()
+            .filter(|refusal| refusal.code() == code);
+        let closest = of_kind.max_by_key(|refusal| refusal.miss_code() == miss);
         closest.unwrap_or(Self::Other)
     }
 }
@@ -473,7 +475,9 @@ impl Decoder {
                 }
                 // The frames of an envelope simply follow its header.
                 let is_unwrapped = kind == EARLY && self.takes_early_frames;
-                self.frame = (!is_unwrapped).then_some((kind, len));
+                if !is_unwrapped {
+                    self.frame = Some((kind, len));
+                }
                 continue;
             };
 
@@ -486,7 +490,8 @@ impl Decoder {
                     return Ok(None);
                 }
                 let chunk = input.split_to(input.len().min(left));
-                self.frame = (left > chunk.len()).then(|| (kind, left - chunk.len()));
+                let left = left - chunk.len();
+                self.frame = if left > 0 { Some((kind, left)) } else { None };
                 return Ok(Some(Frame::Data(chunk)));
             }
 

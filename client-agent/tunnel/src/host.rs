@@ -39,12 +39,13 @@ pub struct Scope {
     /// The lookup's own conditions.
     #[prost(message, required, tag = "2")]
     pub selector: Selector,
-    /// Set for the address of one row of a health list.
+    /// Set for the address of one row of an HTTP health response.
     #[prost(message, optional, tag = "3")]
     pub row: Option<Row>,
 }
 
-/// The instances on one node, for a program that chooses among the rows of a list itself.
+/// One row of an HTTP health response (`/v1/health/service/NAME`), for a program that chooses among
+/// the rows itself. The row's virtual address leads to the service's instances on one node.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Message)]
 pub struct Row {
     /// The node, in lower case.

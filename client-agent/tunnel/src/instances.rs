@@ -9,7 +9,7 @@ const MEMBER_CHECK: &str = "serfHealth";
 
 /// Whether the node of an instance is a member, and not only an entry of the catalog.
 pub(crate) fn has_agent(instance: &ServiceHealth) -> bool {
-    instance.checks.iter().any(|it| it.id == MEMBER_CHECK)
+    instance.checks.iter().any(|check| check.id == MEMBER_CHECK)
 }
 
 /// The node of an instance, in lower case, and one of its ports.

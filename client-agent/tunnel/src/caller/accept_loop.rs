@@ -145,7 +145,9 @@ impl AcceptLoop {
             state.hosts.get(&*self.host)?.selected.clone()
         };
         let evaluated = selected.and_then(|selected| selected.evaluated());
-        let instances = evaluated.as_ref().map_or(&[][..], |it| &it.drawable);
+        let instances = evaluated
+            .as_ref()
+            .map_or(&[][..], |evaluated| &evaluated.drawable);
         draw(instances, target, &mut rand::rng())
     }
 

@@ -23,29 +23,38 @@ fn add_tags(selector: &mut Selector, row: &Row) {
     selector.tags = normalized(selector.tags.iter().chain(&row.tags).map(String::as_str));
 }
 
+/// A selector as a [`Target`] carries it. The default one is left out.
+pub(super) fn unless_default(selector: Selector) -> Option<Box<Selector>> {
+    if selector == Selector::default() {
+        return None;
+    }
+    Some(Box::new(selector))
+}
+
 impl Inner {
-    /// The target of a flow to this port after the `refused` places have not accepted it. Only an address to
-    /// which a plain name has led has one. A list that names the datacenter has exact rows instead.
+    /// The target of a flow to this port after the `refused` places have not accepted it. There is a substitute
+    /// only if a plain name has led to the address. A list that names the datacenter has exact rows instead.
     pub(super) fn substitute(&self, host: &Host, port: u16, refused: &[Place]) -> Option<Target> {
         if !self.uses.is_fallback(host) || host.row().is_some_and(|row| row.is_exact) {
             return None;
         }
         let role = self.state.lock().hosts.get(host)?.roles.get(&port).cloned();
         let planned = self.selected(host)?.planned(&self.parts.resolver);
-        let (views, role) = (&self.parts.views, role.unwrap_or_default());
+        let views = &self.parts.views;
+        let role = role.unwrap_or_default();
         let place = planned.draw_substitute(views, &role, refused, &mut rand::rng())?;
 
         let mut selector = planned.selector().ok()?.clone();
         if let Some(row) = host.row() {
             add_tags(&mut selector, row);
         }
-        let at_same_port = refused.iter().filter(|it| it.port == place.port);
+        let at_same_port = refused.iter().filter(|other| other.port == place.port);
         Some(Target {
             service: planned.service.to_string(),
             port: place.port.into(),
             from_node: self.parts.node.clone(),
-            selector: (selector != Selector::default()).then(|| Box::new(selector)),
-            avoided_nodes: at_same_port.map(|it| it.node.clone()).collect(),
+            selector: unless_default(selector),
+            avoided_nodes: at_same_port.map(|other| other.node.clone()).collect(),
             drawn_node: place.node,
             ..Target::default()
         })
@@ -81,7 +90,8 @@ impl Inner {
             return Some(Ok(target));
         };
 
-        let (planned, views) = (selected.planned(&self.parts.resolver), &self.parts.views);
+        let planned = selected.planned(&self.parts.resolver);
+        let views = &self.parts.views;
         let mut selector = match planned.selector() {
             Ok(selector) => selector.clone(),
             Err(error) => return Some(Err(error)),
@@ -90,17 +100,23 @@ impl Inner {
             && !exports.ports(&planned.service).contains(&port)
             && selected.has_port(&planned, views, port) == Some(false)
             && self.uses.only_plain(host).is_some();
-        let successor = is_withdrawn
-            .then(|| planned.draw_places(views, &role, &mut rand::rng()))
-            .and_then(|places| Some(places.first()?.port));
-        match (host.row(), successor) {
-            (Some(row), None) => (target.node, selector) = (row.node.clone(), Selector::default()),
-            (Some(row), Some(_)) => add_tags(&mut selector, row),
-            (None, _) => {}
+        let mut successor = None;
+        if is_withdrawn {
+            let places = planned.draw_places(views, &role, &mut rand::rng());
+            successor = places.first().map(|place| place.port);
+        }
+        if let Some(row) = host.row() {
+            if successor.is_some() {
+                // Any instance that has the row's tags may stand in for the withdrawn one.
+                add_tags(&mut selector, row);
+            } else {
+                target.node.clone_from(&row.node);
+                selector = Selector::default();
+            }
         }
         target.service = planned.service.to_string();
         target.port = successor.unwrap_or(port).into();
-        target.selector = (selector != Selector::default()).then(|| Box::new(selector));
+        target.selector = unless_default(selector);
         Some(Ok(target))
     }
 }

@@ -225,7 +225,7 @@ impl Dial {
             _ => {}
         };
         let answer = first_answer(&mut stream, Instant::now() + OPEN_TIMEOUT, note).await;
-        if uptime.is_some_and(|it| it <= self.started.elapsed()) {
+        if uptime.is_some_and(|uptime| uptime <= self.started.elapsed()) {
             let holder = first.sought_holder().unwrap_or_default();
             let text = format!(
                 "{holder} has restarted while the connection was being opened, and its first bytes \
@@ -252,7 +252,7 @@ impl Dial {
     fn pass_over(&mut self, holder: String) -> bool {
         let entrance = self.entrance.as_ref();
         // The instance may have been withdrawn while the flow was on its way.
-        if let Some(next) = entrance.and_then(|it| it.successor(&self.target)) {
+        if let Some(next) = entrance.and_then(|entrance| entrance.successor(&self.target)) {
             self.target = next;
             return true;
         }
@@ -265,7 +265,9 @@ impl Dial {
         }
         let port = u16::try_from(self.target.port).unwrap_or_default();
         self.refused.push(Place::new(&self.target.node, port));
-        let Some(next) = entrance.and_then(|it| it.substitute(&self.target, &self.refused)) else {
+        let Some(next) =
+            entrance.and_then(|entrance| entrance.substitute(&self.target, &self.refused))
+        else {
             return false;
         };
         self.target = next;

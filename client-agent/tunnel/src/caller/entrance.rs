@@ -40,7 +40,10 @@ impl Entrance {
             target.port == u32::from(self.port)
                 && target.node.is_empty() == self.host.row().is_none()
         };
-        (self.host.kind == Kind::Service && is_own(last) && !is_own(&next)).then_some(Target {
+        if self.host.kind != Kind::Service || !is_own(last) || is_own(&next) {
+            return None;
+        }
+        Some(Target {
             from_port: last.from_port,
             ..next
         })

@@ -59,7 +59,7 @@ pub(super) fn draw(
     target: &Target,
     rng: &mut impl RngExt,
 ) -> Option<Drawn> {
-    let listens = |one: &Drawable| one.ports.iter().any(|it| u32::from(*it) == target.port);
+    let listens = |one: &Drawable| one.ports.iter().any(|port| u32::from(*port) == target.port);
     // A port that no instance has registered is a further one of the export, which all of them have.
     let is_further = !instances.iter().any(listens);
     let weight = |one: &Drawable| match is_further || listens(one) {
@@ -131,8 +131,10 @@ impl Holders {
     /// Notes when a flow has begun, and for how long it has waited for its receipt.
     pub(super) fn learn_wait(&mut self, started: Instant, wait: Duration) {
         self.unanswered.retain(|start| *start > started);
-        // It grows slowly, in case the path has become longer.
-        let earlier = self.round_trip.map_or(wait, |it| it * 9 / 8);
+        // The estimate grows slowly, in case the path has become longer.
+        let earlier = self
+            .round_trip
+            .map_or(wait, |round_trip| round_trip * 9 / 8);
         self.round_trip = Some(wait.min(earlier));
     }
 

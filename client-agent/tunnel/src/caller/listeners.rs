@@ -88,30 +88,28 @@ impl Tunnel {
         let listener = listeners
             .iter()
             .find(|listener| listener.admits(client) && listener.host == *host)?;
-        let rival = assumed_ports.iter().find_map(|port| {
+        for port in assumed_ports {
             let at = SocketAddrV4::new(*listener.address.ip(), *port);
-            match listeners.iter().find(|other| other.address == at) {
-                Some(other) => (other.host != *host && other.admits(client))
-                    .then(|| (at, other.host.to_string())),
-                None => is_used(*at.ip(), *port).then(|| (at, "another program".to_owned())),
-            }
-        });
-        Some(match rival {
-            Some((at, other)) => {
-                let reason = format!(
-                    "its port at {at} leads to {other}; give the listener another address, or use \
-                     SRV"
-                );
-                Addressing::Unavailable(reason.into())
-            }
-            None => Addressing::clone(&listener.addressing.load()),
-        })
+            let other = match listeners.iter().find(|other| other.address == at) {
+                Some(other) if other.host != *host && other.admits(client) => {
+                    other.host.to_string()
+                }
+                None if is_used(*at.ip(), *port) => "another program".to_owned(),
+                _ => continue,
+            };
+            let reason = format!(
+                "its port at {at} leads to {other}; give the listener another address, or use SRV"
+            );
+            return Some(Addressing::Unavailable(reason.into()));
+        }
+        Some(Addressing::clone(&listener.addressing.load()))
     }
 
     /// Serves the listeners until the tunnel stops.
     pub(super) fn start_listeners(&self) {
         for listener in &self.0.parts.listeners {
-            let (tunnel, listener) = (self.clone(), listener.clone());
+            let tunnel = self.clone();
+            let listener = listener.clone();
             self.0.tasks.spawn(async move {
                 let both = async {
                     tokio::join!(tunnel.follow_listener(&listener), tunnel.0.serve(&listener))
@@ -126,7 +124,8 @@ impl Tunnel {
         let mut worked_at = Instant::now();
         let mut is_logged = false;
         loop {
-            let (inner, host) = (&self.0, &listener.host);
+            let inner = &self.0;
+            let host = &listener.host;
             inner
                 .await_exports(
                     &host.datacenter,

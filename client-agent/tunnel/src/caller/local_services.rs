@@ -32,13 +32,15 @@ enum UsedBy {
 type Probe = fn(IpAddr, u16) -> Result<(), ErrorKind>;
 
 fn probe_tcp(ip: IpAddr, port: u16) -> Result<(), ErrorKind> {
-    sockets::open(ip, port).map(drop).map_err(|it| it.kind())
+    sockets::open(ip, port)
+        .map(drop)
+        .map_err(|error| error.kind())
 }
 
 fn probe_udp(ip: IpAddr, port: u16) -> Result<(), ErrorKind> {
     UdpSocket::bind((ip, port))
         .map(drop)
-        .map_err(|it| it.kind())
+        .map_err(|error| error.kind())
 }
 
 fn used_by(local: &LocalPorts, port: u16, probe: Probe) -> UsedBy {

@@ -170,7 +170,11 @@ impl Name {
         if exists == self.gone_since.is_some() {
             self.metrics.show();
         }
-        self.gone_since = (!exists).then(|| self.gone_since.unwrap_or(now));
+        if exists {
+            self.gone_since = None;
+        } else if self.gone_since.is_none() {
+            self.gone_since = Some(now);
+        }
     }
 
     /// The answer that its ports allow now. `is_redirected`: the firewall rule serves them.

@@ -80,7 +80,10 @@ fn parse(line: &str) -> Option<Host> {
             )
         }
     };
-    (!host.name.is_empty() && !datacenter.is_empty()).then_some(host)
+    if host.name.is_empty() || datacenter.is_empty() {
+        return None;
+    }
+    Some(host)
 }
 
 #[cfg(test)]

@@ -103,7 +103,8 @@ impl Tunnel {
         instance: &ServiceHealth,
         translates: bool,
     ) -> Option<bool> {
-        let (neighbours, views) = (&self.0.neighbours, &self.0.parts.views);
+        let neighbours = &self.0.neighbours;
+        let views = &self.0.parts.views;
         if datacenter == views.datacenter() || self.has_route(datacenter) {
             return None;
         }
@@ -117,7 +118,12 @@ impl Tunnel {
         let local = views.peek_service(views.datacenter(), &service);
         let instances = local.iter().flat_map(|view| &view.instances);
         let mut nodes = instances.filter_map(|one| one.node.as_ref());
-        Some(!nodes.any(|node| names.iter().any(|it| it.eq_ignore_ascii_case(&node.name))))
+        let is_registered = nodes.any(|node| {
+            names
+                .iter()
+                .any(|name| name.eq_ignore_ascii_case(&node.name))
+        });
+        Some(!is_registered)
     }
 }
 
@@ -125,7 +131,10 @@ impl<'a> Asker<'a> {
     /// The tunnel, if the agent has chosen this target and gives the addresses of its catalog.
     fn guessing(&self, to: &Selection, addressing: &Addressing) -> Option<&'a Tunnel> {
         let is_guess = to.is_chosen() && *addressing == Addressing::Direct;
-        let tunnel = self.tunnel.filter(|_| is_guess)?;
+        if !is_guess {
+            return None;
+        }
+        let tunnel = self.tunnel?;
         tunnel.0.update_neighbours();
         Some(tunnel)
     }
@@ -142,7 +151,9 @@ impl<'a> Asker<'a> {
 
     /// Waits for that view, if it is needed.
     pub async fn read_local_view(&self, to: &Selection, view: &ServiceView) {
-        if let Some(tunnel) = self.tunnel.filter(|_| self.awaits_local_view(to, view)) {
+        if let Some(tunnel) = self.tunnel
+            && self.awaits_local_view(to, view)
+        {
             tunnel.read_local_view(&to.target.id.service).await;
         }
     }
@@ -153,7 +164,8 @@ impl<'a> Asker<'a> {
         let Some(tunnel) = self.guessing(to, addressing) else {
             return omitted;
         };
-        let (id, views) = (&to.target.id, &tunnel.0.parts.views);
+        let id = &to.target.id;
+        let views = &tunnel.0.parts.views;
         let view = views.peek_service(&id.datacenter, &id.service);
         for one in view.iter().flat_map(|view| &view.instances) {
             if tunnel.leads_to_neighbour(&id.datacenter, one, self.translates) == Some(true) {
@@ -172,20 +184,24 @@ impl<'a> Asker<'a> {
         view: &ServiceView,
         addressing: &Addressing,
     ) -> Option<Result<ServiceView, Overlap>> {
-        let (tunnel, datacenter) = (self.guessing(to, addressing)?, &to.target.id.datacenter);
+        let tunnel = self.guessing(to, addressing)?;
+        let datacenter = &to.target.id.datacenter;
         let judge =
             |one: &ServiceHealth| tunnel.leads_to_neighbour(datacenter, one, self.translates);
-        view.instances.iter().find_map(|one| judge(one))?;
+        if view.instances.iter().all(|one| judge(one).is_none()) {
+            return None;
+        }
 
         let mut rest = view.clone();
         rest.instances.retain(|one| judge(one) != Some(true));
         let matcher = to.plan.answer_matcher(&to.target, view);
         let is_left = matcher.select(datacenter, &rest).next().is_some();
-        let lost = matcher.select(datacenter, view).next().filter(|_| !is_left);
-        let overlap = lost.map(|one| Overlap {
-            datacenter: datacenter.clone(),
-            address: address(one.instance, self.translates).to_owned(),
-        });
-        Some(overlap.map_or(Ok(rest), Err))
+        if !is_left && let Some(lost) = matcher.select(datacenter, view).next() {
+            return Some(Err(Overlap {
+                datacenter: datacenter.clone(),
+                address: address(lost.instance, self.translates).to_owned(),
+            }));
+        }
+        Some(Ok(rest))
     }
 }

@@ -72,10 +72,15 @@ impl Outliers {
             let Suspect::Row(other, port) = suspect else {
                 break;
             };
-            let Some(row) = other.row().filter(|_| other.with_row(None) == *host) else {
+            let Some(row) = other.row() else {
                 break;
             };
-            found.extend(suspicion.is_confirmed.then(|| (row.clone(), *port)));
+            if other.with_row(None) != *host {
+                break;
+            }
+            if suspicion.is_confirmed {
+                found.push((row.clone(), *port));
+            }
         }
         found
     }
@@ -86,10 +91,14 @@ impl Tunnel {
     pub fn until_trial(&self, pool: &Pool) -> Option<Duration> {
         let all = self.0.outliers.0.lock();
         let suspicion = all.get(&Suspect::Pool(pool.clone()))?;
-        let wait = suspicion
-            .next_trial
-            .saturating_duration_since(Instant::now());
-        suspicion.is_confirmed.then_some(wait)
+        if !suspicion.is_confirmed {
+            return None;
+        }
+        Some(
+            suspicion
+                .next_trial
+                .saturating_duration_since(Instant::now()),
+        )
     }
 }
 
@@ -101,8 +110,11 @@ impl Inner {
         {
             name.accepted_at = Some(Instant::now());
         }
-        let is_usual = matches!(fate, Fate::Accepted) && self.outliers.0.lock().is_empty();
-        if is_usual || !self.uses.is_fallback(host) {
+        // A success matters only if it can end a suspicion.
+        if matches!(fate, Fate::Accepted) && self.outliers.0.lock().is_empty() {
+            return;
+        }
+        if !self.uses.is_fallback(host) {
             return;
         }
         let Some((pool, places)) = self.pool_of(host) else {
@@ -113,7 +125,8 @@ impl Inner {
             return;
         }
 
-        let (pool, row) = (Suspect::Pool(pool), Suspect::Row(host.clone(), port));
+        let pool = Suspect::Pool(pool);
+        let row = Suspect::Row(host.clone(), port);
         match fate {
             Fate::Accepted => {
                 self.acquit(&pool);
@@ -142,7 +155,8 @@ impl Inner {
         state.hosts.get(&host.with_row(None))?.accepted_at
     }
 
-    /// Many services have a port for both protocols. Only one that has never accepted TCP is excused.
+    /// Counts a refusal at a UDP port as a failure if the name has accepted TCP before, since many
+    /// services use one port for both protocols.
     fn weigh(&self, host: &Host, evidence: Evidence) -> Evidence {
         let uses_tcp = self.accepted_at(host).is_some();
         match evidence {
@@ -186,14 +200,17 @@ impl Inner {
         });
     }
 
+    /// Ends a suspicion and its trials. A suspect that was confirmed gets traffic again.
     fn acquit(&self, suspect: &Suspect) {
         let mut all = self.outliers.0.lock();
         let Some(suspicion) = all.remove(suspect) else {
             return;
         };
         suspicion.trials.cancel();
+        if !suspicion.is_confirmed {
+            return;
+        }
         match suspect {
-            _ if !suspicion.is_confirmed => {}
             Suspect::Pool(pool) => self.parts.resolver.set_failure(pool, None),
             Suspect::Row(host, port) => {
                 drop(all);
@@ -206,9 +223,12 @@ impl Inner {
     /// Applies a trial that has failed, unless a connection was accepted meanwhile.
     fn confirm(&self, suspect: &Suspect, trials: &CancellationToken, ended: &Outcome) {
         let mut all = self.outliers.0.lock();
-        let Some(suspicion) = all.get_mut(suspect).filter(|_| !trials.is_cancelled()) else {
+        let Some(suspicion) = all.get_mut(suspect) else {
             return;
         };
+        if trials.is_cancelled() {
+            return;
+        }
         let was_confirmed = std::mem::replace(&mut suspicion.is_confirmed, true);
         let reason = ended.reason().unwrap_or_default();
         match suspect {
@@ -239,7 +259,7 @@ impl Inner {
             let evidence = self
                 .make_trial(&host.datacenter, &exports, &targets, HEAD_START)
                 .await;
-            match evidence.map(|it| self.weigh(&host, it)) {
+            match evidence.map(|evidence| self.weigh(&host, evidence)) {
                 None | Some(Evidence::Accepted | Evidence::OnlyUdp(_)) => {
                     return self.acquit(&suspect);
                 }
@@ -270,10 +290,12 @@ impl Inner {
             Suspect::Pool(suspected) if *suspected != pool => return Vec::new(),
             Suspect::Pool(_) => {
                 let refusing = self.outliers.refusing_rows(host);
-                let is_it = |(row, port): &(Row, u16), place: &Place| {
-                    row.node == place.node && *port == place.port
-                };
-                places.sort_by_cached_key(|place| refusing.iter().any(|it| is_it(it, place)));
+                // Instances that are known to refuse come last.
+                places.sort_by_cached_key(|place| {
+                    refusing
+                        .iter()
+                        .any(|(row, port)| row.node == place.node && *port == place.port)
+                });
             }
             Suspect::Row(_, port) => places.retain(|place| place.port == *port),
         }

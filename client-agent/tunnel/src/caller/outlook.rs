@@ -61,18 +61,35 @@ impl Inner {
         if !taken.is_empty() {
             self.detect_redirect_rule().await;
         }
-        match *self.redirected.borrow() {
-            true => BTreeSet::new(),
-            false => taken,
+        // With the firewall rule, the agent needs no listener at these ports.
+        if *self.redirected.borrow() {
+            return BTreeSet::new();
         }
+        taken
     }
 
-    /// The same for UDP, for which no firewall rule helps.
+    /// Those of the ports at which the agent could not take datagrams. No firewall rule helps there.
     fn taken_udp_ports(&self, ports: BTreeSet<u16>) -> BTreeSet<u16> {
         let local = (self.parts.local_ports)();
         let mut shared = self.state.lock().shared_ports.clone();
         let tried = tried_ports(ports, &local);
         BTreeSet::from_iter(tried.filter(|port| !shared.can_offer_udp(&local, *port)))
+    }
+}
+
+/// The resolver's assessment of a target, if the lookup has considered it.
+fn assessment_of<'a>(followed: &Followed<'a>, target: &Target) -> Option<&'a Assessment> {
+    followed
+        .considered
+        .iter()
+        .find(|assessment| assessment.target.id == target.id)
+}
+
+fn blocked(target: &Target, port: Option<u16>) -> Blocked {
+    Blocked {
+        datacenter: target.id.datacenter.to_string(),
+        service: target.id.service.to_string(),
+        port,
     }
 }
 
@@ -89,7 +106,10 @@ impl Review<'_> {
     /// Whether a target is exported; `None`: connections to it take a route.
     fn is_exported(&self, target: &Target) -> Option<bool> {
         let exports = self.exports.get(&*target.id.datacenter)?;
-        (!exports.is_empty()).then(|| exports.allow(&target.id.service))
+        if exports.is_empty() {
+            return None;
+        }
+        Some(exports.allow(&target.id.service))
     }
 
     /// Whether the address of every instance leads to an unrelated machine of this datacenter.
@@ -107,34 +127,36 @@ impl Review<'_> {
     }
 
     /// The port on which the agent listens when a target answers.
-    fn port(&self, one: &Assessment) -> Option<u16> {
-        one.port
-            .filter(|_| self.is_exported(&one.target) == Some(true))
+    fn port(&self, assessment: &Assessment) -> Option<u16> {
+        let port = assessment.port?;
+        if self.is_exported(&assessment.target) != Some(true) {
+            return None;
+        }
+        Some(port)
     }
 
     /// The same port, if it is exported for UDP too.
-    fn udp_port(&self, one: &Assessment) -> Option<u16> {
-        let (id, port) = (&one.target.id, self.port(one)?);
+    fn udp_port(&self, assessment: &Assessment) -> Option<u16> {
+        let id = &assessment.target.id;
+        let port = self.port(assessment)?;
         let exported = self.exports.get(&*id.datacenter)?.udp_ports(&id.service);
-        exported.contains(&port).then_some(port)
+        exported.get(&port).copied()
     }
 
-    /// Lookups do not say which protocol they are for, so such a port changes no way.
+    /// A target's UDP port, if this machine cannot take datagrams there. Lookups do not say which
+    /// protocol they are for, so such a port does not affect [`Self::way`].
     fn taken_udp_port(&self, followed: &Followed<'_>, target: &Target) -> Option<u16> {
-        let mut considered = followed.considered.iter();
-        let port = self.udp_port(considered.find(|it| it.target.id == target.id)?)?;
-        self.outlook.taken_udp_ports.contains(&port).then_some(port)
+        let port = self.udp_port(assessment_of(followed, target)?)?;
+        self.outlook.taken_udp_ports.get(&port).copied()
     }
 
+    /// A target's port, if this machine cannot listen on it.
     fn taken_port(&self, followed: &Followed<'_>, target: &Target) -> Option<u16> {
-        let one = followed
-            .considered
-            .iter()
-            .find(|it| it.target.id == target.id)?;
-        self.port(one)
-            .filter(|port| self.outlook.taken_ports.contains(port))
+        let port = self.port(assessment_of(followed, target)?)?;
+        self.outlook.taken_ports.get(&port).copied()
     }
 
+    /// Whether the programs of this machine can reach a target.
     fn way(&self, followed: &Followed<'_>, target: &Target) -> Way {
         let has_no_route = self.exports.contains_key(&*target.id.datacenter);
         match self.is_exported(target) {
@@ -146,24 +168,23 @@ impl Review<'_> {
         }
     }
 
+    /// Adds the findings about one lookup to the outlook.
     fn add(&mut self, followed: &Followed<'_>) {
         let way = |to: &Arc<Target>| Ok::<_, Infallible>(self.way(followed, to));
-        let Ok(target) = match followed.steering.filter(|_| followed.has_local_caller) {
-            Some(steering) => steering.choose(followed.target, way),
-            None => Ok(followed.target),
+        let Ok(target) = match followed.steering {
+            Some(steering) if followed.has_local_caller => steering.choose(followed.target, way),
+            _ => Ok(followed.target),
         };
-        let blocked = |target: &Target, port| Blocked {
-            datacenter: target.id.datacenter.to_string(),
-            service: target.id.service.to_string(),
-            port,
-        };
-        let failing = followed.considered.iter();
-        for one in failing.filter(|it| it.availability == Some(Availability::Failing)) {
-            let set = match one.target.id == target.id {
-                true => &mut self.outlook.stranded,
-                false => &mut self.outlook.avoided,
-            };
-            set.insert(blocked(&one.target, None));
+        for assessment in followed.considered {
+            if assessment.availability != Some(Availability::Failing) {
+                continue;
+            }
+            let failing = blocked(&assessment.target, None);
+            if assessment.target.id == target.id {
+                self.outlook.stranded.insert(failing);
+            } else {
+                self.outlook.avoided.insert(failing);
+            }
         }
 
         let plan = followed.plan;
@@ -208,21 +229,25 @@ impl Tunnel {
             outlook: Outlook::default(),
         };
         for (name, known) in &self.0.state.lock().datacenters {
-            let exports = known.exports.clone().filter(|_| !self.has_route(name));
-            review
-                .exports
-                .extend(exports.map(|it| (name.clone(), it.of_node(Some(&self.0.parts.node)))));
+            if let Some(exports) = &known.exports
+                && !self.has_route(name)
+            {
+                let exports = exports.of_node(Some(&self.0.parts.node));
+                review.exports.insert(name.clone(), exports);
+            }
         }
 
         let resolver = &self.0.parts.resolver;
-        let (mut ports, mut udp_ports) = (BTreeSet::new(), BTreeSet::new());
+        let mut ports = BTreeSet::new();
+        let mut udp_ports = BTreeSet::new();
         resolver.for_each_followed(|followed| {
-            let considered = followed
-                .considered
-                .iter()
-                .filter(|_| followed.has_local_caller);
-            ports.extend(considered.clone().filter_map(|one| review.port(one)));
-            udp_ports.extend(considered.filter_map(|one| review.udp_port(one)));
+            if !followed.has_local_caller {
+                return;
+            }
+            for assessment in followed.considered {
+                ports.extend(review.port(assessment));
+                udp_ports.extend(review.udp_port(assessment));
+            }
         });
         review.outlook.taken_ports = self.0.taken_ports(ports).await;
         review.outlook.taken_udp_ports = self.0.taken_udp_ports(udp_ports);

@@ -54,11 +54,10 @@ impl ConnectablePorts {
             return Some(Self::default());
         }
         let own = evaluated.ports.clone();
-        let obstacle = evaluated
-            .planned
-            .selector()
-            .err()
-            .filter(|_| !evaluated.planned.is_provisional);
+        let obstacle = match evaluated.planned.selector() {
+            Err(error) if !evaluated.planned.is_provisional => Some(error),
+            _ => None,
+        };
         if own.is_empty() || obstacle.is_some() {
             return Some(Self {
                 registered: own,
@@ -114,24 +113,25 @@ impl ConnectablePorts {
         exports: &Exports,
         is_fallback: impl Fn() -> bool,
     ) {
-        let Some(evaluated) = remote.selected.as_ref().and_then(|it| it.evaluated()) else {
+        let Some(evaluated) = remote
+            .selected
+            .as_ref()
+            .and_then(|selected| selected.evaluated())
+        else {
             return;
         };
-        let (service, now) = (&evaluated.planned.service, Instant::now());
-        let had_own = remote
-            .tcp
-            .ports
-            .keys()
-            .filter(|port| !remote.further.contains(port));
-        let lost = Vec::from_iter(
-            had_own
-                .filter(|port| !self.ports.contains_key(port))
-                .copied(),
-        );
+        let service = &evaluated.planned.service;
+        let now = Instant::now();
+        let mut lost = Vec::new();
+        for port in remote.tcp.ports.keys() {
+            if !remote.further.contains(port) && !self.ports.contains_key(port) {
+                lost.push(*port);
+            }
+        }
         if !lost.is_empty() && is_fallback() {
-            remote
-                .withdrawn
-                .extend(lost.into_iter().map(|port| (port, now + WITHDRAWAL_GRACE)));
+            for port in lost {
+                remote.withdrawn.insert(port, now + WITHDRAWAL_GRACE);
+            }
         }
         let may_stay = self.obstacle.is_none() && exports.allow(service);
         remote
@@ -144,7 +144,10 @@ impl ConnectablePorts {
         remote.roles.extend(evaluated.roles.clone());
         // A port is closed while nothing can stand in for it, but not forgotten: an old primary steps
         // down before the new one is promoted.
-        for port in remote.withdrawn.keys().filter(|_| evaluated.has_peers) {
+        if !evaluated.has_peers {
+            return;
+        }
+        for port in remote.withdrawn.keys() {
             self.ports.insert(*port, service.clone());
             self.further.insert(*port);
         }
@@ -286,7 +289,11 @@ impl Reconciliation<'_> {
         }
 
         self.adjust_udp(remote, &mut state.shared_ports);
-        let shared = is_known.then_some(&mut state.shared_ports);
+        let shared = if is_known {
+            Some(&mut state.shared_ports)
+        } else {
+            None
+        };
         self.adjust_tcp(remote, shared, &mut state.in_use);
 
         let addressing = remote.addressing(self.host, self.is_redirected);
@@ -347,7 +354,9 @@ impl Reconciliation<'_> {
         remote.obstacle = found.obstacle.take();
 
         let taken = found.claim(claims, host, remote.address);
-        if let Some((port, other)) = taken.first_key_value().filter(|_| remote.taken.is_empty()) {
+        if remote.taken.is_empty()
+            && let Some((port, other)) = taken.first_key_value()
+        {
             tracing::warn!(%host, %other, port, "two names have the same virtual address and port; rename one of them");
         }
         remote.taken = taken;

@@ -14,11 +14,11 @@ use causeway_agent::resolver::{Target, order_by_weight};
 use causeway_agent::views::ServiceView;
 use causeway_api::wan_address::service_address;
 use causeway_proto::catalog::ServiceHealth;
-use causeway_proto::selector::Selector;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::{timeout, timeout_at};
 
 use super::Tunnel;
+use super::destination::unless_default;
 use super::trial::{Evidence, MAX_TRIAL_CONNECTIONS, spread};
 use super::ways::address;
 use crate::exports::Exports;
@@ -90,7 +90,8 @@ impl Tunnel {
     /// The exports of a target's datacenter. An operator may just have added it, so they are read again if
     /// they lack it.
     async fn exports_for(&self, target: &Target) -> Option<Arc<Exports>> {
-        let (datacenter, deadline) = (&target.id.datacenter, Instant::now() + EXPORTS_WAIT);
+        let datacenter = &target.id.datacenter;
+        let deadline = Instant::now() + EXPORTS_WAIT;
         let known = self.0.await_exports(datacenter, deadline, true).await?;
         if known.allow(&target.id.service) {
             return Some(known);
@@ -101,7 +102,8 @@ impl Tunnel {
 
     /// Whether a target's datacenter admits other connections, but none from this machine to that target.
     pub async fn lacks_export(&self, target: &Target) -> bool {
-        let (id, parts) = (&target.id, &self.0.parts);
+        let id = &target.id;
+        let parts = &self.0.parts;
         *id.datacenter != *parts.views.datacenter()
             && !self.has_route(&id.datacenter)
             && self.exports_for(target).await.is_some_and(|exports| {
@@ -116,7 +118,8 @@ impl Tunnel {
         view: &ServiceView,
         translates: bool,
     ) -> Result<Option<Doubt>, RehearsalError> {
-        let (datacenter, service) = (&*target.id.datacenter, &*target.id.service);
+        let datacenter = &*target.id.datacenter;
+        let service = &*target.id.service;
         let is_remote = datacenter != self.0.parts.views.datacenter();
         let with_port = target.select(view).filter_map(|one| {
             let port = instances::endpoint(one.instance)?.port;
@@ -124,10 +127,10 @@ impl Tunnel {
         });
         let drawn: Vec<(&ServiceHealth, u16)> = order_by_weight(with_port, &mut rand::rng());
         if drawn.is_empty() {
-            let healthy = target.select(view).next();
-            return healthy
-                .map(|_| Some(Doubt::NoPort))
-                .ok_or(RehearsalError::NoInstance);
+            if target.select(view).next().is_none() {
+                return Err(RehearsalError::NoInstance);
+            }
+            return Ok(Some(Doubt::NoPort));
         }
 
         let mut exports = Arc::<Exports>::default();
@@ -145,55 +148,63 @@ impl Tunnel {
         }
 
         let translates = translates && is_remote;
-        let has_route = |(one, _): &&(&ServiceHealth, u16)| {
-            exports.is_empty() || address(one, translates) != address(one, false)
-        };
-        let (lost, drawn): (Vec<_>, Vec<_>) =
-            drawn
-                .iter()
-                .filter(has_route)
-                .copied()
-                .partition(|(one, _)| {
-                    self.leads_to_neighbour(datacenter, one, translates) == Some(true)
-                });
-        let mut error = match lost.first() {
-            Some((one, _)) => RehearsalError::Overlap(address(one, translates).to_owned()),
+        let mut overlap = None;
+        let mut routed = Vec::new();
+        for (instance, port) in drawn {
+            let host = address(instance, translates);
+            // If the datacenter exports other services, only a translated address counts as a route.
+            if !exports.is_empty() && host == address(instance, false) {
+                continue;
+            }
+            if self.leads_to_neighbour(datacenter, instance, translates) != Some(true) {
+                routed.push((instance, port));
+            } else if overlap.is_none() {
+                overlap = Some(host);
+            }
+        }
+
+        let mut error = match overlap {
+            Some(host) => RehearsalError::Overlap(host.to_owned()),
             None => RehearsalError::NotExported,
         };
-        for (one, port) in drawn.into_iter().take(MAX_TRIAL_CONNECTIONS) {
-            let wan = one
-                .service
-                .as_ref()
-                .map(|it| service_address(it, translates).1);
-            let port = wan.and_then(|it| u16::try_from(it).ok()).unwrap_or(port);
-            let host = address(one, translates);
+        for (instance, mut port) in routed.into_iter().take(MAX_TRIAL_CONNECTIONS) {
+            if let Some(service) = &instance.service {
+                let (_, translated_port) = service_address(service, translates);
+                port = u16::try_from(translated_port).unwrap_or(port);
+            }
+            let host = address(instance, translates);
             let connected = timeout(CONNECT_TIMEOUT, connect_directly(host, port)).await;
             match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-                Ok(()) => {
-                    let is_assumed = needs_gateways && host == address(one, false);
-                    return Ok(is_assumed.then_some(Doubt::AssumedRoute));
+                Ok(()) if needs_gateways && host == address(instance, false) => {
+                    return Ok(Some(Doubt::AssumedRoute));
                 }
+                Ok(()) => return Ok(None),
                 Err(cause) => error = RehearsalError::Route(format!("{host}:{port}"), cause),
             }
         }
         Err(error)
     }
 
+    /// Connects to one of the drawn instances through the gateways.
     async fn rehearse_flow(
         &self,
         target: &Target,
         exports: &Exports,
         drawn: &[(&ServiceHealth, u16)],
     ) -> Result<Option<Doubt>, RehearsalError> {
-        let selector = Some(target.matcher.selector()).filter(|it| **it != Selector::default());
-        let place =
-            |(one, port): &(&ServiceHealth, u16)| Some(Place::new(&one.node.as_ref()?.name, *port));
-        let flows = spread(drawn.iter().filter_map(place).collect(), |port| {
+        let selector = target.matcher.selector();
+        let mut places = Vec::new();
+        for (instance, port) in drawn {
+            if let Some(node) = &instance.node {
+                places.push(Place::new(&node.name, *port));
+            }
+        }
+        let flows = spread(places, |port| {
             Some(frame::Target {
                 service: target.id.service.to_string(),
                 port: port.into(),
                 from_node: self.0.parts.node.clone(),
-                selector: selector.cloned().map(Box::new),
+                selector: unless_default(selector.clone()),
                 ..frame::Target::default()
             })
         });

@@ -56,9 +56,10 @@ fn is_selected_by_number(port_name: &str, view: &ServiceView) -> bool {
 impl<'a> Asker<'a> {
     /// The tunnel, if the caller can use its virtual addresses for this datacenter.
     pub fn tunnel_to(&self, datacenter: &str) -> Option<&'a Tunnel> {
-        self.tunnel.filter(|_| {
-            self.origin == Origin::ThisMachine && !datacenter.eq_ignore_ascii_case(self.own)
-        })
+        if self.origin != Origin::ThisMachine || datacenter.eq_ignore_ascii_case(self.own) {
+            return None;
+        }
+        self.tunnel
     }
 
     /// Records a lookup, so that the agent can warn if its failover would have no address here.
@@ -131,27 +132,31 @@ impl<'a> Asker<'a> {
         let (Some(tunnel), Origin::Admitted(client)) = (self.tunnel, self.origin) else {
             return None;
         };
-        let (request, target) = (&selection.plan.request, &selection.target);
+        let request = &selection.plan.request;
+        let target = &selection.target;
         let selector = Selector {
             only_passing: false,
             ..request.matcher.selector().clone()
         };
-        let assumed_ports: BTreeSet<u16> = target
-            .select(view)
-            .take_while(|_| self.assumes_port)
-            .filter_map(|one| {
-                let service = one.instance.service.as_ref()?;
-                u16::try_from(named_port(service, &selector.port_name).unwrap_or(service.port)).ok()
-            })
-            .collect();
-        let named = matches!(request.place, Place::Datacenter(_)).then(|| {
-            Host::selection(
+        let mut assumed_ports = BTreeSet::new();
+        if self.assumes_port {
+            for one in target.select(view) {
+                let Some(service) = &one.instance.service else {
+                    continue;
+                };
+                let port = named_port(service, &selector.port_name).unwrap_or(service.port);
+                assumed_ports.extend(u16::try_from(port).ok());
+            }
+        }
+        let mut named = None;
+        if matches!(request.place, Place::Datacenter(_)) {
+            named = Some(Host::selection(
                 &target.id.datacenter,
                 &request.service,
                 &request.subset,
                 selector.clone(),
-            )
-        });
+            ));
+        }
         named
             .into_iter()
             .chain([Host::of_target(target, selector)])

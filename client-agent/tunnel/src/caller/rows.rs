@@ -27,7 +27,8 @@ fn tags_of(row: &ServiceHealth) -> Vec<String> {
     normalized(tags.map(String::as_str))
 }
 
-/// That of the node is left out. If a lookup selects by it, every instance of the selection has it.
+/// The metadata of a row's service. The node's metadata is left out: if a lookup selects by it, every
+/// instance of the selection has it.
 fn metadata(row: &ServiceHealth) -> impl Iterator<Item = (&String, &String)> {
     row.service.iter().flat_map(|service| &service.meta)
 }
@@ -62,7 +63,8 @@ fn describe(host: &Host, rows: &[(&ServiceHealth, bool)]) -> Vec<Option<Row>> {
     let has_one_metadata = rows
         .windows(2)
         .all(|two| metadata(two[0].0).eq(metadata(two[1].0)));
-    let one = |&(row, is_exact): &(&ServiceHealth, bool)| {
+    let mut described = Vec::with_capacity(rows.len());
+    for &(row, is_exact) in rows {
         let is_exact = is_exact || !has_one_metadata;
         let mut tags = tags_of(row);
         tags.retain(|tag| !is_exact && !common.contains(tag));
@@ -71,18 +73,25 @@ fn describe(host: &Host, rows: &[(&ServiceHealth, bool)]) -> Vec<Option<Row>> {
         let mut selector: Selector = own.unwrap_or_default();
         selector.tags.extend(tags.iter().cloned());
         let is_distinct = places(row).all(|place| users.get(&place) == Some(&1));
-        (is_distinct && selector.check_limits().is_ok()).then(|| Row {
-            node: node_of(row),
-            tags,
-            is_exact,
-        })
-    };
-    rows.iter().map(one).collect()
+        if is_distinct && selector.check_limits().is_ok() {
+            described.push(Some(Row {
+                node: node_of(row),
+                tags,
+                is_exact,
+            }));
+        } else {
+            described.push(None);
+        }
+    }
+    described
 }
 
 /// Whether a row has an instance, or may have one.
 fn exists(remote: &Name) -> bool {
-    remote.life.decided().is_none_or(|it| !it.ports.is_empty())
+    remote
+        .life
+        .decided()
+        .is_none_or(|decided| !decided.ports.is_empty())
 }
 
 impl Tunnel {
@@ -136,13 +145,15 @@ impl Tunnel {
         let state = self.0.state.lock();
         let following = state.hosts.range(host.with_row(Some(Row::default()))..);
         let rows = following.take_while(|(other, _)| other.with_row(None) == *host);
-        let displaced = |(row, remote): (&Host, &Name)| {
+        let mut displaced = Vec::new();
+        for (row, remote) in rows {
             let decided = remote.life.decided();
-            let address = decided.and_then(|it| it.addressing.virtual_address());
-            (exists(remote) && (address.is_none() || remote.salt > 0))
-                .then(|| (row.clone(), address))
-        };
-        rows.filter_map(displaced).collect()
+            let address = decided.and_then(|decided| decided.addressing.virtual_address());
+            if exists(remote) && (address.is_none() || remote.salt > 0) {
+                displaced.push((row.clone(), address));
+            }
+        }
+        displaced
     }
 }
 

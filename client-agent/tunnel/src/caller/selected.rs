@@ -81,7 +81,11 @@ impl Planned {
             .map(|one| (&**one.instance, one.weight))
             .filter(|(one, _)| {
                 let mut tags = self.row.iter().flat_map(|row| &row.tags);
-                tags.all(|tag| one.service.as_ref().is_some_and(|it| has_tag(it, tag)))
+                tags.all(|tag| {
+                    one.service
+                        .as_ref()
+                        .is_some_and(|service| has_tag(service, tag))
+                })
             })
     }
 
@@ -123,7 +127,8 @@ impl Planned {
     /// The place of an instance. `role`: the name of the port; empty: the one that the lookup asks for,
     /// or else the default port.
     fn place(&self, instance: &ServiceHealth, role: &str) -> Option<Place> {
-        let (target, service) = (self.target.as_ref().ok()?, instance.service.as_ref()?);
+        let target = self.target.as_ref().ok()?;
+        let service = instance.service.as_ref()?;
         let port = match role {
             "" => named_port(service, &target.matcher.selector().port_name).unwrap_or(service.port),
             name => named_port(service, name)?,
@@ -177,7 +182,7 @@ impl Planned {
 
         let mut others = Vec::new();
         for (place, labels, weight) in &peers {
-            if labels == wanted && !refused.iter().any(|it| covers(it, place)) {
+            if labels == wanted && !refused.iter().any(|refused| covers(refused, place)) {
                 others.push((place.clone(), *weight));
             }
         }
@@ -197,7 +202,12 @@ pub(super) type Roles = BTreeMap<u16, String>;
 
 fn roles(instances: &[&ServiceHealth]) -> Roles {
     let services = instances.iter().flat_map(|one| &one.service);
-    let named = services.flat_map(|it| it.ports.iter().filter(|port| port.port != it.port));
+    let named = services.flat_map(|service| {
+        service
+            .ports
+            .iter()
+            .filter(|port| port.port != service.port)
+    });
     named
         .filter_map(|port| Some((u16::try_from(port.port).ok()?, port.name.to_lowercase())))
         .collect()
@@ -358,13 +368,13 @@ impl Selected {
         port: u16,
     ) -> Option<bool> {
         let view = views.peek_service(&self.host.datacenter, &planned.service)?;
-        let last = self.evaluated().filter(|last| {
-            Arc::ptr_eq(&last.planned, planned) && last.view.as_ptr() == Arc::as_ptr(&view)
-        });
-        Some(last.map_or_else(
-            || planned.ports(&view).contains(&port),
-            |it| it.ports.contains(&port),
-        ))
+        if let Some(last) = self.evaluated()
+            && Arc::ptr_eq(&last.planned, planned)
+            && last.view.as_ptr() == Arc::as_ptr(&view)
+        {
+            return Some(last.ports.contains(&port));
+        }
+        Some(planned.ports(&view).contains(&port))
     }
 
     /// Whether the view is unchanged since the last evaluation.

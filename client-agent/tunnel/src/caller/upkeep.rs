@@ -109,7 +109,8 @@ impl Inner {
         while self.stop.run_until_cancelled(tick.tick()).await.is_some() {
             self.update_neighbours();
             let conditions = self.conditions();
-            let (is_same, now) = (last.as_ref() == Some(&conditions), Instant::now());
+            let is_same = last.as_ref() == Some(&conditions);
+            let now = Instant::now();
             if now >= uses_expired_at + USES_INTERVAL {
                 uses_expired_at = now;
                 self.expire_uses(now);
@@ -130,12 +131,12 @@ impl Inner {
                 let state = self.state.lock();
                 let due = state.hosts.iter().filter(|(_, remote)| is_due(remote));
                 let due = Vec::from_iter(due.map(|(host, _)| host.clone()));
-                rest = due.is_empty().then(|| {
-                    (
-                        changes,
-                        now + REST_PER_NAME.mul_f64(state.hosts.len() as f64),
-                    )
-                });
+                rest = if due.is_empty() {
+                    let until = now + REST_PER_NAME.mul_f64(state.hosts.len() as f64);
+                    Some((changes, until))
+                } else {
+                    None
+                };
                 due
             };
             let local = &last.insert(conditions).local;
@@ -222,7 +223,9 @@ impl Inner {
     /// The services of a datacenter that lack their view, and those of its nodes whose turn it is.
     pub(super) fn names_to_refresh(&self, datacenter: &str) -> Vec<Host> {
         let state = self.state.lock();
-        let (mut due, mut nodes, mut gone) = (Vec::new(), Vec::new(), Vec::new());
+        let mut due = Vec::new();
+        let mut nodes = Vec::new();
+        let mut gone = Vec::new();
         for (host, remote) in state
             .hosts
             .iter()

@@ -20,7 +20,7 @@ const NAMED_TIMEOUT: Duration = Duration::from_secs(3600);
 struct Use {
     /// The last lookup that a rule has led here.
     plain: Option<Request>,
-    /// The last one that has named the datacenter.
+    /// The time of the last lookup that has named the datacenter.
     named_at: Option<Instant>,
 }
 
@@ -53,7 +53,7 @@ impl Uses {
     pub(super) fn is_fallback(&self, host: &Host) -> bool {
         let all = self.0.lock();
         let known = all.get(&host.with_row(None));
-        known.is_some_and(|it| it.plain.is_some())
+        known.is_some_and(|known| known.plain.is_some())
     }
 
     /// The plain lookup that has led here, unless a program may have named the datacenter.
@@ -61,7 +61,10 @@ impl Uses {
         let all = self.0.lock();
         let known = all.get(&host.with_row(None))?;
         let is_named = known.named_at.is_some() || host.row().is_some_and(|row| row.is_exact);
-        known.plain.clone().filter(|_| !is_named)
+        if is_named {
+            return None;
+        }
+        known.plain.clone()
     }
 }
 
@@ -69,41 +72,51 @@ impl Inner {
     /// Forgets the uses of names that are gone, plain names that have returned, and old lookups that
     /// have named a datacenter.
     pub(super) fn expire_uses(&self, now: Instant) {
-        let plain = |(host, it): (&Host, &Use)| Some((host.clone(), it.plain.clone()?));
-        let mut returned = Vec::from_iter(self.uses.0.lock().iter().filter_map(plain));
+        let mut returned = Vec::new();
+        for (host, known) in self.uses.0.lock().iter() {
+            if let Some(request) = &known.plain {
+                returned.push((host.clone(), request.clone()));
+            }
+        }
         returned.retain(|(_, request)| !self.is_diverted(request));
 
-        let (state, mut all) = (self.state.lock(), self.uses.0.lock());
+        let state = self.state.lock();
+        let mut all = self.uses.0.lock();
         all.retain(|host, _| state.hosts.contains_key(host));
         for (host, _) in returned {
-            all.entry(host).and_modify(|it| it.plain = None);
+            all.entry(host).and_modify(|known| known.plain = None);
         }
-        let is_old = |at: &mut Instant| now >= *at + NAMED_TIMEOUT;
-        let expired = all
-            .values_mut()
-            .filter_map(|it| it.named_at.take_if(is_old));
+        let mut has_expired = false;
+        for known in all.values_mut() {
+            if known.named_at.is_some_and(|at| now >= at + NAMED_TIMEOUT) {
+                known.named_at = None;
+                has_expired = true;
+            }
+        }
         // Cached DNS answers leave no trace, so the next lookup must not find one.
-        if expired.count() > 0 {
+        if has_expired {
             self.view_version.invalidate();
         }
     }
 
     /// The lookup by which a new connection has come to this address, if that was a plain name.
     pub(super) fn plain_name_of(&self, host: &Host) -> Option<Request> {
-        self.uses.only_plain(host).filter(|it| self.is_diverted(it))
+        self.uses
+            .only_plain(host)
+            .filter(|request| self.is_diverted(request))
     }
 
     /// Whether a plain name may lead to another datacenter now.
     fn is_diverted(&self, request: &Request) -> bool {
         let now = std::time::Instant::now();
         let selection = self.parts.resolver.cached_selection(request, now);
-        matches!(selection, Ok(Some(it)) if it.is_diverted() || it.split.is_some())
+        matches!(selection, Ok(Some(selection)) if selection.is_diverted() || selection.split.is_some())
     }
 
     /// Whether a plain name now leads to another datacenter than this one.
     pub(super) fn has_left(&self, request: &Request, datacenter: &str) -> bool {
         let now = std::time::Instant::now();
         let selection = self.parts.resolver.cached_selection(request, now);
-        matches!(selection, Ok(Some(it)) if *it.target.id.datacenter != *datacenter)
+        matches!(selection, Ok(Some(selection)) if *selection.target.id.datacenter != *datacenter)
     }
 }

@@ -110,7 +110,10 @@ impl Asker<'_> {
             let instances = to.instances.iter().copied();
             let is_early =
                 tunnel.awaits_local_view(to.datacenter, to.service, instances, self.translates);
-            return (!is_early).then_some(Way::Closed);
+            if is_early {
+                return None;
+            }
+            return Some(Way::Closed);
         }
         let means = Means {
             route: match &exports {

@@ -190,7 +190,11 @@ impl<C: StreamSource> FlowTask<C> {
         let mut share = BudgetShare::new(self.budget.clone());
         let mut last_use = LastUse::new(began);
         let mut acknowledge_at: Option<Instant> = None;
-        let mut give_up_at = (!self.accepted).then(|| self.started + OPEN_TIMEOUT);
+        let mut give_up_at = if self.accepted {
+            None
+        } else {
+            Some(self.started + OPEN_TIMEOUT)
+        };
         let mut slow_at = self.streams.slow_at();
         let mut moved_at: Option<Instant> = None;
         // The time at which the program's reset is passed on, even if its last bytes were not.
@@ -253,10 +257,10 @@ impl<C: StreamSource> FlowTask<C> {
                 silence.watch(now);
             }
 
-            let out = stream
-                .as_ref()
-                .filter(|_| self.flow.has_frames())
-                .map(|stream| stream.out.clone());
+            let out = match stream.as_ref() {
+                Some(stream) if self.flow.has_frames() => Some(stream.out.clone()),
+                _ => None,
+            };
             let mut lost = None;
             // All frames that have arrived go to the program in one write, and one chunk carries
             // all that follows from them. The windows limit what can precede a later branch.
@@ -385,7 +389,9 @@ impl<C: StreamSource> FlowTask<C> {
                         why = reason,
                         "a flow lost its connection and waits for another"
                     );
-                    let is_unsent = stream.take().is_some_and(|it| it.incoming.is_unsent());
+                    let is_unsent = stream
+                        .take()
+                        .is_some_and(|stream| stream.incoming.is_unsent());
                     if !self.accepted && (is_unsent || !self.flow.has_sent()) {
                         self.streams.set_undelivered();
                     }
@@ -467,7 +473,9 @@ impl<C: StreamSource> FlowTask<C> {
         program: &mut Option<Program>,
         metrics: &Metrics,
     ) -> Outcome {
-        while let Some(open) = program.as_mut().filter(|_| !self.flow.is_over()) {
+        while let Some(open) = program.as_mut()
+            && !self.flow.is_over()
+        {
             let Ok(ready) = program_ready(Some(open), &self.flow).await else {
                 return Outcome::Reset;
             };

@@ -41,7 +41,7 @@ impl Silence {
 
     /// Returns whether the peer has been silent for too long. `None`: the kernel does not tell.
     pub(crate) fn check(&mut self, now: Instant, progress: Option<TcpProgress>) -> bool {
-        let Some(progress) = progress.filter(|it| !it.is_done) else {
+        let Some(progress) = progress.filter(|progress| !progress.is_done) else {
             *self = Self::default();
             return false;
         };

@@ -50,17 +50,20 @@ impl CallerRules {
             return Err(CallerError::Network(address));
         }
 
-        let Some(node) = node.filter(|_| !address.is_loopback()) else {
+        let Some(node) = node else {
             return Ok(());
         };
-        let mut there = members_at(address, members).peekable();
-        match there.peek().is_none() || there.any(|member| member.name.eq_ignore_ascii_case(node)) {
-            true => Ok(()),
-            false => Err(CallerError::Name {
-                address,
-                node: node.to_owned(),
-            }),
+        if address.is_loopback() {
+            return Ok(());
         }
+        let mut there = members_at(address, members).peekable();
+        if there.peek().is_none() || there.any(|member| member.name.eq_ignore_ascii_case(node)) {
+            return Ok(());
+        }
+        Err(CallerError::Name {
+            address,
+            node: node.to_owned(),
+        })
     }
 }
 

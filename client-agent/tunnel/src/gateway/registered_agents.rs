@@ -154,24 +154,29 @@ impl FlowAgents {
             .to_lowercase();
         let peer = request.extensions().get::<Peer>();
         let from = peer.and_then(|peer| Some(peer.addr?.ip().to_canonical()));
-        let is_it =
-            |m: &Member| m.name.eq_ignore_ascii_case(&node) && Some(m.ip().to_canonical()) == from;
-        let Some(peer) = peer.filter(|_| members.iter().any(is_it)) else {
+        let is_member = members.iter().any(|member| {
+            member.name.eq_ignore_ascii_case(&node) && Some(member.ip().to_canonical()) == from
+        });
+        if !is_member {
             let text =
                 format!("{node:?} is no member of this datacenter with the address that asks");
             return Reason::Denied.status(text).into_http();
-        };
+        }
         let (tickets, body) = outgoing_with_capacity(MAX_UNREAD_TICKETS);
         tracing::debug!(node, "an agent registered to accept flows");
         self.awaited.lock().remove(&node);
         self.unanswered.lock().remove(&node);
         // A deputy gets the connections to every service, so a certificate must allow that.
         let roles = [Role::Gateway, Role::Server];
-        let is_allowed = !peer.verified || roles.iter().any(|it| peer.has_role(*it, datacenter));
-        let offer = request.headers().contains_key(DEPUTY);
+        let is_allowed = peer.is_some_and(|peer| {
+            !peer.verified || roles.iter().any(|role| peer.has_role(*role, datacenter))
+        });
+        let offers_to_deputise = request.headers().contains_key(DEPUTY);
         let mut siblings = self.siblings.lock();
         siblings.remove(&node);
-        siblings.extend(offer.then(|| (node.clone(), is_allowed)));
+        if offers_to_deputise {
+            siblings.insert(node.clone(), is_allowed);
+        }
         self.agents().insert(node, tickets);
         Response::new(body)
     }
@@ -190,7 +195,8 @@ impl FlowAgents {
         deadline: Option<Instant>,
     ) -> Result<(), (TunnelStream, Frame)> {
         let (Recipient::Holder(node) | Recipient::Deputy(node)) = to;
-        let (node, now) = (node.to_lowercase(), Instant::now());
+        let node = node.to_lowercase();
+        let now = Instant::now();
         let Some(agent) = self.agents().get(&node).cloned() else {
             return Err((stream, first));
         };
@@ -251,8 +257,11 @@ impl FlowAgents {
         };
         tasks.spawn(pass.with_cancellation_token_owned(stop));
         let mut response = Response::new(incoming.into_body(&pending.first));
-        let mark = pending.is_for_deputy.then(|| HeaderValue::from_static("1"));
-        response.headers_mut().extend(mark.map(|it| (DEPUTY, it)));
+        if pending.is_for_deputy {
+            response
+                .headers_mut()
+                .insert(DEPUTY, HeaderValue::from_static("1"));
+        }
         response
     }
 

@@ -58,7 +58,8 @@ pub fn vouching(
         stop,
     });
     Channel::from_fn(move |request: Request| {
-        let (next, voucher) = (next.clone(), voucher.clone());
+        let next = next.clone();
+        let voucher = voucher.clone();
         async move {
             let (mut head, body) = request.into_parts();
             if !voucher.is_proven(&head).await {
@@ -104,7 +105,8 @@ impl Voucher {
             None => RESOLVE_TIMEOUT,
         };
         let (sender, resolved) = oneshot::channel();
-        let (acls, owned) = (self.acls.clone(), secret.map(str::to_owned));
+        let acls = self.acls.clone();
+        let owned = secret.map(str::to_owned);
         let resolve = async move {
             let _ = sender.send(acls.resolve(owned.as_deref()).await.ok());
         };

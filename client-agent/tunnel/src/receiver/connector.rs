@@ -288,17 +288,18 @@ impl Connector {
         if is_exported && !exports.allow(&name) {
             return Err(ConnectError::unlisted_node(from, target));
         }
-        let port = PortRule::of(&exports, &name, target)
-            .filter(|_| exports.allow(&name))
-            .ok_or_else(|| {
+        let port = match PortRule::of(&exports, &name, target) {
+            Some(port) if exports.allow(&name) => port,
+            _ => {
                 let kind = if target.udp { "UDP port" } else { "port" };
                 let text = format!(
                     "{name}, {kind} {}, is not exported to {from} with the operation {:?}",
                     target.port,
                     tunnel::CONNECT
                 );
-                ConnectError::new(Refusal::NotExported, text)
-            })?;
+                return Err(ConnectError::new(Refusal::NotExported, text));
+            }
+        };
 
         let deadline = (Instant::now() + VIEW_TIMEOUT).into_std();
         let live = self
@@ -353,7 +354,7 @@ impl Connector {
             .iter()
             .any(|(instance, weight)| *weight > 0 && is_drawn(node_of(instance)));
         let drawn = candidates.iter().position(|one| is_drawn(one.node()));
-        if let Some(index) = drawn.filter(|_| is_eligible) {
+        if is_eligible && let Some(index) = drawn {
             let drawn = candidates.remove(index);
             if target.is_trial {
                 candidates.retain(|one| is_drawn(one.node()));
@@ -417,7 +418,8 @@ impl Connector {
         };
         let wants_header = port == PortRule::Registered && exports.proxy_protocol(&name);
         let networks = exports.networks(&name);
-        let (mut tries, mut miss) = (0, Miss::Untried);
+        let mut tries = 0;
+        let mut miss = Miss::Untried;
 
         let (networks, exports, members) = (&networks, &exports, &members);
         let attempt = |candidate: Candidate| async move {

@@ -111,7 +111,7 @@ impl ExportsCache {
             .cached
             .lock()
             .get(from)
-            .filter(|it| it.at.elapsed() < age)
+            .filter(|entry| entry.at.elapsed() < age)
         {
             return Ok(cached.exports.clone());
         }
@@ -142,11 +142,14 @@ impl ExportsCache {
     fn last_known(&self, from: &str) -> Option<Arc<Exports>> {
         let cached = self.cached.lock();
         let both = [from, ALL].into_iter().filter_map(|key| cached.get(key));
-        let newest = both.max_by_key(|it| it.at)?;
-        (newest.at.elapsed() < MAX_OUTAGE).then(|| match from {
-            ALL => newest.exports.clone(),
-            from => Arc::new(newest.exports.to_datacenter(from)),
-        })
+        let newest = both.max_by_key(|entry| entry.at)?;
+        if newest.at.elapsed() >= MAX_OUTAGE {
+            return None;
+        }
+        if from == ALL {
+            return Some(newest.exports.clone());
+        }
+        Some(Arc::new(newest.exports.to_datacenter(from)))
     }
 
     async fn refresh(&self, from: &str) -> Result<Arc<Exports>, ExportsError> {
@@ -157,7 +160,12 @@ impl ExportsCache {
             &mut *self.outage_seen_at.lock(),
             is_outage.then(Instant::now),
         );
-        if is_outage && before.is_none() && self.last_known(ALL).is_some_and(|it| !it.is_empty()) {
+        if is_outage
+            && before.is_none()
+            && self
+                .last_known(ALL)
+                .is_some_and(|exports| !exports.is_empty())
+        {
             tracing::warn!(
                 minutes = MAX_OUTAGE.as_secs() / 60,
                 "no server answers; accepting connections that the last known exports allow, for a limited time"
@@ -222,7 +230,8 @@ impl ExportsCache {
     /// Answers [`tunnel::EXPORTS`] at a gateway.
     pub(super) async fn relay(&self, request: Request) -> Response {
         let importer = request.headers().get(tunnel::IMPORTER);
-        let Some((importer, from)) = importer.and_then(|it| Some((it, it.to_str().ok()?))) else {
+        let Some((importer, from)) = importer.and_then(|value| Some((value, value.to_str().ok()?)))
+        else {
             return Reason::Invalid
                 .status("the request names no importer")
                 .into_http();
@@ -258,15 +267,15 @@ impl ExportsCache {
     /// would need stay.
     pub(super) fn evict(&self, used: &[String]) {
         let mut cached = self.cached.lock();
-        let for_all = cached.get(ALL).map(|it| it.at);
-        cached.retain(|from, it| {
-            let is_last_known = for_all.is_none_or(|at| it.at >= at);
+        let for_all = cached.get(ALL).map(|entry| entry.at);
+        cached.retain(|from, entry| {
+            let is_last_known = for_all.is_none_or(|at| entry.at >= at);
             let lifetime = if is_last_known {
                 MAX_OUTAGE
             } else {
                 CACHE_IDLE_TIMEOUT
             };
-            used.contains(from) || it.at.elapsed() < lifetime
+            used.contains(from) || entry.at.elapsed() < lifetime
         });
     }
 }

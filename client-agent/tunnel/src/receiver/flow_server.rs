@@ -241,10 +241,11 @@ impl FlowServer {
 
         let is_isolated = self.views.is_isolated();
         let marked = |mut response: Response| {
-            let mark = is_isolated.then(|| http::HeaderValue::from_static("1"));
-            response
-                .headers_mut()
-                .extend(mark.map(|mark| (ISOLATED, mark)));
+            if is_isolated {
+                response
+                    .headers_mut()
+                    .insert(ISOLATED, http::HeaderValue::from_static("1"));
+            }
             response
         };
         if is_isolated && request.headers().contains_key(tunnel::HAS_ALTERNATIVE) {
@@ -656,9 +657,10 @@ async fn unless_unreached(
     let Some(deadline) = deadline else {
         return Some(connect.await);
     };
-    let result = timeout_at(deadline, connect).await.ok();
-    let is_unreached = |error: &ConnectError| matches!(error.refusal, Refusal::NoInstance(_));
-    result.filter(|it| !it.as_ref().is_err_and(is_unreached))
+    match timeout_at(deadline, connect).await.ok()? {
+        Err(error) if matches!(error.refusal, Refusal::NoInstance(_)) => None,
+        result => Some(result),
+    }
 }
 
 /// Sends the reason of a refusal, and waits briefly until the other end has closed.

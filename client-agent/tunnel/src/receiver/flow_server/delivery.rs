@@ -24,20 +24,21 @@ const REGISTRATION_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// A stream that nobody has taken, with its first frame.
 pub(super) type Unserved = (TunnelStream, Frame);
 
+/// The time by which a machine must be reached. There is none unless a deputy can take over.
+fn deadline_for_deputy(has_deputy: bool) -> Option<Instant> {
+    if !has_deputy {
+        return None;
+    }
+    Some(Instant::now() + PATIENCE)
+}
+
 impl FlowServer {
     /// Serves a stream here, passes it on, or refuses it.
     pub(super) async fn deliver(&self, from: &str, mut unserved: Unserved, origin: Origin) {
-        let may_pass = origin == Origin::Link
-            && match unserved.1.sought_holder() {
-                // A deputy that does not know the node ends the flow, so only a hopeless one goes there.
-                // Without servers, a gateway that starts cannot verify the certificates of agents.
-                Some(holder) => {
-                    let may_register = self.is_starting() && !self.exports.is_in_outage();
-                    !self.agents.is_registered(holder) && !may_register
-                }
-                None => true,
-            };
-        let mut deputy = may_pass.then(|| self.agents.draw_deputy()).flatten();
+        let mut deputy = None;
+        if self.may_pass_to_deputy(&unserved.1, origin) {
+            deputy = self.agents.draw_deputy();
+        }
         while let Err(back) = self.attempt(from, unserved, origin, deputy.is_some()).await {
             let Some(deputy) = deputy.take() else { return };
             tracing::debug!(from, deputy, "passing a flow to another gateway");
@@ -53,7 +54,23 @@ impl FlowServer {
         }
     }
 
-    /// Tries this node's own ways. It returns the stream only if it has a deputy.
+    /// Whether a stream that begins with this frame may go to a deputy.
+    fn may_pass_to_deputy(&self, first: &Frame, origin: Origin) -> bool {
+        if origin != Origin::Link {
+            return false;
+        }
+        let Some(holder) = first.sought_holder() else {
+            return true;
+        };
+        // A deputy that does not know the holder ends the flow, so the stream goes there only if the
+        // holder's agent is not about to register here. Without servers it cannot register, because a
+        // gateway that has just started cannot verify the certificates of agents.
+        let may_register = self.is_starting() && !self.exports.is_in_outage();
+        !self.agents.is_registered(holder) && !may_register
+    }
+
+    /// Passes a stream to an agent, serves it here, or refuses it. The stream is returned only if a deputy
+    /// can take over.
     #[expect(
         clippy::result_large_err,
         reason = "the error gives the stream back, and a box would cost an allocation"
@@ -65,31 +82,43 @@ impl FlowServer {
         origin: Origin,
         has_deputy: bool,
     ) -> Result<(), Unserved> {
-        let from_now = || has_deputy.then(|| Instant::now() + PATIENCE);
+        // A gateway that has passed the stream to this node has already chosen the instance.
+        let chooses = origin != Origin::Gateway;
         let mut attempts = None;
-        let (chooses, mut is_awaited) = (origin != Origin::Gateway, false);
+        // Whether the chosen instance has an agent, whose registration is worth waiting for.
+        let mut expects_agent = false;
+        // Whether this node lacks the exports or the instances, and knows no agent to ask instead.
         let mut is_uninformed = false;
         let sought = first.sought_holder().map(str::to_owned);
         let node = match &first {
             _ if sought.is_some() => sought.clone(),
             Frame::Open(_, target, _)
-                if chooses && Box::pin(self.names_agent(from, target, from_now())).await =>
+                if chooses
+                    && Box::pin(self.names_agent(
+                        from,
+                        target,
+                        deadline_for_deputy(has_deputy),
+                    ))
+                    .await =>
             {
                 Some(target.node.clone())
             }
             Frame::Open(_, target, _) => {
                 match attempts.insert(Box::pin(self.connector.prepare(from, target)).await) {
                     Err(error) if error.is_transient => {
-                        let is_drawn = chooses && Box::pin(self.draws_agent(from, target)).await;
-                        is_uninformed = !is_drawn;
-                        is_drawn.then(|| target.drawn_node.clone())
+                        if chooses && Box::pin(self.draws_agent(from, target)).await {
+                            Some(target.drawn_node.clone())
+                        } else {
+                            is_uninformed = true;
+                            None
+                        }
                     }
-                    Err(_) => None,
-                    Ok(attempts) => {
-                        let chosen = attempts.candidates.first().filter(|_| chooses);
-                        is_awaited = chosen.is_some_and(|it| it.has_agent());
-                        chosen.map(|it| it.node().to_owned())
+                    Ok(attempts) if chooses => {
+                        let chosen = attempts.candidates.first();
+                        expects_agent = chosen.is_some_and(|candidate| candidate.has_agent());
+                        chosen.map(|candidate| candidate.node().to_owned())
                     }
+                    Ok(_) | Err(_) => None,
                 }
             }
             _ => None,
@@ -106,10 +135,10 @@ impl FlowServer {
 
         // No deputy is needed for an instance on this machine, or where there is no instance.
         let node = node.filter(|node| !self.is_own(node));
-        let deadline = from_now().filter(|_| node.is_some());
+        let deadline = deadline_for_deputy(has_deputy && node.is_some());
         let mut unserved = (stream, first);
         if let Some(node) = node {
-            if is_awaited {
+            if expects_agent {
                 self.agents.wait_for(&node, deadline).await;
             }
             match self
@@ -123,24 +152,40 @@ impl FlowServer {
         }
 
         // A UDP socket does not show whether the machine can be reached, but its missing agent does.
-        let is_blind = is_awaited && matches!(&unserved.1, Frame::Open(_, it, _) if it.udp);
+        let is_blind =
+            expects_agent && matches!(&unserved.1, Frame::Open(_, target, _) if target.udp);
+        if deadline.is_some_and(|deadline| is_blind || deadline <= Instant::now()) {
+            return Err(unserved);
+        }
         match unserved {
-            _ if deadline.is_some_and(|it| is_blind || it <= Instant::now()) => Err(unserved),
             (stream, Frame::Open(id, target, at)) if sought.is_none() => {
                 let mut attempts = match attempts {
                     Some(attempts) => attempts,
                     // The agent of the named node has not fetched the stream.
                     None => Box::pin(self.connector.prepare(from, &target)).await,
                 };
-                let own_part = |attempts| self.keep_own_part(attempts, chooses);
-                let instead_of = attempts.as_mut().ok().and_then(own_part);
-                let (attempts, joined) = ((attempts, instead_of), self.joining(stream, at));
-                self.start_flow(from.to_owned(), id, target, attempts, joined, deadline)
-                    .await
+                let instead_of = match &mut attempts {
+                    Ok(attempts) => self.keep_own_part(attempts, chooses),
+                    Err(_) => None,
+                };
+                let joined = self.joining(stream, at);
+                self.start_flow(
+                    from.to_owned(),
+                    id,
+                    target,
+                    (attempts, instead_of),
+                    joined,
+                    deadline,
+                )
+                .await
             }
             _ if deadline.is_some() => Err(unserved),
             // The agent has not registered with this gateway yet. The caller retries.
-            _ if sought.is_some_and(|it| !self.is_own(&it) && self.is_expected(&it)) => Ok(()),
+            _ if sought
+                .is_some_and(|holder| !self.is_own(&holder) && self.is_expected(&holder)) =>
+            {
+                Ok(())
+            }
             (stream, Frame::Open(id, target, at)) => {
                 self.answer_search(from, id, &target.sought_holder, stream, at)
                     .await;
@@ -213,11 +258,15 @@ impl FlowServer {
         let candidates = &mut attempts.candidates;
         let all = candidates.len();
         // If the gateway's view differs from this one, this agent connects to another node.
-        let mut nodes = candidates.iter().map(|one| one.node());
+        let mut nodes = candidates.iter().map(|candidate| candidate.node());
         let node = nodes.find(|node| chooses || self.is_own(node))?.to_owned();
-        candidates
-            .retain(|one| one.node() == node || chooses && !self.agents.is_registered(one.node()));
-        (candidates.len() < all).then_some(node)
+        candidates.retain(|candidate| {
+            candidate.node() == node || chooses && !self.agents.is_registered(candidate.node())
+        });
+        if candidates.len() == all {
+            return None;
+        }
+        Some(node)
     }
 
     /// Whether this process may not have met the other nodes of its datacenter yet.
@@ -228,16 +277,18 @@ impl FlowServer {
     /// Whether the agent of this node may register soon. For a node that never did, the answer must
     /// not reveal whether it exists.
     fn is_expected(&self, node: &str) -> bool {
-        match self.agents.was_registered(node) {
-            true => self.is_alive(node),
-            false => self.is_starting(),
+        if self.agents.was_registered(node) {
+            self.is_alive(node)
+        } else {
+            self.is_starting()
         }
     }
 
     /// Whether gossip lists a live node of this name.
     fn is_alive(&self, node: &str) -> bool {
         let members = self.members.borrow();
-        let mut alive = members.iter().filter(|it| it.is_alive());
-        alive.any(|it| it.name.eq_ignore_ascii_case(node))
+        members
+            .iter()
+            .any(|member| member.is_alive() && member.name.eq_ignore_ascii_case(node))
     }
 }
