@@ -133,7 +133,8 @@ fn events<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> Events {
         }
     }
     if let Some(content) = topic.content() {
-        let (mut decoder, mut copy) = (view::Decoder::default(), Topic::default());
+        let mut decoder = view::Decoder::default();
+        let mut copy = Topic::default();
         for event in content.snapshot(&Digests::default()) {
             decoder.push(&view::compressed(event));
             copy.take(decoder.take().unwrap().unwrap()).unwrap();
@@ -150,7 +151,9 @@ fn gossip(data: &[u8]) {
     let now = Instant::now();
     // Signatures are checked before the directory sees them.
     let merge = |directory: &mut Directory, records: Vec<GatewayRecord>| {
-        let signed = records.into_iter().map(|it| (it, SignedRecord::default()));
+        let signed = records
+            .into_iter()
+            .map(|record| (record, SignedRecord::default()));
         directory.merge_signed(now, 1 << 40, signed.collect())
     };
     let mut directory = Directory::new("dc1", "gw", 1 << 40, vec!["gw:443".to_owned()]);

@@ -140,10 +140,10 @@ pub(crate) fn needs_certificate(datacenter: &str) -> String {
 
 /// Expiry of our certificate as text; `None`: it has expired by our clock.
 pub(crate) fn valid_until(not_after: SystemTime, now: SystemTime) -> Option<String> {
-    let end = not_after
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .ok()
-        .filter(|_| now < not_after)?;
+    if now >= not_after {
+        return None;
+    }
+    let end = not_after.duration_since(SystemTime::UNIX_EPOCH).ok()?;
     Some(verify::format_time(UnixTime::since_unix_epoch(end)))
 }
 

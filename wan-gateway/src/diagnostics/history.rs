@@ -212,7 +212,7 @@ impl History {
             };
             let at = self
                 .changes
-                .partition_point(|it| it.time_ms <= stop.time_ms);
+                .partition_point(|earlier| earlier.time_ms <= stop.time_ms);
             self.changes.insert(at, stop);
             change.set_was(GatewayState::Unspecified);
             change.was_path.clear();

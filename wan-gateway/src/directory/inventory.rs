@@ -29,12 +29,16 @@ impl Directory {
 
     /// The gossiped records that a peer with this inventory lacks.
     pub fn missing_from(&self, inventory: &BTreeSet<u64>) -> Vec<GatewayRecord> {
-        let own = (!inventory.contains(&self.own_item())).then(|| self.own.clone());
-        let others = self
-            .signed_entries()
-            .filter(|entry| !inventory.contains(&item(&entry.record, true)))
-            .map(|entry| entry.record.clone());
-        own.into_iter().chain(others).collect()
+        let mut missing = Vec::new();
+        if !inventory.contains(&self.own_item()) {
+            missing.push(self.own.clone());
+        }
+        for entry in self.signed_entries() {
+            if !inventory.contains(&item(&entry.record, true)) {
+                missing.push(entry.record.clone());
+            }
+        }
+        missing
     }
 }
 

@@ -100,11 +100,15 @@ impl Directory {
 
     /// Whether a record belongs to a datacenter that does not hold its name.
     pub(super) fn is_of_another(&self, record: &GatewayRecord) -> bool {
-        let ours = (record.datacenter == self.own.datacenter).then_some(&self.own.identity);
-        let holder = ours
-            .or_else(|| self.holders.get(&record.datacenter))
-            .filter(|holder| !holder.is_empty());
-        !record.identity.is_empty() && holder.is_some_and(|holder| *holder != record.identity)
+        let holder = if record.datacenter == self.own.datacenter {
+            Some(&self.own.identity)
+        } else {
+            self.holders.get(&record.datacenter)
+        };
+        let Some(holder) = holder else {
+            return false;
+        };
+        !holder.is_empty() && !record.identity.is_empty() && *holder != record.identity
     }
 
     /// Identity hashes in the order of `neighbours`.

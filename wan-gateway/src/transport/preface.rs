@@ -109,15 +109,15 @@ impl Preface {
             let found = request
                 .headers
                 .iter()
-                .rfind(|it| it.name.eq_ignore_ascii_case(name));
+                .rfind(|header| header.name.eq_ignore_ascii_case(name));
             found
-                .and_then(|it| std::str::from_utf8(it.value).ok())
+                .and_then(|header| std::str::from_utf8(header.value).ok())
                 .unwrap_or_default()
         };
         let lists = |name, word| {
             header(name)
                 .split(',')
-                .any(|it| it.trim().eq_ignore_ascii_case(word))
+                .any(|item| item.trim().eq_ignore_ascii_case(word))
         };
         let client = header("x-forwarded-for").rsplit(',').next();
         Some(Self::Http {

@@ -374,10 +374,12 @@ impl Tunnel {
             let all = peers.values().flat_map(|peer| &peer.connections);
             all.cloned().collect()
         };
-        let announcements = join_all(connections.iter().map(|it| it.announce_closing()));
+        let announcements = join_all(connections.iter().map(|open| open.announce_closing()));
         let _ = timeout(CLOSING_TIMEOUT, announcements).await;
-        let is_serving = |it: &Arc<Connection>| it.serving.load(Ordering::Relaxed) > 0;
-        if connections.iter().any(is_serving) {
+        if connections
+            .iter()
+            .any(|connection| connection.serving.load(Ordering::Relaxed) > 0)
+        {
             sleep(CLOSING_GRACE_PERIOD).await;
         }
     }
@@ -573,34 +575,43 @@ impl Inner {
         datacenter: &str,
         is_passed_on: bool,
     ) -> Result<(Hop, bool), Status> {
-        let usual = match self.sibling_for(datacenter).filter(|_| !is_passed_on) {
-            Some(sibling) => {
-                // A link of our own saves later flows a hop, and outlives the sibling.
-                let routes = self.parts.routes.load();
-                routes.request_link(datacenter, Urgency::Foreground);
-                Hop::Sibling(sibling)
-            }
-            None => Hop::Out(self.select_path(datacenter).await?),
+        let usual = if let Some(sibling) = self.sibling_for(datacenter)
+            && !is_passed_on
+        {
+            // A link of our own saves later flows a hop, and outlives the sibling.
+            let routes = self.parts.routes.load();
+            routes.request_link(datacenter, Urgency::Foreground);
+            Hop::Sibling(sibling)
+        } else {
+            Hop::Out(self.select_path(datacenter).await?)
         };
-        let (routes, peers, now) = (self.parts.routes.load(), self.peers(), Instant::now());
+        let routes = self.parts.routes.load();
+        let peers = self.peers();
+        let now = Instant::now();
         let (links, siblings) = routes.ways(datacenter);
         let links = links.iter().filter(|link| link.state() == State::Up);
-        let siblings = siblings.iter().filter(|_| !is_passed_on);
-        let Some(peer) = peers.get(datacenter).filter(|it| !it.avoided.is_empty()) else {
-            return Ok((usual, links.count() + siblings.count() > 1));
+        let siblings = if is_passed_on { &[][..] } else { siblings };
+        let siblings = siblings.iter();
+        let peer = match peers.get(datacenter) {
+            Some(peer) if !peer.avoided.is_empty() => peer,
+            _ => return Ok((usual, links.count() + siblings.len() > 1)),
         };
 
-        let open = peer.connections.iter().filter(|it| it.takes_new_flows());
-        let others = open
+        let own = peer.connections.iter();
+        let others = own
+            .filter(|connection| connection.takes_new_flows())
             .map(|connection| Hop::Out(FlowPath::Own(Arc::clone(connection))))
             .chain(links.map(|link| Hop::Out(FlowPath::Link(Arc::clone(link)))))
             .chain(siblings.map(|sibling| Hop::Sibling(Arc::clone(sibling))));
         let is_welcome = |hop: &Hop| !peer.avoided.has(now, &hop.id());
         let mut others = others.filter(is_welcome);
-        Ok(match is_welcome(&usual) {
-            true => (usual, true),
-            false => others.next().map_or((usual, false), |other| (other, true)),
-        })
+        if is_welcome(&usual) {
+            return Ok((usual, true));
+        }
+        match others.next() {
+            Some(other) => Ok((other, true)),
+            None => Ok((usual, false)),
+        }
     }
 
     /// Opens a stream to another datacenter.
@@ -664,14 +675,11 @@ impl Inner {
     /// The gateway of our datacenter that carries new flows to a datacenter, if this one has
     /// neither a connection nor a link.
     fn sibling_for(&self, datacenter: &str) -> Option<Arc<Sibling>> {
-        let sibling = self
-            .parts
-            .routes
-            .load()
-            .siblings(datacenter)
-            .first()
-            .cloned();
-        sibling.filter(|_| self.best_connection(datacenter, 1).is_none())
+        let sibling = Arc::clone(self.parts.routes.load().siblings(datacenter).first()?);
+        if self.best_connection(datacenter, 1).is_some() {
+            return None;
+        }
+        Some(sibling)
     }
 
     fn best_connection(&self, datacenter: &str, enough: usize) -> Option<Arc<Connection>> {
@@ -826,8 +834,8 @@ impl Inner {
             // At the end of a blackout, the timers of retransmissions decide the race. That is no evidence
             // against UDP, and over TCP one lost packet would hold up all flows for as long as they last.
             let current = self.parts.routes.load().pick(datacenter, &[]);
-            let expects_udp =
-                kind.is_quic() || current.is_some_and(|it| it.conn.kind() == TransportKind::Quic);
+            let expects_udp = kind.is_quic()
+                || current.is_some_and(|link| link.conn.kind() == TransportKind::Quic);
             if expects_udp && !transport.kind().is_quic() {
                 target.transports = vec![delayed(TransportKind::Quic, Duration::ZERO)];
                 target.deadline = head_start;
@@ -839,7 +847,8 @@ impl Inner {
             return self.add_connection(transport, datacenter.clone(), is_detour);
         }
 
-        let (arrival, declined) = (arrived.notified(), link.flows_declined.notified());
+        let arrival = arrived.notified();
+        let declined = link.flows_declined.notified();
         let request = async {
             links::request_tunnel_connection(Arc::clone(link), &self.parts.config.node_name).await;
             tokio::select! {

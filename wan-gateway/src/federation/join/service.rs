@@ -623,7 +623,7 @@ impl JoinService {
                 let (websocket_peers, peers) = self
                     .peers_of(&request.datacenter)
                     .into_iter()
-                    .partition(|it| is_websocket(it));
+                    .partition(|address| is_websocket(address));
                 let reply = JoinReply {
                     certificates,
                     cli_certificate,
@@ -714,16 +714,14 @@ fn other_hubs(
     let ip = |address: &String| address.parse::<Address>().ok()?.ip();
     let is_inside = |address: &String| ip(address).is_some_and(is_private);
     let is_hub = |address: &String, is_dialled: bool| {
+        // The newcomer will dial its peers without a guard.
+        let parsed = address.parse::<Address>();
+        if !parsed.is_ok_and(|parsed| Guard::default().allows_by_proxy(&parsed.authority())) {
+            return false;
+        }
         let is_small = statuses.len() <= MAX_FULL_MESH;
         match ip(address) {
-            // The newcomer will dial its peers without a guard.
-            _ if !address
-                .parse::<Address>()
-                .is_ok_and(|it| Guard::default().allows_by_proxy(&it.authority())) =>
-            {
-                false
-            }
-            // It reaches private networks only if it had to reach us in one.
+            // The newcomer reaches private networks only if it had to reach us in one.
             Some(ip) if is_private(ip) => configured.contains(address) && own.iter().all(is_inside),
             ip => configured.contains(address) || is_small && (ip.is_some() || is_dialled),
         }
@@ -734,10 +732,13 @@ fn other_hubs(
             .links
             .iter()
             .any(|link| link.dialled && link.via.is_empty());
-        let record = status.record.iter().filter(|it| it.datacenter != newcomer);
+        let record = status
+            .record
+            .iter()
+            .filter(|record| record.datacenter != newcomer);
         let addresses = record
-            .flat_map(|it| &it.gateways)
-            .flat_map(|it| &it.addresses);
+            .flat_map(|record| &record.gateways)
+            .flat_map(|gateway| &gateway.addresses);
         hubs.extend(addresses.filter(|address| is_hub(address, is_dialled)));
     }
     let mut known = BTreeSet::from_iter(own);

@@ -282,23 +282,29 @@ impl ControlLoop {
         let now = self.context.now();
         let publication = if self.routes.is_outdated(&self.records) {
             Some(self.routes.next_at())
+        } else if self.status.is_outdated(&self.names) {
+            Some(self.status.next_at())
         } else {
-            self.status
-                .is_outdated(&self.names)
-                .then(|| self.status.next_at())
+            None
         };
+        let mut poll = None;
+        if self.connections.needs_polling() {
+            poll = Some(now + POLL_INTERVAL);
+        }
+        let mut paths_expiry = None;
+        if !self.connections.links.size().recomputes_eagerly() {
+            paths_expiry = self.paths.expires_at(&self.records);
+        }
+        let mut drain_poll = None;
+        if self.connections.is_draining() {
+            drain_poll = Some(now + DRAIN_POLL_INTERVAL);
+        }
 
         let deadlines = [
-            self.connections
-                .needs_polling()
-                .then(|| now + POLL_INTERVAL),
-            self.paths
-                .expires_at(&self.records)
-                .filter(|_| !self.connections.links.size().recomputes_eagerly()),
+            poll,
+            paths_expiry,
             self.own_record.links.due_at(),
-            self.connections
-                .is_draining()
-                .then(|| now + DRAIN_POLL_INTERVAL),
+            drain_poll,
             publication,
             self.records.updates_due_at(),
             self.relays.selection.next_wakeup(now),
@@ -316,7 +322,11 @@ impl ControlLoop {
         // An answer cannot be sent if the requester has gone, which is no error.
         match command {
             Command::Drain { leave, done } => {
-                let last_frame = leave.then(|| self.records.leave(&self.connections));
+                let last_frame = if leave {
+                    Some(self.records.leave(&self.connections))
+                } else {
+                    None
+                };
                 self.connections.start_drain(last_frame, done);
             }
             Command::Examine { datacenter, done } => {
@@ -633,10 +643,9 @@ impl ControlLoop {
             }
 
             let was_established = gateway.is_some();
-            if let Some(via) = link
-                .conn
-                .via()
-                .filter(|_| active.is_outbound && !was_established)
+            if let Some(via) = link.conn.via()
+                && active.is_outbound
+                && !was_established
             {
                 self.relays
                     .selection
@@ -810,15 +819,15 @@ impl ControlLoop {
         let is_eager = self.connections.links.size().recomputes_eagerly();
         let is_review_due = self.status.take_published() || is_eager;
         if is_review_due {
-            let linked = up
-                .iter()
-                .map(|(_, dc, _)| dc.as_str())
-                .chain(self.siblings.reports().linked().into_keys())
-                .chain(self.status.on_demand().filter(|_| !is_eager));
+            let mut linked = Vec::from_iter(up.iter().map(|(_, dc, _)| dc.as_str()));
+            linked.extend(self.siblings.reports().linked().into_keys());
+            if !is_eager {
+                linked.extend(self.status.on_demand());
+            }
             self.telemetry.report_linked(
                 &self.records.directory,
                 &self.context.removed.load(),
-                &linked.collect(),
+                &linked.into_iter().collect(),
             );
         }
         self.connections.sample(now);

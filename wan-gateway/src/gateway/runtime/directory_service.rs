@@ -201,10 +201,8 @@ fn answer(index: u64, reply: DirectoryReply) -> Response<DirectoryReply> {
 impl DirectoryService {
     /// Fails until this gateway lists every member that its servers have stored.
     async fn require_all_members(&self) -> Result<(), Status> {
-        let (statuses, removed) = (
-            self.statuses.borrow().clone(),
-            self.examiner.removals.removed().load_full(),
-        );
+        let statuses = self.statuses.borrow().clone();
+        let removed = self.examiner.removals.removed().load_full();
         let listed = std::collections::BTreeSet::from_iter(
             statuses
                 .iter()

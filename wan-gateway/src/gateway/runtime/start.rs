@@ -89,16 +89,17 @@ impl Gateway {
         let tls = Tls::new(material.clone(), &config.domain, authority.clone());
         let saved = SavedState::load(config.data_dir.clone()).await;
         let settings = Arc::new(config.transport());
-        let server = match config.listen.filter(|_| config.transports.quic) {
-            Some(_) => Some(
-                quic::endpoint::server(&settings, &tls)
-                    .map_err(|e| StartError::Tls(e.to_string()))?,
-            ),
-            None => None,
+        let server = if config.listen.is_some() && config.transports.quic {
+            let server = quic::endpoint::server(&settings, &tls);
+            Some(server.map_err(|e| StartError::Tls(e.to_string()))?)
+        } else {
+            None
         };
         let mut sockets =
             Sockets::open(&config.node_name, config.listen, server, &saved.reset_key)?;
-        sockets.listener.take_if(|_| !config.transports.tcp);
+        if !config.transports.tcp {
+            sockets.listener = None;
+        }
 
         let membership = load_membership(config.data_dir.clone()).await?;
         let removals = RemovedDatacenters::new(

@@ -48,8 +48,12 @@ impl Probe {
     /// that agrees with that, so a delay in either direction never looks like a skew.
     pub(super) fn skew_ms(&self, our_ms: u64) -> Option<i64> {
         let ahead_of = |ms: u64| self.unix_ms.wrapping_sub(ms).cast_signed();
-        let (least, most) = (ahead_of(our_ms), ahead_of(self.echo_ms));
-        (self.echo_ms > 0 && least <= most).then(|| 0.clamp(least, most))
+        let least = ahead_of(our_ms);
+        let most = ahead_of(self.echo_ms);
+        if self.echo_ms == 0 || least > most {
+            return None;
+        }
+        Some(0.clamp(least, most))
     }
 }
 

@@ -88,7 +88,8 @@ impl Lookups {
             let is_due =
                 !entry.is_running && entry.started.is_none_or(|at| now >= at + LOOKUP_INTERVAL);
             if is_due {
-                (entry.started, entry.is_running) = (Some(now), true);
+                entry.started = Some(now);
+                entry.is_running = true;
             }
             is_due
         });
@@ -103,8 +104,9 @@ impl Lookups {
 
         let until = changes.borrow().started.unwrap_or(now) + PATIENCE;
         let _ = timeout_at(until, changes.wait_for(|entry| !entry.is_running)).await;
-        let has_result =
-            |it: &Entry| !it.is_running || it.error.is_some() || !it.addresses.is_empty();
+        let has_result = |entry: &Entry| {
+            !entry.is_running || entry.error.is_some() || !entry.addresses.is_empty()
+        };
         let _ = changes.wait_for(has_result).await;
         let entry = changes.borrow();
         if entry.addresses.is_empty() {

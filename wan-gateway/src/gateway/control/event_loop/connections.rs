@@ -534,9 +534,11 @@ impl Connections {
         }
 
         if is_distrust {
-            let not_after = self.context.pki.not_after();
-            let expiry = doctor::valid_until(not_after, self.context.clock.wall())
-                .filter(|_| error.end == End::Untimely);
+            let mut expiry = None;
+            if error.end == End::Untimely {
+                let not_after = self.context.pki.not_after();
+                expiry = doctor::valid_until(not_after, self.context.clock.wall());
+            }
             let to_do =
                 doctor::rejected_certificate(&self.context.config.datacenter, expiry.as_deref());
             tracing::warn!(datacenter, %error, to_do, "another datacenter rejects our certificate");
@@ -622,11 +624,13 @@ impl Connections {
             None => Event::ProbeAnswered { conn: id, rtt },
         };
         self.links.handle(now, event);
-        previous
-            .filter(|_| !self.links.is_resting(id))
-            .is_some_and(|previous| {
-                !previous.is_zero() && (cheaper(previous, rtt) || cheaper(rtt, previous))
-            })
+        let Some(previous) = previous else {
+            return false;
+        };
+        if self.links.is_resting(id) || previous.is_zero() {
+            return false;
+        }
+        cheaper(previous, rtt) || cheaper(rtt, previous)
     }
 
     /// Reports the links that carry a transfer: all of them at a tick, and at each turn those that
@@ -665,7 +669,8 @@ impl Connections {
             }
             active.metrics = LinkMetrics::read(&active.link, active.address_changes);
             let packets = active.metrics.packets;
-            active.metrics.loss_percent = packets.and_then(|it| active.loss.percent(now, it));
+            active.metrics.loss_percent =
+                packets.and_then(|packets| active.loss.percent(now, packets));
         }
 
         let links = self.active.values().map(|active| &active.link);

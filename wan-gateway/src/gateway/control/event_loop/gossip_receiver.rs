@@ -386,7 +386,9 @@ fn charge_invalid_signatures(
     signatures: usize,
     connections: &Connections,
 ) {
-    if let Some(budget) = connections.budget(datacenter).filter(|_| signatures > 0) {
+    if signatures > 0
+        && let Some(budget) = connections.budget(datacenter)
+    {
         budget.charge_invalid_signatures(now, signatures);
     }
 }

@@ -123,7 +123,10 @@ impl PathCache {
 
     fn unexpired(&self, now: Instant, records: &Records) -> Option<&Arc<Paths>> {
         let cached = self.cached.as_ref()?;
-        (now < self.expires_at(records)?).then_some(&cached.paths)
+        if now >= self.expires_at(records)? {
+            return None;
+        }
+        Some(&cached.paths)
     }
 
     /// The paths to other datacenters, which are recomputed if they have expired.

@@ -284,7 +284,10 @@ impl Records {
         let size = connections.links.size();
         // A connection without a greeting may be a visit, which needs no records.
         let is_due = size.gossips_eagerly() || connections.links.state(id) == State::Up;
-        let Some(active) = connections.active.get_mut(&id).filter(|_| is_due) else {
+        if !is_due {
+            return;
+        }
+        let Some(active) = connections.active.get_mut(&id) else {
             return;
         };
         let probe = PeerProbe {
@@ -527,7 +530,10 @@ impl Records {
         // If the file cannot be written now, `retry_save` tries again.
         if self.file.is_due(now) {
             let signed: Vec<SignedRecord> = self.directory.proofs().cloned().collect();
-            let signers = signed.iter().map(|it| it.certificate.clone()).collect();
+            let signers = signed
+                .iter()
+                .map(|record| record.certificate.clone())
+                .collect();
             let saved = SavedRecords {
                 records: self.directory.all_records(),
                 chains: self.signer.chains(&signers),

@@ -165,7 +165,11 @@ impl StatusPublisher {
                 record.neighbours.clear();
             }
         }
-        self.without_siblings = (!sources.sibling_reports.is_empty()).then(|| statuses.clone());
+        self.without_siblings = if sources.sibling_reports.is_empty() {
+            None
+        } else {
+            Some(statuses.clone())
+        };
         sources.sibling_reports.complete_status(&mut statuses);
         statuses.retain(is_member);
 
@@ -173,7 +177,7 @@ impl StatusPublisher {
         for status in &mut statuses {
             let record = status.record.as_ref();
             status.has_removed_us =
-                record.is_some_and(|it| self.removed_by.contains(&it.datacenter));
+                record.is_some_and(|record| self.removed_by.contains(&record.datacenter));
         }
         // Our own servers are shown even if other datacenters may not know them.
         for record in statuses
@@ -285,9 +289,11 @@ impl StatusPublisher {
                 .find(|route| before.get(dc) == Some(&route.via) && !cheaper(best.cost, route.cost))
                 .unwrap_or(best);
             self.on_demand.insert(dc.to_owned(), route.via.clone());
-            let (path, rtt) = match links.distance(dc).filter(|_| !links.is_wanted(dc)) {
-                Some(distance) => (distance.kind.as_str().to_owned(), distance.rtt),
-                None => (relayed_path(&route.via), route.cost),
+            let (path, rtt) = match links.distance(dc) {
+                Some(distance) if !links.is_wanted(dc) => {
+                    (distance.kind.as_str().to_owned(), distance.rtt)
+                }
+                _ => (relayed_path(&route.via), route.cost),
             };
             view.up = true;
             view.rtt = rtt;
@@ -440,10 +446,10 @@ impl StatusSources<'_> {
             refused: refusal,
             direct_error: state.last_error(datacenter),
             is_on_demand: state.is_idle(now, datacenter) && !neighbours.contains(datacenter),
-            direct_rtt: state
-                .distance(datacenter)
-                .filter(|_| !state.is_wanted(datacenter))
-                .map_or(Duration::ZERO, |distance| distance.rtt),
+            direct_rtt: match state.distance(datacenter) {
+                Some(distance) if !state.is_wanted(datacenter) => distance.rtt,
+                _ => Duration::ZERO,
+            },
         })
     }
 }
