@@ -14,7 +14,7 @@ use causeway_certs::verify;
 use causeway_proto::federation::v1::{GatewayState, GatewayStatus, LinkStatus};
 use causeway_proto::findings::Kind;
 use causeway_proto::verdict::{Finding, Severity};
-use causeway_util::duration;
+use causeway_util::{duration, shell};
 use rustls_pki_types::UnixTime;
 
 use crate::link::State;
@@ -338,12 +338,15 @@ impl Address {
                 "correct the name, or use an address in its place (gateway.advertise at \
                  {datacenter}, gateway.peers here)"
             ),
-            _ if self.retired => format!(
-                "the other gateways of {datacenter} do not know {0} any more: it was retired, or \
-                 is down; nothing is in the way. Remove its record there: `causeway federation \
-                 gateway remove {0}`",
-                self.gateway.as_deref().unwrap_or("it")
-            ),
+            _ if self.retired => {
+                let gateway = self.gateway.as_deref().unwrap_or("it");
+                format!(
+                    "the other gateways of {datacenter} do not know {gateway} any more: it was \
+                     retired, or is down; nothing is in the way. Remove its record there: \
+                     `causeway federation gateway remove {}`",
+                    shell::word(gateway)
+                )
+            }
             Fault::Refused if self.is_proven => {
                 format!("the host answers, and no gateway listens there: start it in {datacenter}")
             }

@@ -302,6 +302,11 @@ fn a_silent_address_is_not_always_the_firewall() {
         "{}",
         advice(&retired)
     );
+    let with_space = Address {
+        gateway: Some("rack 2".into()),
+        ..retired
+    };
+    assert!(advice(&with_space).contains("`causeway federation gateway remove 'rack 2'`"));
     assert!(is_private([100, 64, 0, 1].into()) && !is_private([198, 51, 100, 1].into()));
     // Any answer, even a refusal, shows that our connection works.
     let to_results = |results: &[Result<(), Fault>]| -> Vec<DialResult> {
