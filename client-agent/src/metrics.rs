@@ -279,7 +279,10 @@ fn between(
     let figure = |kind, name: &str, labels: &BTreeMap<String, String>, count, sum, (min, max)| {
         let name = dotted(name);
         let gauge = kind == Kind::Gauge;
-        naming.shows(name, gauge).then(|| Measurement {
+        if !naming.shows(name, gauge) {
+            return None;
+        }
+        Some(Measurement {
             kind,
             name: if gauge {
                 naming.gauge(name)
@@ -295,42 +298,47 @@ fn between(
         })
     };
 
-    // Only Prometheus's format can say that a value is unknown.
-    let gauges = now
-        .gauges
-        .iter()
-        .filter(|(_, value)| value.is_finite())
-        .filter_map(|((name, labels), v)| figure(Kind::Gauge, name, labels, 1, *v, (*v, *v)));
-    let counters = now.counters.iter().filter_map(|(key, total)| {
-        let sum = total - before.counters.get(key).copied().unwrap_or(0.0);
-        (sum > 0.0)
-            .then(|| figure(Kind::Counter, &key.0, &key.1, whole(sum), sum, (1.0, 1.0)))
-            .flatten()
-    });
     let sampled = |name: &str,
                    labels: &BTreeMap<String, String>,
                    now: SummaryMetric,
                    before: SummaryMetric| {
         let count = now.count.saturating_sub(before.count);
         let sum = now.sum - before.sum;
-        (count > 0)
-            .then(|| figure(Kind::Sample, name, labels, count, sum, (now.min, now.max)))
-            .flatten()
+        if count == 0 {
+            return None;
+        }
+        figure(Kind::Sample, name, labels, count, sum, (now.min, now.max))
     };
-    let own = now.samples.iter().filter_map(|(key, sample)| {
-        sampled(
-            &key.0,
-            &key.1,
-            *sample,
-            before.samples.get(key).copied().unwrap_or_default(),
-        )
-    });
+
+    let mut all: Vec<Measurement> = Vec::new();
+    for ((name, labels), &value) in &now.gauges {
+        // Only Prometheus's format can say that a value is unknown.
+        if value.is_finite() {
+            all.extend(figure(Kind::Gauge, name, labels, 1, value, (value, value)));
+        }
+    }
+    for (key, total) in &now.counters {
+        let sum = total - before.counters.get(key).copied().unwrap_or(0.0);
+        if sum > 0.0 {
+            all.extend(figure(
+                Kind::Counter,
+                &key.0,
+                &key.1,
+                whole(sum),
+                sum,
+                (1.0, 1.0),
+            ));
+        }
+    }
+    for (key, sample) in &now.samples {
+        let earlier = before.samples.get(key).copied().unwrap_or_default();
+        all.extend(sampled(&key.0, &key.1, *sample, earlier));
+    }
     let known: BTreeMap<String, SummaryMetric> = before.consuls().into_iter().collect();
-    let consuls = now.consuls().into_iter().filter_map(|(name, sample)| {
-        let before = known.get(&name).copied().unwrap_or_default();
-        sampled(&name, &none, sample, before)
-    });
-    let mut all: Vec<Measurement> = gauges.chain(counters).chain(own).chain(consuls).collect();
+    for (name, sample) in now.consuls() {
+        let earlier = known.get(&name).copied().unwrap_or_default();
+        all.extend(sampled(&name, &none, sample, earlier));
+    }
     all.sort_by(|a, b| (a.kind, &a.name).cmp(&(b.kind, &b.name)));
     all
 }
@@ -450,15 +458,16 @@ impl Metrics {
     pub fn follow(&self, write: Write, token: Option<Authorizer>) -> Option<mpsc::Receiver<Bytes>> {
         let mut followers = self.followers.lock();
         followers.retain(|follower| !follower.lines.is_closed());
+        if followers.len() >= MAX_FOLLOWERS {
+            return None;
+        }
         let (lines, receiver) = mpsc::channel(FOLLOWER_QUEUE_CAPACITY);
-        (followers.len() < MAX_FOLLOWERS).then(|| {
-            followers.push(Follower {
-                write,
-                token,
-                lines,
-            });
-            receiver
-        })
+        followers.push(Follower {
+            write,
+            token,
+            lines,
+        });
+        Some(receiver)
     }
 
     /// The last completed interval, or the current one if it is the first, with its start.

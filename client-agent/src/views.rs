@@ -5,7 +5,7 @@
 //! all services. A server sends it a snapshot, and then deltas and heartbeats on the same stream.
 //!
 //! ```text
-//! server --events--> row of the view --publishes--> Slot in a Table <--reads-- Views <-- DNS, HTTP
+//! server --events--> task of the view --publishes--> Slot in a Table <--reads-- Views <-- DNS, HTTP
 //!                    with a view::Machine
 //! ```
 //!
@@ -14,19 +14,19 @@
 //! | [`view`] | the sans-I/O state machine of one view: its content, and how old that is |
 //! | [`table`] | the published states |
 //! | [`version`] | the versions by which caches notice a change, and by which waiting tasks are woken |
-//! | [`subscriptions`] | [`Views`], and the one task whose rows drive the machines of its views |
+//! | [`subscriptions`] | [`Views`], and the tasks that run the machines of its views |
 //! | [`observations`] | the agent's own knowledge, which corrects stale views of its datacenter |
 //! | [`saved`] | copies of other datacenters' views in a file, for a restart during an outage |
 //!
 //! # The life of a view
 //!
-//! 1. **Opened.** The first lookup inserts a slot, adds the view's row, and waits for the
+//! 1. **Opened.** The first lookup inserts a slot, adds the view's task, and waits for the
 //!    snapshot. Concurrent lookups wait for the same slot. The first lookup of a service opens the
 //!    list of names as well, which from then on answers for services that do not exist, without a
 //!    stream for each.
 //! 2. **Current.** Lookups read the slot, and never wait for the network.
 //! 3. **Stale.** The stream is silent or down, or its server lags behind its leader. Readers get
-//!    the last content with its age, while the row subscribes again if the stream is down.
+//!    the last content with its age, while the task subscribes again if the stream is down.
 //! 4. **Dropped.** The view was idle ([`Limits::idle`]), it was evicted from a full table, its
 //!    subject does not exist, it failed for good, or the agent got another token. Stale views are
 //!    not dropped as idle while they may be served, since they could not be fetched again. A view on

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use causeway_agent::resolver::readiness::{Catalog, Survey, Witnesses, destinations};
+use causeway_agent::resolver::readiness::{AgentReports, Catalog, Survey, destinations};
 use causeway_agent::resolver::runtime::Resolver;
 use causeway_agent::resolver::{Request, Target};
 use causeway_config::options::table as t;
@@ -57,6 +57,30 @@ struct Source {
     has_finding: AtomicBool,
 }
 
+impl Source {
+    /// Whether the pause after the last answer is over. `idle_pause` is added to it while the
+    /// datacenter has no finding.
+    fn is_due(&self, idle_pause: Duration) -> bool {
+        let has_finding = self.has_finding.load(Ordering::Relaxed);
+        let pause = if has_finding {
+            Duration::ZERO
+        } else {
+            idle_pause
+        };
+        let last = self.last.lock();
+        last.as_ref()
+            .is_none_or(|answer| Instant::now() >= answer.paused_until + pause)
+    }
+}
+
+/// What one report has learnt about another datacenter.
+struct Destination {
+    name: Arc<str>,
+    is_linked: bool,
+    /// `None`: the datacenter has not answered yet.
+    catalog: Option<Result<Arc<Catalog>, Status>>,
+}
+
 #[derive(Clone)]
 struct Answer {
     catalog: Result<Arc<Catalog>, Status>,
@@ -70,22 +94,23 @@ struct Answer {
 pub(super) struct Failovers {
     shared: Arc<Shared>,
     resolver: Resolver,
-    /// It adds the DNS token.
+    /// The channel to the servers, which adds the DNS token to each request.
     channel: Channel,
     members: watch::Receiver<Members>,
     sources: Mutex<BTreeMap<Arc<str>, Arc<Source>>>,
 }
 
-fn reports(members: &[Member]) -> BTreeMap<Blocked, Witnesses> {
-    let mut all = BTreeMap::<_, Witnesses>::new();
+/// The failing connections that the members report by gossip, by their target.
+fn reports(members: &[Member]) -> BTreeMap<Blocked, AgentReports> {
+    let mut all = BTreeMap::<_, AgentReports>::new();
     for member in members {
         if let Some((outcome @ (Outcome::Avoiding | Outcome::Stranded), reason)) =
             Outcome::of(member)
             && let Some(blocked) = Blocked::parse(reason)
         {
-            let witnesses = all.entry(blocked).or_default();
-            witnesses.nodes.push(member.name.clone());
-            witnesses.is_stranded |= outcome == Outcome::Stranded;
+            let reports = all.entry(blocked).or_default();
+            reports.nodes.push(member.name.clone());
+            reports.is_stranded |= outcome == Outcome::Stranded;
         }
     }
     all
@@ -102,10 +127,9 @@ fn add_substitute(finding: &mut Finding, survey: &Survey) {
     let name = finding.service.to_lowercase();
     let plan = survey.rules.plan(&Request::plain(&name));
     let targets = survey.substitutes(&name);
+    let lacks_rule = plan.is_ok_and(|plan| !plan.can_fail_over() && !plan.is_routed);
     let text = match targets.as_deref() {
-        _ if plan.is_ok_and(|it| !it.can_fail_over() && !it.is_routed) => {
-            "it has no failover rule".to_owned()
-        }
+        _ if lacks_rule => "it has no failover rule".to_owned(),
         None => "it is not known whether another datacenter serves it".to_owned(),
         Some([]) => "no other datacenter can serve it".to_owned(),
         Some([best, ..]) if *best.id.service != *name => {
@@ -113,31 +137,38 @@ fn add_substitute(finding: &mut Finding, survey: &Survey) {
         }
         Some([best, ..]) if best.id.datacenter == survey.own => return,
         Some([best, others @ ..]) => {
-            let there = &best.id.datacenter;
-            finding.served_by = there.to_string();
-            let works = |it: &Target| {
-                !survey.is_reported(it) && !survey.failing.contains(&it.id.datacenter)
-            };
-            match others.iter().find(|it| works(it)) {
-                _ if survey.lacks_port(best) => {
-                    format!("{there} could serve it, but not every machine can offer its port")
-                }
-                _ if works(best) => format!("{there} serves it"),
-                Some(next) => format!(
-                    "{} serves it where connections to {there} fail",
-                    next.id.datacenter
-                ),
-                None if survey.is_reported(best) => {
-                    format!("only {there} could serve it, but connections to it fail")
-                }
-                None => format!("{there} could serve it, but connections to services there fail"),
-            }
+            finding.served_by = best.id.datacenter.to_string();
+            describe_substitute(survey, best, others)
         }
     };
     finding.detail = match finding.detail.as_str() {
         "" => text,
         evidence => format!("{evidence}, and {text}"),
     };
+}
+
+/// Says whether callers reach the best substitute, and otherwise which of the `others` they use.
+fn describe_substitute(survey: &Survey, best: &Target, others: &[&Target]) -> String {
+    let there = &best.id.datacenter;
+    if survey.lacks_port(best) {
+        return format!("{there} could serve it, but not every machine can offer its port");
+    }
+    if is_reached(survey, best) {
+        return format!("{there} serves it");
+    }
+    if let Some(next) = others.iter().find(|other| is_reached(survey, other)) {
+        let instead = &next.id.datacenter;
+        return format!("{instead} serves it where connections to {there} fail");
+    }
+    if survey.is_reported(best) {
+        return format!("only {there} could serve it, but connections to it fail");
+    }
+    format!("{there} could serve it, but connections to services there fail")
+}
+
+/// Whether no agent reports failing connections to a target or to its datacenter.
+fn is_reached(survey: &Survey, target: &Target) -> bool {
+    !survey.is_reported(target) && !survey.failing.contains(&target.id.datacenter)
 }
 
 /// The note on a linked datacenter that has not listed its services.
@@ -147,7 +178,7 @@ fn unchecked(own: &str, name: &str, error: Option<&Status>) -> Option<Finding> {
         Some(status) if status.code() == Code::Unimplemented => {
             "it runs a release before 0.7.0; upgrade it to 0.7.0 first"
         }
-        // It runs Consul, which another note says.
+        // The datacenter runs Consul, which another note says.
         Some(status) if Reason::from_status(status) == Reason::Refused => return None,
         Some(status) => status.message(),
     };
@@ -216,17 +247,19 @@ impl Failovers {
             report.outlook = Some(outlook);
             notes.push(previous_release::end_of_failovers(&survey.own));
         }
-        for finding in report.findings.iter_mut().filter(|it| is_down(it)) {
+        for finding in report
+            .findings
+            .iter_mut()
+            .filter(|finding| is_down(finding))
+        {
             add_substitute(finding, &survey);
         }
         let found = survey.findings(request.failovers);
         for (name, source) in &*self.sources.lock() {
-            let is_fault = |it: &Finding| {
-                it.subject == **name && it.severity().rank() <= Severity::Warning.rank()
-            };
-            source
-                .has_finding
-                .store(found.iter().any(is_fault), Ordering::Relaxed);
+            let has_finding = found.iter().any(|finding| {
+                finding.subject == **name && finding.severity().rank() <= Severity::Warning.rank()
+            });
+            source.has_finding.store(has_finding, Ordering::Relaxed);
         }
         report.findings.extend(found.into_iter().chain(notes));
         report
@@ -261,44 +294,61 @@ impl Failovers {
 
         let is_idle =
             survey.datacenters.len() >= MAX_DATACENTERS_WITH_OPEN_LINKS && !request.failovers;
-        let ask = async |(name, mut services): (Arc<str>, BTreeSet<String>)| {
-            let services = || {
-                services.extend(here.published().cloned());
-                services
-            };
+        let idle_pause = if is_idle { IDLE_PAUSE } else { Duration::ZERO };
+        let mut requests = Vec::new();
+        for (name, mut services) in wanted {
             let is_linked = survey
                 .datacenters
                 .iter()
-                .any(|it| it.datacenter == name && it.linked);
-            let pause = is_linked.then_some(if is_idle { IDLE_PAUSE } else { Duration::ZERO });
-            (
-                self.catalog(&name, services, pause, deadline).await,
-                name,
-                is_linked,
-            )
-        };
+                .any(|known| known.datacenter == name && known.linked);
+            let pause = is_linked.then_some(idle_pause);
+            let here = &here;
+            requests.push(async move {
+                // The names are copied only if a request is due.
+                let all_services = move || {
+                    services.extend(here.published().cloned());
+                    services
+                };
+                let catalog = self.catalog(&name, all_services, pause, deadline).await;
+                Destination {
+                    name,
+                    is_linked,
+                    catalog,
+                }
+            });
+        }
         let published = BTreeSet::from_iter(here.published());
-        let assess = async |name: String| {
-            let plan = survey.rules.plan(&Request::plain(&name)).ok()?;
-            Some((name, self.resolver.assess(&plan, deadline).await))
-        };
-        let down = findings
-            .iter()
-            .filter(|it| is_down(it))
-            .map(|it| it.service.to_lowercase());
-        let down = Vec::from_iter(down.filter(|name| published.contains(name)));
-        let (answers, down) = tokio::join!(
-            join_all(wanted.into_iter().map(ask)),
-            join_all(down.into_iter().map(assess))
-        );
+        let mut assessments = Vec::new();
+        for finding in findings {
+            if !is_down(finding) {
+                continue;
+            }
+            let name = finding.service.to_lowercase();
+            if !published.contains(&name) {
+                continue;
+            }
+            let Ok(plan) = survey.rules.plan(&Request::plain(&name)) else {
+                continue;
+            };
+            assessments.push(async move {
+                let targets = self.resolver.assess(&plan, deadline).await;
+                (name, targets)
+            });
+        }
+        let (answers, down) = tokio::join!(join_all(requests), join_all(assessments));
 
-        survey.down = down.into_iter().flatten().collect();
+        survey.down = down.into_iter().collect();
         survey.catalogs.insert(own.clone(), here.clone());
         let members = self.members.borrow().clone();
         let members = BTreeSet::from_iter(lan_addresses(&members).map(|(address, _)| address));
         let mut notes = Vec::new();
-        for (answer, name, is_linked) in answers {
-            match answer {
+        for Destination {
+            name,
+            is_linked,
+            catalog,
+        } in answers
+        {
+            match catalog {
                 Some(Ok(catalog)) => {
                     let catalog = catalog.with_overlaps(&here, &members);
                     survey.catalogs.insert(name, catalog);
@@ -309,7 +359,12 @@ impl Failovers {
                 _ => {}
             }
         }
-        if notes.is_empty() && survey.catalogs.values().all(|it| it.shows_nothing()) {
+        if notes.is_empty()
+            && survey
+                .catalogs
+                .values()
+                .all(|catalog| catalog.shows_nothing())
+        {
             let blind = Status::permission_denied("the DNS token of the leader reads no instance");
             notes.extend(unchecked(own, "other datacenters", Some(&blind)));
         }
@@ -331,58 +386,70 @@ impl Failovers {
             .entry(datacenter.clone())
             .or_default()
             .clone();
-        let is_due = |idle_pause| {
-            let is_idle = !source.has_finding.load(Ordering::Relaxed);
-            let pause = if is_idle { idle_pause } else { Duration::ZERO };
-            let last = source.last.lock();
-            last.as_ref()
-                .is_none_or(|it| Instant::now() >= it.paused_until + pause)
-        };
-        if idle_pause.is_some_and(is_due) {
+        if let Some(idle_pause) = idle_pause
+            && source.is_due(idle_pause)
+        {
             if let Ok(turn) = source.turn.clone().try_lock_owned() {
-                let (this, datacenter, source) = (self.clone(), datacenter.clone(), source.clone());
+                let this = self.clone();
+                let datacenter = datacenter.clone();
+                let source = source.clone();
                 let wanted = wanted();
                 self.shared.spawn(async move {
                     Box::pin(this.refresh(&datacenter, &wanted, &source)).await;
                     drop(turn);
                 });
             }
+            // The request runs in its own task, so a late answer still serves the next report.
             let _ = timeout_at(deadline.into(), source.turn.lock()).await;
         }
         source.last.lock().as_ref().map(|last| last.catalog.clone())
     }
 
+    /// Asks a datacenter, and stores the outcome as its last answer.
     async fn refresh(&self, datacenter: &str, wanted: &BTreeSet<String>, source: &Source) {
         let last = source.last.lock().clone();
-        let known = last.as_ref().and_then(|it| it.catalog.clone().ok());
-        let fetch = async {
-            let mut catalog = known.clone().unwrap_or_default();
-            let reply = self.ask(datacenter, catalog.version, Vec::new()).await?;
-            if reply.version != catalog.version {
-                catalog = Arc::new(reply.into());
+        let known = last.as_ref().and_then(|answer| answer.catalog.clone().ok());
+        let mut catalog = self
+            .fetch(datacenter, wanted, known.clone().unwrap_or_default())
+            .await;
+        let now = Instant::now();
+        let mut failing_since = None;
+        if catalog.is_err() {
+            let since = last.and_then(|answer| answer.failing_since).unwrap_or(now);
+            failing_since = Some(since);
+            if let Some(known) = known
+                && now < since + MAX_FAILING_TIME
+            {
+                catalog = Ok(known);
             }
-            let doubtful = catalog.doubtful(wanted);
-            if !doubtful.is_empty() {
-                let reply = self
-                    .ask(datacenter, catalog.version, doubtful.clone())
-                    .await?;
-                Arc::make_mut(&mut catalog).clarify(wanted, doubtful, reply);
-            }
-            Ok(catalog)
-        };
-        let (fetched, now) = (fetch.await, Instant::now());
-        let failing_since = fetched
-            .is_err()
-            .then(|| last.and_then(|it| it.failing_since).unwrap_or(now));
-        let known =
-            known.filter(|_| failing_since.is_some_and(|since| now < since + MAX_FAILING_TIME));
-        let catalog = fetched.or_else(|status: Status| known.ok_or(status));
-        let size = catalog.as_ref().map_or(0, |it| it.size());
+        }
+        let size = catalog.as_ref().map_or(0, |catalog| catalog.size());
         *source.last.lock() = Some(Answer {
             catalog,
             paused_until: now + PAUSE_PER_SERVICE.mul_f64(size as f64),
             failing_since,
         });
+    }
+
+    /// Brings a catalog up to date. A second request asks which of the `wanted` names are hidden.
+    async fn fetch(
+        &self,
+        datacenter: &str,
+        wanted: &BTreeSet<String>,
+        mut catalog: Arc<Catalog>,
+    ) -> Result<Arc<Catalog>, Status> {
+        let reply = self.ask(datacenter, catalog.version, Vec::new()).await?;
+        if reply.version != catalog.version {
+            catalog = Arc::new(reply.into());
+        }
+        let doubtful = catalog.doubtful(wanted);
+        if !doubtful.is_empty() {
+            let reply = self
+                .ask(datacenter, catalog.version, doubtful.clone())
+                .await?;
+            Arc::make_mut(&mut catalog).clarify(wanted, doubtful, reply);
+        }
+        Ok(catalog)
     }
 
     async fn ask(
@@ -391,7 +458,8 @@ impl Failovers {
         known: u64,
         unlisted: Vec<String>,
     ) -> Result<ReadinessReply, Status> {
-        let (plan, members) = (&self.shared.plan, self.members.borrow().clone());
+        let plan = &self.shared.plan;
+        let members = self.members.borrow().clone();
         let request = ReadinessRequest {
             known,
             unlisted,

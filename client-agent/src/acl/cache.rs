@@ -116,7 +116,10 @@ impl Acls {
         let entry = cache.peek(key)?;
         let holds = (settings.down == DownPolicy::Extend || entry.at.elapsed() < settings.ttl)
             && entry.until.is_none_or(|until| until > Instant::now());
-        entry.identity.clone().ok().filter(|_| holds)
+        if !holds {
+            return None;
+        }
+        entry.identity.clone().ok()
     }
 
     /// The permissions with which a token reads this and other datacenters. The servers are asked
@@ -143,13 +146,12 @@ impl Acls {
             if entry.until.is_some_and(|until| until <= Instant::now()) {
                 return Err(AclError::NotFound);
             }
-            if entry.at.elapsed()
-                < if entry.identity.is_ok() {
-                    max_age
-                } else {
-                    UNKNOWN_TTL
-                }
-            {
+            let ttl = if entry.identity.is_ok() {
+                max_age
+            } else {
+                UNKNOWN_TTL
+            };
+            if entry.at.elapsed() < ttl {
                 return entry.identity.clone();
             }
             before = entry.identity.clone().ok();
@@ -162,15 +164,17 @@ impl Acls {
         {
             Ok(reply) => {
                 let now = Instant::now();
-                let until = (reply.expires_in_ms > 0)
-                    .then(|| now.checked_add(Duration::from_millis(reply.expires_in_ms)));
+                let until = match reply.expires_in_ms {
+                    0 => None,
+                    ms => now.checked_add(Duration::from_millis(ms)),
+                };
                 let identity = self.identify(reply, before);
                 self.remember(
                     key,
                     CacheEntry {
                         identity: identity.clone(),
                         at: now,
-                        until: until.flatten(),
+                        until,
                     },
                 );
                 identity

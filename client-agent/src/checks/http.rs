@@ -75,7 +75,8 @@ pub(super) fn validate(check: &HttpCheck) -> Result<(), HttpError> {
 /// Sends the request. 2xx is passing, 429 a warning, anything else critical. The status counts even
 /// if the body does not end in time.
 pub(crate) async fn run(check: &HttpCheck, limit: usize, tls: &Tls, within: Duration) -> Outcome {
-    let (mut answer, mut output) = (Err(HttpError::Timeout), Tail::new(limit));
+    let mut answer = Err(HttpError::Timeout);
+    let mut output = Tail::new(limit);
     let exchange = async {
         match fetch(check, tls).await {
             Ok(response) => {
@@ -87,14 +88,13 @@ pub(crate) async fn run(check: &HttpCheck, limit: usize, tls: &Tls, within: Dura
     };
     let _ = timeout(within, exchange).await;
 
-    let (method, url) = (method_name(check), redact::url(&check.url));
+    let method = method_name(check);
+    let url = redact::url(&check.url);
     match answer {
         Err(error) => Outcome::critical(format!("{} {url:?}: {error}", go_method(method))),
         Ok(answer) => {
-            let (code, reason) = (
-                answer.as_u16(),
-                answer.canonical_reason().unwrap_or_default(),
-            );
+            let code = answer.as_u16();
+            let reason = answer.canonical_reason().unwrap_or_default();
             let status = match code {
                 200..300 => Status::Passing,
                 429 => Status::Warning,
@@ -115,14 +115,17 @@ async fn fetch(check: &HttpCheck, tls: &Tls) -> Result<Response, HttpError> {
     let mut method = method(check)?;
     let mut body = Bytes::from(check.body.clone());
     let mut to = Target::parse(&check.url)?;
-    let (host, port) = (to.host.clone(), to.port());
+    let host = to.host.clone();
+    let port = to.port();
     for _ in 0..=MAX_REDIRECTS {
         // Credentials are not forwarded to other servers in a redirect.
         let trusted = to.host == host && to.port() == port;
         let request = request(check, &method, body.clone(), &to, trusted)?;
         let response = exchange(&to, request, tls, check).await?;
-        let location = response.headers().get(header::LOCATION);
-        let Some(location) = location.filter(|_| !check.disable_redirects) else {
+        if check.disable_redirects {
+            return Ok(response);
+        }
+        let Some(location) = response.headers().get(header::LOCATION) else {
             return Ok(response);
         };
         match response.status().as_u16() {

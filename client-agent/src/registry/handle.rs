@@ -426,9 +426,8 @@ impl Registry {
             let doubt = |s: &mut State| {
                 let effects = s.doubt_result(&name, now());
                 // No check would ever replace this file.
-                if let Some(path) = self
-                    .path(Subdirectory::States, &name)
-                    .filter(|_| effects.is_empty())
+                if effects.is_empty()
+                    && let Some(path) = self.path(Subdirectory::States, &name)
                 {
                     load::set_aside(&path);
                 }
@@ -579,7 +578,7 @@ impl Registry {
         let failing = local
             .checks
             .values()
-            .filter(|it| it.status != Status::Passing);
+            .filter(|check| check.status != Status::Passing);
         let writes = failing.map(|check| write_of(&Effect::WriteState(check.clone()), now()));
         if self.write_last(writes.collect()).await.is_some()
             && let Some(dir) = &self.inner.data_dir

@@ -295,7 +295,7 @@ impl State {
 
     fn set_lost_check(&mut self, service_id: &str, check_id: &str, effects: &mut Vec<Effect>) {
         let service = self.local.services.get(service_id);
-        let Some(before) = service.filter(|it| it.lost_check != check_id) else {
+        let Some(before) = service.filter(|service| service.lost_check != check_id) else {
             return;
         };
         if !check_id.is_empty() {
@@ -328,11 +328,14 @@ impl State {
         }
         // The files may move a check on purpose, and a repeated ID in them is reported as such.
         let is_in_files = |check: &LocalCheck| check.source == Source::Config;
-        let Some(before) = before.filter(|it| !(is_in_files(it) && is_in_files(new))) else {
+        let Some(before) = before.filter(|before| !(is_in_files(before) && is_in_files(new)))
+        else {
             return;
         };
         let former = &before.check.service_id;
-        if *former != new.check.service_id && !self.local.checks_of(former).any(|it| is_real(it)) {
+        if *former != new.check.service_id
+            && !self.local.checks_of(former).any(|check| is_real(check))
+        {
             self.set_lost_check(former, &new.check.id, effects);
         }
     }

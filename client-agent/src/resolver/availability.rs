@@ -1,6 +1,6 @@
 //! Says how available a target is. Failures, drains, shares, `resolve` and `what-if` all use
-//! [`assess`], so that a rehearsal goes where the outage will go. Each caller then applies its own
-//! ways to the result ([`super::Steering`]).
+//! [`assess`], so that a rehearsal goes where the outage will go. The result is the same for all
+//! callers. [`super::Steering`] then keeps each one from the targets that it cannot reach.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +15,8 @@ use crate::views::view::STREAM_TIMEOUT;
 
 /// The longest probation, in periods of the hysteresis.
 const MAX_PROBATION: u32 = 7;
-/// The time without a lapse after which the earlier ones are forgotten, in the same periods.
-const LAPSE_MEMORY: u32 = 30;
+/// The time without a path failure after which the earlier ones are forgotten, in the same periods.
+const PATH_FAILURE_MEMORY: u32 = 30;
 
 /// Availability of a service in a target, from worst to best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,9 +39,9 @@ pub enum Availability {
 #[derive(Debug, Clone)]
 pub struct Snapshot {
     pub view: Arc<ServiceView>,
-    /// Whether they are recent enough to rely on; see [`trusted_age`].
+    /// Whether the view's instances are recent enough to rely on; see [`trusted_age`].
     pub is_current: bool,
-    /// Whether connections to them fail.
+    /// Whether connections to those instances fail.
     pub is_failing: bool,
 }
 
@@ -100,32 +100,45 @@ pub(super) fn assess(
     has_last_resort: bool,
 ) -> Assessment {
     let datacenter = &target.id.datacenter;
-    let mut others = datacenters.iter();
-    let is_linked = others.all(|known| known.linked || known.datacenter != *datacenter);
+    let is_linked = datacenters
+        .iter()
+        .all(|known| known.linked || known.datacenter != *datacenter);
     let strength = snapshot.map_or(0.0, |snapshot| plan.strength(&target, &snapshot.view));
     let availability = snapshot.map(|snapshot| {
         // The servers of the agent's own datacenter may be down while its services are healthy.
         let is_old = !(plan.is_own(datacenter) || snapshot.is_current && is_linked);
-        match () {
-            // A failing instance here is a better guess than one that cannot be reached.
-            () if strength <= 0.0 || is_old && has_last_resort => Availability::No,
-            () if snapshot.is_failing => Availability::Failing,
-            () if is_old => Availability::Old,
-            () if plan.kept_percent(&target).is_some() => Availability::Drained,
-            () => Availability::Yes,
+        // A failing instance here is a better guess than one that cannot be reached.
+        if strength <= 0.0 || is_old && has_last_resort {
+            Availability::No
+        } else if snapshot.is_failing {
+            Availability::Failing
+        } else if is_old {
+            Availability::Old
+        } else if plan.kept_percent(&target).is_some() {
+            Availability::Drained
+        } else {
+            Availability::Yes
         }
     });
-    let remote = snapshot.filter(|_| !plan.is_own(datacenter));
-    let instance = remote.and_then(|snapshot| target.select(&snapshot.view).next());
-    let port = instance.and_then(|one| u16::try_from(one.instance.service.as_ref()?.port).ok());
+    let mut port = None;
+    if let Some(snapshot) = snapshot
+        && !plan.is_own(datacenter)
+        && let Some(first) = target.select(&snapshot.view).next()
+        && let Some(service) = &first.instance.service
+    {
+        port = u16::try_from(service.port).ok().filter(|port| *port > 0);
+    }
     let should_serve = |one: &Arc<ServiceHealth>| {
         target.matcher.check_scope(datacenter, one).is_ok()
-            && one.service.iter().all(|it| !it.meta.contains_key(ROLE_KEY))
+            && one
+                .service
+                .iter()
+                .all(|service| !service.meta.contains_key(ROLE_KEY))
     };
     Assessment {
         is_down: strength <= 0.0
-            && snapshot.is_some_and(|it| it.view.instances.iter().any(should_serve)),
-        port: port.filter(|port| *port > 0),
+            && snapshot.is_some_and(|snapshot| snapshot.view.instances.iter().any(should_serve)),
+        port,
         target,
         availability,
         strength,
@@ -133,8 +146,10 @@ pub(super) fn assess(
     }
 }
 
+/// The recent failures of the path to one target. A path has failed while the target is
+/// [`Availability::Failing`] or [`Availability::Old`].
 #[derive(Debug, Clone)]
-struct Lapses {
+struct PathFailures {
     count: u32,
     /// When the path was last seen broken.
     last: Instant,
@@ -142,13 +157,13 @@ struct Lapses {
     works_since: Option<Instant>,
 }
 
-/// Trusts a path that keeps failing later each time. The first lapse costs nothing, and the next ones
-/// cost one, three and seven periods of the hysteresis.
+/// Trusts a path that keeps failing later each time. The first path failure costs nothing, and the
+/// next ones cost one, three and seven periods of the hysteresis.
 #[derive(Debug, Clone)]
-pub(super) struct Probation<T>(BTreeMap<T, Lapses>);
+pub(super) struct Probation<T>(BTreeMap<T, PathFailures>);
 
-impl Lapses {
-    /// The end of the probation of a path that has worked since then.
+impl PathFailures {
+    /// The end of the probation of a path that began to work at `since`.
     fn end(&self, since: Instant, hysteresis: Duration) -> Instant {
         let periods = 2_u32.saturating_pow(self.count - 1) - 1;
         since + hysteresis * periods.min(MAX_PROBATION)
@@ -164,8 +179,8 @@ impl<T> Default for Probation<T> {
 impl<T: Clone + Ord> Probation<T> {
     /// The end of a target's last probation, if its path works.
     pub(super) fn end(&self, target: &T, hysteresis: Duration) -> Option<Instant> {
-        let lapses = self.0.get(target)?;
-        Some(lapses.end(lapses.works_since?, hysteresis))
+        let failures = self.0.get(target)?;
+        Some(failures.end(failures.works_since?, hysteresis))
     }
 
     /// Records the availability of a target. Returns the end of its probation, if it is on one.
@@ -177,37 +192,42 @@ impl<T: Clone + Ord> Probation<T> {
         availability: Availability,
     ) -> Option<Instant> {
         let is_broken = matches!(availability, Availability::Failing | Availability::Old);
-        let Some(lapses) = self.0.get_mut(target) else {
-            let first = Lapses {
-                count: 1,
-                last: now,
-                works_since: None,
-            };
-            self.0.extend(is_broken.then(|| (target.clone(), first)));
+        let Some(failures) = self.0.get_mut(target) else {
+            if is_broken {
+                let first = PathFailures {
+                    count: 1,
+                    last: now,
+                    works_since: None,
+                };
+                self.0.insert(target.clone(), first);
+            }
             return None;
         };
-        let is_forgotten = now >= lapses.last + hysteresis * LAPSE_MEMORY;
-        match lapses.works_since {
-            Some(_) if is_forgotten => {
-                self.0.remove(target);
-                self.observe(now, hysteresis, target, availability)
-            }
-            since if is_broken => {
-                // A probation that has outlasted the working time is long enough.
-                lapses.count +=
-                    u32::from(since.is_some_and(|since| now >= lapses.end(since, hysteresis)));
-                (lapses.last, lapses.works_since) = (now, None);
-                None
-            }
-            _ if availability == Availability::No => None,
-            since => {
-                if since.is_none() {
-                    lapses.last = now;
-                }
-                let since = *lapses.works_since.get_or_insert(now);
-                Some(lapses.end(since, hysteresis)).filter(|end| now < *end)
-            }
+        let is_forgotten = now >= failures.last + hysteresis * PATH_FAILURE_MEMORY;
+        if is_forgotten && failures.works_since.is_some() {
+            self.0.remove(target);
+            return self.observe(now, hysteresis, target, availability);
         }
+        if is_broken {
+            // A failure during the probation does not count, because that probation was long enough.
+            if let Some(since) = failures.works_since
+                && now >= failures.end(since, hysteresis)
+            {
+                failures.count += 1;
+            }
+            failures.last = now;
+            failures.works_since = None;
+            return None;
+        }
+        if availability == Availability::No {
+            return None;
+        }
+        if failures.works_since.is_none() {
+            failures.last = now;
+        }
+        let since = *failures.works_since.get_or_insert(now);
+        let end = failures.end(since, hysteresis);
+        (now < end).then_some(end)
     }
 }
 
@@ -241,7 +261,7 @@ mod tests {
             [false, true]
         );
 
-        // Five quiet minutes forget the lapses.
+        // Five quiet minutes forget the path failures.
         assert!(!is_trusted(500, true) && is_trusted(501, false));
     }
 }

@@ -6,6 +6,15 @@
 //!
 //! Rules apply in all datacenters, including those that never use a service. So an obstacle is a fault
 //! only if the service is registered here, or if another of its targets is open to this datacenter.
+//!
+//! Three types lead from a catalog to a finding:
+//!
+//! - An [`Obstacle`] is what a catalog says about one of its services, such as a missing export. It is
+//!   part of the protocol, and knows nothing of the rules.
+//! - A `Cause` is any reason why a failover would not work: an obstacle, or something that only the
+//!   rules show, such as a misspelt datacenter.
+//! - An `AffectedTarget` is one target of one name's rule, with its cause and its severity. Those with
+//!   the same datacenter and cause become one finding.
 
 mod findings;
 #[cfg(test)]
@@ -37,7 +46,10 @@ pub struct Catalog {
 
 impl From<ReadinessReply> for Catalog {
     fn from(reply: ReadinessReply) -> Self {
-        let by_name = reply.services.into_iter().map(|it| (it.name.clone(), it));
+        let by_name = reply
+            .services
+            .into_iter()
+            .map(|service| (service.name.clone(), service));
         Self {
             version: reply.version,
             listed: by_name.collect(),
@@ -53,11 +65,16 @@ impl Catalog {
         self.listed.keys().filter(|name| self.is_open(name))
     }
 
-    /// Those of the names of which it is not known whether they are hidden.
+    /// Those of the `names` that may be hidden, and that the datacenter has not been asked about.
     pub fn doubtful(&self, names: &BTreeSet<String>) -> Vec<String> {
-        let is_known = |name| self.listed.contains_key(name) || self.unlisted.contains_key(name);
-        let doubtful = names.iter().filter(|name| self.hides && !is_known(*name));
-        doubtful.cloned().collect()
+        if !self.hides {
+            return Vec::new();
+        }
+        names
+            .iter()
+            .filter(|name| !self.listed.contains_key(*name) && !self.unlisted.contains_key(*name))
+            .cloned()
+            .collect()
     }
 
     /// Adds the answer about the `asked` names, and forgets those that are no longer `wanted`.
@@ -75,13 +92,16 @@ impl Catalog {
         self.unlisted
             .extend(asked.into_iter().map(|name| (name, None)));
         for hidden in reply.services {
-            let known = self.unlisted.entry(hidden.name.clone());
-            known.and_modify(|known| *known = Some(hidden));
+            if let Some(known) = self.unlisted.get_mut(&hidden.name) {
+                *known = Some(hidden);
+            }
         }
     }
 
-    /// The same catalog, in which the services are blocked whose addresses lead to one of the `members` of
-    /// the datacenter that has the catalog `here`, unless that member registers the service too.
+    /// Marks the services whose addresses would lead a caller to a machine in its own datacenter.
+    ///
+    /// `here` is the catalog of the caller's datacenter, and `members` has the addresses of its machines.
+    /// An address is harmless if that machine registers the service too.
     pub fn with_overlaps(self: Arc<Self>, here: &Self, members: &BTreeSet<IpAddr>) -> Arc<Self> {
         let mut marked = self.clone();
         for (name, service) in &self.listed {
@@ -91,7 +111,7 @@ impl Catalog {
                     .is_ok_and(|ip: IpAddr| members.contains(&ip.to_canonical()))
                     && !here
                         .find(name)
-                        .is_some_and(|it| it.addresses.contains(address))
+                        .is_some_and(|local| local.addresses.contains(address))
             };
             let lost = Vec::from_iter(service.addresses.iter().filter(is_lost));
             let Some(address) = lost.first() else {
@@ -118,24 +138,25 @@ impl Catalog {
     /// The services that have an obstacle.
     fn blocked(&self) -> impl Iterator<Item = &String> {
         let all = self.listed.values().chain(self.unlisted.values().flatten());
-        all.filter(|it| it.obstacle() != Obstacle::None)
-            .map(|it| &it.name)
+        all.filter(|service| service.obstacle() != Obstacle::None)
+            .map(|service| &service.name)
     }
 
     fn find(&self, name: &str) -> Option<&ServiceReadiness> {
-        let hidden = || self.unlisted.get(name)?.as_ref();
-        self.listed.get(name).or_else(hidden)
+        self.listed
+            .get(name)
+            .or_else(|| self.unlisted.get(name)?.as_ref())
     }
 
     fn is_open(&self, name: &str) -> bool {
         let found = self.find(name);
-        found.is_some_and(|it| it.obstacle() == Obstacle::None || it.is_partial)
+        found.is_some_and(|service| service.obstacle() == Obstacle::None || service.is_partial)
     }
 
     /// Whether the DNS token may read no instance there.
     pub fn shows_nothing(&self) -> bool {
         let mut all = self.listed.values();
-        all.all(|it| it.obstacle() == Obstacle::NodeRead)
+        all.all(|service| service.obstacle() == Obstacle::NodeRead)
     }
 }
 
@@ -150,33 +171,40 @@ pub fn destinations(
     for plan in own.chain([for_all]).flatten() {
         for target in targets(&plan, datacenters).0 {
             let id = &target.id;
-            if datacenters.iter().any(|it| it.datacenter == id.datacenter) {
+            if datacenters
+                .iter()
+                .any(|known| known.datacenter == id.datacenter)
+            {
                 let services = found.entry(id.datacenter.clone()).or_default();
-                services.extend((!plan.is_for_all()).then(|| id.service.to_string()));
+                if !plan.is_for_all() {
+                    services.insert(id.service.to_string());
+                }
             }
         }
     }
     found
 }
 
+/// All targets of a plan in their order, and the reasons why others were skipped.
 fn targets(plan: &Plan, datacenters: &[KnownDatacenter]) -> (Vec<Arc<Target>>, Vec<RuleError>) {
     let (fallbacks, skipped) = plan.fallbacks(datacenters);
-    let others = fallbacks.into_iter().map(|it| it.target);
+    let others = fallbacks.into_iter().map(|fallback| fallback.target);
     let all = std::iter::once(plan.first.clone()).chain(others);
     (all.collect(), skipped)
 }
 
-/// Connections that fail, as some agents report them.
+/// What the agents report about their failing connections to one target.
 #[derive(Debug, Default)]
-pub struct Witnesses {
+pub struct AgentReports {
+    /// The agents that report it.
     pub nodes: Vec<String>,
     /// Whether the lookups of one of them have no other target.
     pub is_stranded: bool,
 }
 
-/// One obstacle on the way of one name.
+/// One target of one name's rule that callers could not use, or not fully.
 #[derive(Debug)]
-struct Flaw<'a> {
+struct AffectedTarget<'a> {
     cause: Cause,
     datacenter: Arc<str>,
     service: Arc<str>,
@@ -186,10 +214,22 @@ struct Flaw<'a> {
     severity: Severity,
 }
 
+impl AffectedTarget<'_> {
+    fn new(cause: Cause, datacenter: &Arc<str>, service: &Arc<str>, severity: Severity) -> Self {
+        Self {
+            cause,
+            datacenter: datacenter.clone(),
+            service: service.clone(),
+            address: "",
+            severity,
+        }
+    }
+}
+
 /// Everything that is known of the failovers of one datacenter.
 #[derive(Debug)]
 pub struct Survey {
-    /// That datacenter.
+    /// The datacenter whose callers would fail over.
     pub own: Arc<str>,
     pub rules: Arc<Rules>,
     pub datacenters: Vec<KnownDatacenter>,
@@ -198,7 +238,7 @@ pub struct Survey {
     /// The services that have no healthy instance here, each with the state of its targets.
     pub down: BTreeMap<String, Vec<Assessment>>,
     /// The reports of agents.
-    pub reports: BTreeMap<Blocked, Witnesses>,
+    pub reports: BTreeMap<Blocked, AgentReports>,
     /// The datacenters in which agents do not reach further services than the reports name.
     pub failing: Failing,
 }
@@ -207,48 +247,58 @@ impl Survey {
     /// The findings, one for each cause. `is_whole` adds notes on the obstacles that seem intended.
     pub fn findings(&self, is_whole: bool) -> Vec<Finding> {
         let mut names = BTreeSet::from_iter(self.rules.names());
-        let blocked = self.catalogs.values().flat_map(|it| it.blocked());
-        let is_in_use = |name: &&String| self.catalogs.values().any(|it| it.is_open(name));
-        names.extend(
-            blocked
-                .filter(|it| is_whole || is_in_use(it))
-                .map(String::as_str),
-        );
-        names.extend(self.reports.keys().map(|it| it.service.as_str()));
-        // Such names have no obstacle in a catalog, but `imports` or a typo may take their targets.
+        for name in self.catalogs.values().flat_map(|catalog| catalog.blocked()) {
+            if is_whole || self.catalogs.values().any(|catalog| catalog.is_open(name)) {
+                names.insert(name.as_str());
+            }
+        }
+        names.extend(self.reports.keys().map(|blocked| blocked.service.as_str()));
+        // The other names have no obstacle in a catalog, but `imports` or a typo may take their targets.
         if is_whole || self.has_unknown_target(ANY_SERVICE) {
-            let listed = self.catalogs.values().flat_map(|it| it.listed.keys());
+            let listed = self
+                .catalogs
+                .values()
+                .flat_map(|catalog| catalog.listed.keys());
             names.extend(listed.map(String::as_str));
         }
-        let mut flaws = Vec::from_iter(names.into_iter().flat_map(|name| self.flaws(name)));
+        let mut affected = Vec::from_iter(
+            names
+                .into_iter()
+                .flat_map(|name| self.affected_targets(name)),
+        );
 
+        // A report that a known cause explains only raises the severity of that cause.
         let mut findings = Vec::new();
-        for (blocked, witnesses) in &self.reports {
-            let severity = match witnesses.is_stranded {
+        for (blocked, reports) in &self.reports {
+            let severity = match reports.is_stranded {
                 true => Severity::Failure,
                 false => Severity::Warning,
             };
-            let explains = |it: &&mut Flaw<'_>| {
-                (&*it.datacenter, &*it.service) == (&blocked.datacenter, &blocked.service)
-            };
-            match flaws.iter_mut().find(explains) {
-                Some(flaw) if severity.rank() < flaw.severity.rank() => flaw.severity = severity,
+            let explained = affected.iter_mut().find(|target| {
+                *target.datacenter == *blocked.datacenter && *target.service == *blocked.service
+            });
+            match explained {
+                Some(target) if severity.rank() < target.severity.rank() => {
+                    target.severity = severity
+                }
                 Some(_) => {}
-                None => findings.push(findings::of_report(blocked, &witnesses.nodes, severity)),
+                None => findings.push(findings::of_report(blocked, &reports.nodes, severity)),
             }
         }
 
         let mut by_cause = BTreeMap::<_, Vec<_>>::new();
-        for flaw in &flaws {
-            let is_intended = flaw.severity.rank() > Severity::Warning.rank();
+        for target in &affected {
+            let is_intended = target.severity.rank() > Severity::Warning.rank();
             if is_whole || !is_intended {
-                let rank = is_intended.then(|| flaw.severity.rank());
-                let key = (rank, &flaw.datacenter, flaw.cause);
-                by_cause.entry(key).or_default().push(flaw);
+                // Warnings and failures share a finding, and each milder severity has its own.
+                let rank = is_intended.then_some(target.severity.rank());
+                let key = (rank, &target.datacenter, target.cause);
+                by_cause.entry(key).or_default().push(target);
             }
         }
-        let of_cause = |flaws: &Vec<_>| findings::of_cause(&self.own, flaws);
-        findings.extend(by_cause.values().filter_map(of_cause));
+        for group in by_cause.values() {
+            findings.extend(findings::of_cause(&self.own, group));
+        }
         findings
     }
 
@@ -256,21 +306,19 @@ impl Survey {
     /// cannot tell.
     pub fn substitutes(&self, service: &str) -> Option<Vec<&Target>> {
         let considered = self.down.get(service)?;
-        let is_blocked = |target: &Target| {
-            let (catalog, service) = (self.catalogs.get(&target.id.datacenter), &target.id.service);
-            catalog.is_some_and(|it| it.find(service).is_some() && !it.is_open(service))
-        };
         let mut ranked = Vec::from_iter(considered.iter().filter(|one| one.may_work()));
         ranked.sort_by_key(|one| Reverse(one.availability));
-        let (mut working, mut follows_doubt) = (Vec::new(), false);
+        let mut working = Vec::new();
+        let mut follows_doubt = false;
         for one in ranked {
             let is_outranked = follows_doubt && self.is_assumed(&one.target);
-            if !is_blocked(&one.target) && !is_outranked {
+            if !self.is_blocked(&one.target) && !is_outranked {
                 working.push(&*one.target);
             }
             follows_doubt |= self.is_doubtful(&one.target);
         }
-        let is_known = !working.is_empty() || considered.iter().all(|it| it.availability.is_some());
+        let is_known =
+            !working.is_empty() || considered.iter().all(|one| one.availability.is_some());
         is_known.then_some(working)
     }
 
@@ -279,33 +327,44 @@ impl Survey {
         catalog.find(&target.id.service)
     }
 
+    /// Whether an obstacle keeps callers from all instances of a target.
+    fn is_blocked(&self, target: &Target) -> bool {
+        self.find(target).is_some() && !self.is_open(&target.id.datacenter, &target.id.service)
+    }
+
     /// Whether callers get the addresses of a target although no route to them is known.
     fn is_doubtful(&self, target: &Target) -> bool {
         let found = self.find(target);
-        found.is_some_and(|it| it.obstacle() == Obstacle::ConnectExport)
+        found.is_some_and(|service| service.obstacle() == Obstacle::ConnectExport)
     }
 
     /// Whether the route to a target is assumed. Only then does another datacenter list addresses.
     fn is_assumed(&self, target: &Target) -> bool {
-        let found = self
-            .find(target)
-            .filter(|_| target.id.datacenter != self.own);
-        found.is_some_and(|it| it.obstacle() == Obstacle::None && !it.addresses.is_empty())
+        if target.id.datacenter == self.own {
+            return false;
+        }
+        self.find(target).is_some_and(|service| {
+            service.obstacle() == Obstacle::None && !service.addresses.is_empty()
+        })
     }
 
     /// Whether an agent reports that its connections to a target fail.
     pub fn is_reported(&self, target: &Target) -> bool {
-        self.reports_on(target).any(|it| it.port.is_none())
+        self.reports_on(target)
+            .any(|blocked| blocked.port.is_none())
     }
 
     /// Whether an agent reports that its lookups lead to a target whose port it cannot offer.
     pub fn lacks_port(&self, target: &Target) -> bool {
-        self.reports_on(target).any(|it| it.port.is_some())
+        self.reports_on(target)
+            .any(|blocked| blocked.port.is_some())
     }
 
     fn reports_on(&self, target: &Target) -> impl Iterator<Item = &Blocked> {
-        let (all, id) = (self.reports.keys(), &target.id);
-        all.filter(|it| it.datacenter == *id.datacenter && it.service == *id.service)
+        let id = &target.id;
+        self.reports.keys().filter(|blocked| {
+            blocked.datacenter == *id.datacenter && blocked.service == *id.service
+        })
     }
 
     fn is_known(&self, datacenter: &str) -> bool {
@@ -313,23 +372,25 @@ impl Survey {
             || self
                 .datacenters
                 .iter()
-                .any(|it| *it.datacenter == *datacenter)
+                .any(|known| *known.datacenter == *datacenter)
     }
 
     fn has_unknown_target(&self, name: &str) -> bool {
         self.rules.plan(&Request::plain(name)).is_ok_and(|plan| {
             let (targets, skipped) = targets(&plan, &self.datacenters);
-            targets.iter().any(|it| !self.is_known(&it.id.datacenter))
+            targets
+                .iter()
+                .any(|target| !self.is_known(&target.id.datacenter))
                 || skipped
                     .iter()
-                    .any(|it| matches!(it, RuleError::UnknownDatacenter(_)))
+                    .any(|error| matches!(error, RuleError::UnknownDatacenter(_)))
         })
     }
 
     fn is_open(&self, datacenter: &str, service: &str) -> bool {
         self.catalogs
             .get(datacenter)
-            .is_some_and(|it| it.is_open(service))
+            .is_some_and(|catalog| catalog.is_open(service))
     }
 
     /// Whether `federation quorum` has defined this service without an export. Programs use the
@@ -340,98 +401,136 @@ impl Survey {
             && (has_peers(service) || service.strip_suffix("-health").is_some_and(has_peers))
     }
 
-    /// The obstacles on the ways of one name.
-    fn flaws(&self, name: &str) -> Vec<Flaw<'_>> {
+    /// Whether a hidden service at this target is suspicious: the rule is written for that name, or
+    /// the DNS token reads no instance in that datacenter at all.
+    fn is_hiding_suspicious(&self, plan: &Plan, target: &Target) -> bool {
+        let catalog = self.catalogs.get(&target.id.datacenter);
+        !plan.is_for_all() || catalog.is_some_and(|catalog| catalog.shows_nothing())
+    }
+
+    /// The severity of a fault in the rule for a name. `open` has its targets in other datacenters that
+    /// callers can reach.
+    fn fault_severity(&self, name: &str, plan: &Plan, open: &[Arc<Target>]) -> Severity {
+        // Nothing shows that this datacenter uses the name.
+        if !self.is_open(&self.own, name) && open.is_empty() {
+            return Severity::Note;
+        }
+        let is_needed_now = if self.down.contains_key(name) {
+            self.substitutes(name)
+                .is_some_and(|working| working.is_empty())
+        } else {
+            plan.kept_percent(&plan.first).is_some()
+                && open
+                    .iter()
+                    .all(|target| plan.kept_percent(target).is_some())
+        };
+        if is_needed_now {
+            Severity::Failure
+        } else {
+            Severity::Warning
+        }
+    }
+
+    /// The targets of one name that callers could not use.
+    fn affected_targets(&self, name: &str) -> Vec<AffectedTarget<'_>> {
         let Ok(plan) = self.rules.plan(&Request::plain(name)) else {
             return Vec::new();
         };
         let (mut remote, skipped) = targets(&plan, &self.datacenters);
         remote.retain(|target| !plan.is_own(&target.id.datacenter));
-        let is_open = |it: &&Arc<Target>| self.is_open(&it.id.datacenter, &it.id.service);
-        let open = Vec::from_iter(remote.iter().filter(is_open));
+        let mut open = remote.clone();
+        open.retain(|target| self.is_open(&target.id.datacenter, &target.id.service));
         let is_here = self.is_open(&self.own, name);
-
-        let is_drained = |target: &Target| plan.kept_percent(target).is_some();
-        let is_needed = match self.down.contains_key(name) {
-            true => self.substitutes(name).is_some_and(|it| it.is_empty()),
-            false => is_drained(&plan.first) && open.iter().all(|it| is_drained(it)),
-        };
-        let severity = |is_fault: bool| match () {
-            () if !is_fault || !is_here && open.is_empty() => Severity::Note,
-            () if is_needed => Severity::Failure,
-            () => Severity::Warning,
-        };
-        let flaw = |cause, datacenter: &Arc<str>, service: &Arc<str>, is_fault| Flaw {
-            cause,
-            datacenter: datacenter.clone(),
-            service: service.clone(),
-            address: "",
-            severity: severity(is_fault),
-        };
-
-        // A hidden service may not exist at all, so only a rule that evidently expects it makes a fault.
-        let is_blind = |target: &Arc<Target>| {
-            let catalog = self.catalogs.get(&target.id.datacenter);
-            !plan.is_for_all() || catalog.is_some_and(|it| it.shows_nothing())
-        };
-        let is_expected = |target: &Arc<Target>| {
-            plan.names_datacenter(&target.id.datacenter) && is_blind(target)
-                || open.is_empty() && remote.iter().all(is_blind)
-        };
+        let of_fault = self.fault_severity(name, &plan, &open);
 
         // A datacenter may join later, so an unknown one is a fault only if the rule has no other.
-        let is_lost = remote.iter().all(|it| !self.is_known(&it.id.datacenter));
+        let has_known = remote
+            .iter()
+            .any(|target| self.is_known(&target.id.datacenter));
+        let of_unknown = if has_known { Severity::Note } else { of_fault };
 
-        let (mut flaws, mut follows_doubt) = (Vec::new(), false);
+        let mut affected = Vec::new();
+        let mut follows_doubt = false;
         for target in &remote {
-            let (datacenter, service) = (&target.id.datacenter, &target.id.service);
+            let datacenter = &target.id.datacenter;
+            let service = &target.id.service;
             if !self.is_known(datacenter) {
-                flaws.push(flaw(Cause::Unknown, datacenter, service, is_lost));
+                affected.push(AffectedTarget::new(
+                    Cause::Unknown,
+                    datacenter,
+                    service,
+                    of_unknown,
+                ));
             }
             if follows_doubt && self.is_assumed(target) {
-                flaws.push(flaw(Cause::Outranked, datacenter, service, true));
+                affected.push(AffectedTarget::new(
+                    Cause::Outranked,
+                    datacenter,
+                    service,
+                    of_fault,
+                ));
             }
             follows_doubt |= self.is_doubtful(target);
-            let Some(found) = self
-                .find(target)
-                .filter(|it| it.obstacle() != Obstacle::None)
-            else {
+            let Some(found) = self.find(target) else {
                 continue;
             };
             let is_fault = match found.obstacle() {
+                Obstacle::None => continue,
                 // Nothing shows that the DNS token is meant to read this name.
                 Obstacle::ServiceRead if !is_here && open.is_empty() => continue,
                 // A datacenter may well keep everything to itself.
                 Obstacle::ReadExport if plan.is_for_all() => false,
-                Obstacle::ServiceRead | Obstacle::ReadExport => is_here && is_expected(target),
+                // A hidden service may not exist at all, so only a rule that evidently expects it makes
+                // a fault.
+                Obstacle::ServiceRead | Obstacle::ReadExport => {
+                    let is_expected_there = plan.names_datacenter(datacenter)
+                        && self.is_hiding_suspicious(&plan, target);
+                    let is_expected_somewhere = open.is_empty()
+                        && remote
+                            .iter()
+                            .all(|other| self.is_hiding_suspicious(&plan, other));
+                    is_here && (is_expected_there || is_expected_somewhere)
+                }
                 _ => true,
             };
             let cause = match found.is_partial {
                 true => Cause::SomeInstances(found.obstacle()),
                 false => Cause::Obstacle(found.obstacle()),
             };
-            flaws.push(Flaw {
+            let severity = if plan.is_for_all() && self.is_local_part_of_quorum(name) {
+                Severity::Planned
+            } else if is_fault {
+                of_fault
+            } else {
+                Severity::Note
+            };
+            affected.push(AffectedTarget {
                 address: &found.address,
-                severity: match plan.is_for_all() && self.is_local_part_of_quorum(name) {
-                    true => Severity::Planned,
-                    false => severity(is_fault),
-                },
-                ..flaw(cause, datacenter, service, is_fault)
+                ..AffectedTarget::new(cause, datacenter, service, severity)
             });
         }
-        flaws.extend(skipped.iter().filter_map(|reason| match reason {
-            RuleError::UnknownDatacenter(datacenter) => Some(flaw(
-                Cause::Unknown,
-                datacenter,
-                &plan.first.id.service,
-                is_lost,
-            )),
-            RuleError::NotImported(id) => Some(Flaw {
-                severity: Severity::Planned,
-                ..flaw(Cause::Imports, &id.datacenter, &id.service, false)
-            }),
-            _ => None,
-        }));
-        flaws
+        for reason in &skipped {
+            match reason {
+                RuleError::UnknownDatacenter(datacenter) => {
+                    let service = &plan.first.id.service;
+                    affected.push(AffectedTarget::new(
+                        Cause::Unknown,
+                        datacenter,
+                        service,
+                        of_unknown,
+                    ));
+                }
+                RuleError::NotImported(id) => {
+                    affected.push(AffectedTarget::new(
+                        Cause::Imports,
+                        &id.datacenter,
+                        &id.service,
+                        Severity::Planned,
+                    ));
+                }
+                _ => {}
+            }
+        }
+        affected
     }
 }

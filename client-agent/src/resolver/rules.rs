@@ -257,12 +257,10 @@ impl Rules {
     }
 
     fn find(&self, service: &str) -> Result<Option<&Rule>, RuleError> {
-        let for_all = || {
-            self.by_name
-                .get(ANY_SERVICE)
-                .filter(|_| service != SERVERS_SERVICE)
-        };
-        let found = self.by_name.get(service).or_else(for_all);
+        let mut found = self.by_name.get(service);
+        if found.is_none() && service != SERVERS_SERVICE {
+            found = self.by_name.get(ANY_SERVICE);
+        }
         found
             .map(|rule| rule.as_deref().map_err(Clone::clone))
             .transpose()
@@ -358,7 +356,9 @@ impl Rules {
         let rule = self.find(&named.service)?;
         let mut matcher = matcher.with_only_passing(rule.is_some_and(|rule| rule.only_passing));
         let mut id = named;
-        if let Some(rule) = rule.filter(|_| id.subset.is_empty()) {
+        if let Some(rule) = rule
+            && id.subset.is_empty()
+        {
             id.subset = rule.routing.default_subset.as_str().into();
         }
         if !id.subset.is_empty() {
@@ -467,7 +467,7 @@ impl Rules {
             is_redirected,
         } = self.route_of(request)?;
         let last = rules.last();
-        let (failover, hysteresis) = match request.place {
+        let (mut failover, hysteresis) = match request.place {
             Place::Datacenter(_) => (None, Duration::ZERO),
             Place::Any => (
                 Some(FailoverRule {
@@ -489,10 +489,14 @@ impl Rules {
         };
 
         let routing = last.map(|rule| &rule.routing);
-        let shares = routing
-            .filter(|_| request.place == Place::Default)
-            .map(|routing| routing.shares.clone())
-            .unwrap_or_default();
+        let shares = match routing {
+            Some(routing) if request.place == Place::Default => routing.shares.clone(),
+            _ => Default::default(),
+        };
+        // Shares move lookups between datacenters, so they imply a rule for failovers.
+        if failover.is_none() && !shares.is_empty() {
+            failover = Some(FailoverRule::default());
+        }
         // A failed instance may still have the tag of a role that it has lost.
         let has_last_resort = routing.is_some_and(|routing| routing.last_resort)
             && !target.matcher.selector().is_narrow();
@@ -509,7 +513,7 @@ impl Rules {
             is_routed,
             has_last_resort,
             prioritizes_by_locality,
-            failover: failover.or_else(|| (!shares.is_empty()).then(FailoverRule::default)),
+            failover,
             shares,
             rules: self.clone(),
         })
@@ -524,12 +528,15 @@ impl Plan {
 
     /// The percentage of the lookups that a drain leaves to a target; `None`: it is not drained.
     pub fn kept_percent(&self, target: &Target) -> Option<u32> {
+        if !self.can_fail_over() {
+            return None;
+        }
         let TargetId {
             datacenter,
             service,
             ..
         } = &target.id;
-        kept_percent(&self.rules.drains, datacenter, service).filter(|_| self.can_fail_over())
+        kept_percent(&self.rules.drains, datacenter, service)
     }
 
     /// Whether lookups may leave a target that has a healthy instance.
@@ -543,13 +550,11 @@ impl Plan {
 
     /// The number that `Shares` gives a target. Other services and subsets have none.
     pub fn share_of(&self, target: &Target) -> u32 {
-        let (id, first) = (&target.id, &self.first.id);
-        let is_same = id.service == first.service && id.subset == first.subset;
-        self.shares
-            .get(&*id.datacenter)
-            .filter(|_| is_same)
-            .copied()
-            .unwrap_or(0)
+        let id = &target.id;
+        if id.service != self.first.id.service || id.subset != self.first.id.subset {
+            return 0;
+        }
+        self.shares.get(&*id.datacenter).copied().unwrap_or(0)
     }
 
     /// The datacenters in `Shares`, each with its number.
@@ -603,8 +608,10 @@ impl Plan {
         target: &Target,
         instances: impl Iterator<Item = &'a ServiceHealth> + Clone,
     ) -> Option<Area> {
-        let applies = self.prioritizes_by_locality && self.is_own(&target.id.datacenter);
-        let locality = self.rules.locality.as_ref().filter(|_| applies)?;
+        if !self.prioritizes_by_locality || !self.is_own(&target.id.datacenter) {
+            return None;
+        }
+        let locality = self.rules.locality.as_ref()?;
         Area::around(locality).find(|area| {
             let inside = instances.clone().filter(|instance| area.contains(instance));
             self.strength_of(target, inside) >= 1.0
@@ -736,15 +743,15 @@ impl Plan {
         let mut references = rule.listed();
         if references.is_empty() {
             references.push(rule.default.clone());
-            let names = datacenters
-                .iter()
-                .map(|known| &known.datacenter)
-                .chain([&self.rules.own]);
-            let everywhere = names.map(|name| Reference {
-                datacenter: name.to_string(),
-                ..rule.default.clone()
-            });
-            references.extend(everywhere.filter(|_| rule.nearest));
+            if rule.nearest {
+                let others = datacenters.iter().map(|known| &known.datacenter);
+                for name in others.chain([&self.rules.own]) {
+                    references.push(Reference {
+                        datacenter: name.to_string(),
+                        ..rule.default.clone()
+                    });
+                }
+            }
         }
 
         // A datacenter with the share 0 is a standby.

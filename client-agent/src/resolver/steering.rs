@@ -1,7 +1,8 @@
 //! Keeps a caller from a target that it cannot use, in a failure as in a drain.
 //!
 //! One decision serves all callers of an agent. If other targets could answer too, it carries a
-//! [`Steering`], which each lookup applies with its own ways to them.
+//! [`Steering`], with which each lookup picks a target that its own caller can reach. A [`Way`] says
+//! how well one caller reaches one target.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -54,31 +55,52 @@ impl Steering {
         serving: usize,
         split: &Split,
     ) -> Option<Self> {
-        let is = |availability| move |one: &&Assessment| one.availability == Some(availability);
-        let (passed, chosen) = (&considered[..serving], &considered[serving]);
-        let drained = passed.iter().find(is(Availability::Drained));
+        let passed = &considered[..serving];
+        let chosen = &considered[serving];
+        let drained = passed
+            .iter()
+            .find(|one| one.availability == Some(Availability::Drained));
         let is_divided = !split.parts().is_empty();
-        let recovered = passed.first().filter(is(Availability::Yes));
+        let recovered = passed
+            .first()
+            .filter(|one| one.availability == Some(Availability::Yes));
         let origin = recovered.or(drained).or(is_divided.then_some(chosen));
 
-        let has_instance = |one: &&Assessment| one.availability > Some(Availability::No);
-        let mut ranked = Vec::from_iter(considered.iter().filter(has_instance));
+        let mut ranked = Vec::from_iter(
+            considered
+                .iter()
+                .filter(|one| one.availability > Some(Availability::No)),
+        );
         ranked.sort_by_key(|one| Reverse(one.availability));
         let has_alternative = !plan.is_own(&chosen.target.id.datacenter) && ranked.len() > 1;
-        let (working, broken): (Vec<_>, Vec<_>) =
-            ranked.into_iter().partition(|one| one.may_work());
-        let has_part = |one: &&Assessment| split.parts().iter().any(|(it, _)| *it == one.target);
-        let sharing = considered
-            .iter()
-            .filter(is(Availability::Yes))
-            .filter(has_part);
-        (origin.is_some() || has_alternative).then(|| Self {
+        if origin.is_none() && !has_alternative {
+            return None;
+        }
+
+        let mut steering = Self {
             origin: origin.map(|one| one.target.clone()),
-            sharing: sharing.map(|one| one.target.clone()).collect(),
-            working: working.iter().map(|one| one.target.clone()).collect(),
-            broken: broken.iter().map(|one| one.target.clone()).collect(),
+            sharing: Vec::new(),
+            working: Vec::new(),
+            broken: Vec::new(),
             is_voluntary: is_divided || drained.is_some(),
-        })
+        };
+        for one in ranked {
+            if one.may_work() {
+                steering.working.push(one.target.clone());
+            } else {
+                steering.broken.push(one.target.clone());
+            }
+        }
+        for one in considered {
+            let has_part = split
+                .parts()
+                .iter()
+                .any(|(target, _)| *target == one.target);
+            if has_part && one.availability == Some(Availability::Yes) {
+                steering.sharing.push(one.target.clone());
+            }
+        }
+        Some(steering)
     }
 
     /// Whether both offer the same targets. Their order may follow round-trip times.
@@ -89,7 +111,8 @@ impl Steering {
         let (Some(a), Some(b)) = (a, b) else {
             return a.is_some() == b.is_some();
         };
-        (&a.origin, a.is_voluntary) == (&b.origin, b.is_voluntary)
+        a.origin == b.origin
+            && a.is_voluntary == b.is_voluntary
             && same(&a.sharing, &b.sharing)
             && same(&a.working, &b.working)
             && same(&a.broken, &b.broken)
@@ -109,27 +132,38 @@ impl Steering {
         // Without a usable target, the caller keeps what it had. It may have a route that the agent
         // does not know of, so those that have failed over together return together.
         let origin = self.origin.as_ref();
-        let last = origin.filter(|_| self.is_voluntary || to_chosen == Way::Closed);
-        let last = last.unwrap_or(chosen);
-
-        // A standby must not attract lookups that had no answer before, such as those for AAAA.
+        let last = match origin {
+            Some(origin) if self.is_voluntary || to_chosen == Way::Closed => origin,
+            _ => chosen,
+        };
         let to_last = way(last)?;
-        let had_answer = to_last != Way::NoRecord;
-        let broken = self.broken.iter().filter(|_| to_last == Way::Closed);
-        let standbys = self
-            .working
-            .iter()
-            .filter(|target| had_answer && (self.is_voluntary || Some(*target) != origin));
-        for target in self.sharing.iter().filter(|it| it.id != chosen.id) {
+
+        for target in self.sharing.iter().filter(|target| target.id != chosen.id) {
             if way(target)?.is_usable() {
                 return Ok(target);
             }
         }
 
+        // A standby must not attract lookups that had no answer before, such as those for AAAA.
+        let had_answer = to_last != Way::NoRecord;
+        let standbys = self
+            .working
+            .iter()
+            .filter(|target| had_answer && (self.is_voluntary || Some(*target) != origin));
+        // A target that does not work is still better than an error.
+        let broken: &[Arc<Target>] = if to_last == Way::Closed {
+            &self.broken
+        } else {
+            &[]
+        };
+
         // One guess never outranks an earlier one.
         let mut doubtful = (to_chosen == Way::Doubtful).then_some(chosen);
         let mut has_passed_guess = false;
-        for target in standbys.chain(broken).filter(|it| it.id != chosen.id) {
+        for target in standbys
+            .chain(broken)
+            .filter(|target| target.id != chosen.id)
+        {
             match way(target)? {
                 Way::Open => return Ok(target),
                 Way::Assumed if doubtful.is_none() => return Ok(target),
@@ -138,7 +172,9 @@ impl Steering {
                 Way::NoRecord | Way::Closed => {}
             }
         }
-        let has_no_way = has_passed_guess && !to_last.is_usable();
-        Ok(doubtful.filter(|_| has_no_way).unwrap_or(last))
+        if has_passed_guess && !to_last.is_usable() {
+            return Ok(doubtful.unwrap_or(last));
+        }
+        Ok(last)
     }
 }

@@ -52,7 +52,7 @@ impl Order {
     /// Moves a failed server behind all others, and returns whether the order changed. It need not
     /// be the first, since calls skip the servers that are behind.
     pub fn broke(&mut self, server: SocketAddr) -> bool {
-        let Some(at) = self.servers.iter().position(|it| *it == server) else {
+        let Some(at) = self.servers.iter().position(|listed| *listed == server) else {
             return false;
         };
         self.servers[at..].rotate_left(1);
@@ -110,13 +110,11 @@ pub fn plan(uri: &Uri, headers: &HeaderMap) -> Plan {
 
 /// Whether a call is a stale read of this datacenter.
 pub(super) fn is_stale_read(plan: Plan, headers: &HeaderMap, datacenter: &str) -> bool {
-    let (consistency, target) = (
-        headers.get(meta::CONSISTENCY),
-        headers.get(meta::DATACENTER),
-    );
+    let consistency = headers.get(meta::CONSISTENCY);
+    let target = headers.get(meta::DATACENTER);
     plan.kind == Some(Kind::Read)
-        && consistency.is_some_and(|it| it == meta::Consistency::Stale.as_str())
-        && target.is_none_or(|it| it == datacenter)
+        && consistency.is_some_and(|value| value == meta::Consistency::Stale.as_str())
+        && target.is_none_or(|value| value == datacenter)
 }
 
 /// Whether a call is a short one that only the leader of this datacenter can answer. Blocking

@@ -64,7 +64,10 @@ impl Laggards {
     /// The server in this process, unless another one is to be asked first.
     pub(super) fn preferred_own(&self) -> Option<&dyn InProcess> {
         let (_, own) = self.own.get()?;
-        (!self.is_avoided(None) && self.unreached_floor().is_none()).then_some(&**own)
+        if self.is_avoided(None) || self.unreached_floor().is_some() {
+            return None;
+        }
+        Some(&**own)
     }
 
     /// Records that another server has answered a stale read with this index.
@@ -78,7 +81,9 @@ impl Laggards {
 
     /// Suspends or resumes the floor, if it names this server.
     pub(super) fn set_silent(&self, server: SocketAddr, is_silent: bool) {
-        if let Some(floor) = self.floor.write().as_mut().filter(|it| it.server == server) {
+        if let Some(floor) = self.floor.write().as_mut()
+            && floor.server == server
+        {
             floor.is_silent = is_silent;
         }
     }
@@ -161,11 +166,19 @@ impl Laggards {
     /// The living servers, each with whether it stays behind.
     fn notices(&self, members: &[Member]) -> BTreeMap<ServerKey, bool> {
         let mut all = BTreeMap::new();
-        for server in members.iter().filter(|it| it.is_alive() && it.is_server()) {
+        for server in members
+            .iter()
+            .filter(|member| member.is_alive() && member.is_server())
+        {
             let is_own = self.own.get().is_some_and(|(name, _)| *name == server.name);
-            let own = is_own.then_some(None);
-            let keys = own.into_iter().chain(server.rpc_addr().map(Some));
-            all.extend(keys.map(|key| (key, server.tags.contains_key(tag::BEHIND))));
+            let is_behind = server.tags.contains_key(tag::BEHIND);
+            // The server in this process has two keys: `None` and its address.
+            if is_own {
+                all.insert(None, is_behind);
+            }
+            if let Some(address) = server.rpc_addr() {
+                all.insert(Some(address), is_behind);
+            }
         }
         all
     }
@@ -178,21 +191,25 @@ impl Laggards {
     ) {
         loop {
             let notices = self.notices(&members.borrow_and_update());
-            let behind =
-                BTreeSet::from_iter(notices.iter().filter(|(_, is)| **is).map(|(key, _)| *key));
+            let behind = BTreeSet::from_iter(
+                notices
+                    .iter()
+                    .filter(|(_, is_behind)| **is_behind)
+                    .map(|(key, _)| *key),
+            );
             self.avoided.write().retain(|key| behind.contains(key));
             self.departures.write().retain(|key, _| {
                 key.is_none()
                     || members
                         .borrow()
                         .iter()
-                        .any(|it| it.is_server() && it.rpc_addr() == *key)
+                        .any(|member| member.is_server() && member.rpc_addr() == *key)
             });
-            let is_current_gateway = |it: &Member| {
-                it.is_alive()
-                    && it.is_server()
-                    && it.tags.contains_key(tag::GATEWAY)
-                    && !it.tags.contains_key(tag::BEHIND)
+            let is_current_gateway = |member: &Member| {
+                member.is_alive()
+                    && member.is_server()
+                    && member.tags.contains_key(tag::GATEWAY)
+                    && !member.tags.contains_key(tag::BEHIND)
             };
             let has_deputy =
                 behind.contains(&None) && members.borrow().iter().any(is_current_gateway);

@@ -463,10 +463,10 @@ impl Inner {
                 });
             }
 
-            let hedge = plan
-                .hedge
-                .filter(|_| candidates.len() > 0)
-                .map(|after| Instant::now() + after);
+            let hedge = match plan.hedge {
+                Some(after) if candidates.len() > 0 => Some(Instant::now() + after),
+                _ => None,
+            };
             tokio::select! {
                 biased;
                 answer = running.next() => {
@@ -488,7 +488,7 @@ impl Inner {
                         for silent in tried.iter().take_while(|a| **a != addr).flatten() {
                             self.broke(*silent);
                         }
-                        if let Some(passed) = ahead.filter(|_| addr != ahead) {
+                        if let Some(passed) = ahead && addr != ahead {
                             self.laggards.set_silent(passed, true);
                         }
                         if let (Some(addr), Ok(response)) = (addr, &answer)

@@ -225,7 +225,8 @@ impl AntiEntropy {
     /// Sets this node's address and updates the catalog at once.
     pub fn set_address(&self, address: String, tagged_addresses: BTreeMap<String, String>) {
         self.change_node(|node| {
-            (node.address, node.tagged_addresses) = (address, tagged_addresses)
+            node.address = address;
+            node.tagged_addresses = tagged_addresses;
         });
     }
 
@@ -653,13 +654,13 @@ impl Task {
 
     fn meta(&self, token: &Secret, source: Source) -> Meta {
         let tokens = &self.settings.tokens;
-        let of_files = || {
-            tokens
-                .get(TokenKind::ConfigFiles)
-                .filter(|_| source == Source::Config)
-        };
         let own = || {
-            of_files()
+            let of_files = if source == Source::Config {
+                tokens.get(TokenKind::ConfigFiles)
+            } else {
+                None
+            };
+            of_files
                 .or_else(|| tokens.get(TokenKind::Default))
                 .map(|token| token.to_string())
         };

@@ -44,7 +44,7 @@ impl Index {
         for row in rows {
             let mut is_lost = false;
             let mut failed = BTreeSet::new();
-            for check in row.checks.iter().filter(|it| it.status == "critical") {
+            for check in row.checks.iter().filter(|check| check.status == "critical") {
                 is_lost |= check.id == "serfHealth" && check.service_id.is_empty();
                 failed.insert(&check.service_id);
             }

@@ -9,9 +9,9 @@ mod codec;
 mod follow;
 mod frozen;
 pub(super) mod outage;
-mod rows;
 mod saving;
 mod token;
+mod view_tasks;
 mod window;
 mod written;
 
@@ -121,8 +121,8 @@ struct Inner {
     names: Table<NamesView>,
     failures: Mutex<ExpiringCache<ViewError>>,
     absences: Mutex<ExpiringCache<u64>>,
-    /// Passes new views to the task that runs them.
-    opened: mpsc::UnboundedSender<rows::Row>,
+    /// Passes new views to the driver, which runs them.
+    opened: mpsc::UnboundedSender<view_tasks::ViewTask>,
     outages: Outages,
     /// See [`Views::ages`].
     ages: Mutex<Vec<(String, Duration)>>,
@@ -146,30 +146,30 @@ struct Inner {
 trait Topic: Content {
     fn table(inner: &Inner) -> &Table<Self::Value>;
     /// It has no default, because each crate that opens a view would compile the follower again.
-    fn row(follower: Follower<Self>) -> rows::Row;
+    fn task(follower: Follower<Self>) -> view_tasks::ViewTask;
 }
 impl Topic for ServiceContent {
     fn table(inner: &Inner) -> &Table<ServiceView> {
         &inner.services
     }
-    fn row(follower: Follower<Self>) -> rows::Row {
-        follower.into_row()
+    fn task(follower: Follower<Self>) -> view_tasks::ViewTask {
+        follower.into_task()
     }
 }
 impl Topic for NodeContent {
     fn table(inner: &Inner) -> &Table<NodeView> {
         &inner.nodes
     }
-    fn row(follower: Follower<Self>) -> rows::Row {
-        follower.into_row()
+    fn task(follower: Follower<Self>) -> view_tasks::ViewTask {
+        follower.into_task()
     }
 }
 impl Topic for NamesContent {
     fn table(inner: &Inner) -> &Table<NamesView> {
         &inner.names
     }
-    fn row(follower: Follower<Self>) -> rows::Row {
-        follower.into_row()
+    fn task(follower: Follower<Self>) -> view_tasks::ViewTask {
+        follower.into_task()
     }
 }
 
@@ -220,7 +220,7 @@ impl Views {
         let started = Instant::now();
         let version = || Arc::new(ViewVersion::new(started));
         let agent = client.map(|(agent, _)| agent);
-        let (opened, new_rows) = mpsc::unbounded_channel();
+        let (opened, new_tasks) = mpsc::unbounded_channel();
         let inner = Arc::new(Inner {
             channel,
             datacenter: datacenter.to_lowercase(),
@@ -245,9 +245,12 @@ impl Views {
             ages: Mutex::default(),
             windows: Windows::default(),
             observer: agent.map_or_else(OnceLock::new, |agent| agent.observer.clone()),
-            observations_version: agent.map_or_else(version, |it| it.observations_version.clone()),
+            observations_version: agent
+                .map_or_else(version, |agent| agent.observations_version.clone()),
             reverse: Reverse::default(),
-            saved: client.map_or_else(SavedFile::default, |(it, token)| it.saved.for_client(token)),
+            saved: client.map_or_else(SavedFile::default, |(agent, token)| {
+                agent.saved.for_client(token)
+            }),
             absent_version: version(),
             stale_limit: agent.map_or_else(
                 || Arc::new(millis(DEFAULT_STALE_LIMIT).into()),
@@ -262,7 +265,7 @@ impl Views {
 
         inner
             .tasks
-            .spawn_on(rows::run(inner.clone(), new_rows), &inner.home);
+            .spawn_on(view_tasks::run(inner.clone(), new_tasks), &inner.home);
         inner.tasks.close();
         Self(inner, None)
     }
@@ -341,8 +344,8 @@ impl Views {
     /// Whether the agent has lost touch with the leader of its own datacenter. The first call opens
     /// the view that tells.
     pub fn is_isolated(&self) -> bool {
-        let (own, now) = (self.datacenter(), Instant::now());
-        let names = self.open::<NamesContent>(own, "", "").ok();
+        let now = Instant::now();
+        let names = self.open::<NamesContent>(self.datacenter(), "", "").ok();
         names
             .and_then(|slot| slot.live())
             .is_some_and(|live| live.age(now).is_some())
@@ -400,7 +403,10 @@ impl Views {
         let observations = inner.observations_version.version();
         let opening = inner.services.get(&key(dc, name));
         let opening = opening.map(|slot| (slot.view_version.version(), slot));
-        let listing = opening.is_none().then(|| self.listing(dc, name)).flatten();
+        let listing = match opening {
+            Some(_) => None,
+            None => self.listing(dc, name),
+        };
         let found = self.cached_service(dc, name);
         match (&found, opening) {
             (Lookup::Warm(live), _) if Arc::ptr_eq(&live.view_version, &inner.absent_version) => {
@@ -435,7 +441,9 @@ impl Views {
         };
         let is_opening = self.0.services.get(&key(dc, name)).is_some();
         if matches!(self.cached_service(dc, name), Lookup::Cold) && !is_opening {
-            let (views, dc, name) = (self.clone(), dc.to_owned(), name.to_owned());
+            let views = self.clone();
+            let dc = dc.to_owned();
+            let name = name.to_owned();
             let deadline = Instant::now() + PREFETCH_TIMEOUT;
             let open = async move { drop(views.live_service(&dc, &name, deadline).await) };
             self.0.tasks.spawn_on(open, &self.0.home);
@@ -706,7 +714,7 @@ impl Views {
         if new {
             let follower = Follower::<C>::new(self.clone(), key, spelled, slot.clone());
             // Once the views have stopped, the follower is dropped, which fails its slot.
-            let _ = inner.opened.send(C::row(follower));
+            let _ = inner.opened.send(C::task(follower));
         }
         Ok(slot)
     }
@@ -741,8 +749,11 @@ impl Inner {
     /// Records that a limit has refused a view of a datacenter.
     fn record_limit(&self, limit: &'static str, dc: &str, error: &ViewError) {
         crate::limits::reached(limit, &error.to_string());
-        let (key, error) = (format!("limit {dc}"), error.clone());
-        (self.failures.lock()).insert(Instant::now(), &key, error, LIMIT_TTL);
+        let key = format!("limit {dc}");
+        let error = error.clone();
+        self.failures
+            .lock()
+            .insert(Instant::now(), &key, error, LIMIT_TTL);
     }
 
     fn stale_limit(&self) -> Duration {
@@ -752,12 +763,17 @@ impl Inner {
     /// A recent failure of a view or of its datacenter. The latter does not hide a saved copy.
     fn failure<C: Content>(&self, now: Instant, dc: &str, key: &str) -> Option<ViewError> {
         let failures = self.failures.lock();
-        let (own, general) = (
-            failures.get(now, &fact_key::<C>(key)),
-            failures.get(now, dc),
-        );
+        let own = failures.get(now, &fact_key::<C>(key));
+        let general = failures.get(now, dc);
         drop(failures);
-        own.or_else(|| general.filter(|_| !self.saved.has(C::KIND, key)))
+        if own.is_some() {
+            return own;
+        }
+        let general = general?;
+        if self.saved.has(C::KIND, key) {
+            return None;
+        }
+        Some(general)
     }
 
     fn absent<T: Default>(&self, index: u64) -> LiveValue<T> {
@@ -870,7 +886,10 @@ fn count_views<T>(table: &Table<T>, now: Instant, into: &mut BTreeMap<String, (u
         };
         let age = live.age(now).unwrap_or_default();
         match into.get_mut(dc) {
-            Some((views, oldest)) => (*views, *oldest) = (*views + 1, age.max(*oldest)),
+            Some((views, oldest)) => {
+                *views += 1;
+                *oldest = age.max(*oldest);
+            }
             None => _ = into.insert(dc.to_owned(), (1, age)),
         }
     });

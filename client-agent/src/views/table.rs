@@ -1,8 +1,8 @@
-//! Table of views: where the row of each view publishes its state, and where lookups read it.
+//! Table of views: where the task of each view publishes its state, and where lookups read it.
 //!
 //! A [`Table`] maps the key `datacenter/name` to a [`Slot`]. It starts no tasks and reads no clock;
 //! [`super::subscriptions`] does both. A lookup takes the read lock of one shard to find its slot,
-//! and then reads an immutable state, which the view's row replaces as a whole.
+//! and then reads an immutable state, which the view's task replaces as a whole.
 //!
 //! # States of a slot
 //!
@@ -18,7 +18,7 @@
 //! change by reading an atomic. The writer stores the state and then increases the version; the
 //! reader takes the version and then the state. So content is at least as new as its version, and a
 //! race can only invalidate a response too early. Heartbeats publish nothing. They only store their
-//! time, from which a reader sees by itself that a stream is silent, even before the row's timer
+//! time, from which a reader sees by itself that a stream is silent, even before the task's timer
 //! has run.
 //!
 //! # Invariants
@@ -29,8 +29,8 @@
 //! - No shard exceeds its share of the capacity. A full shard evicts its least recently used view
 //!   that is among no [`Inputs`](super::Inputs), or refuses the new one.
 //!
-//! Evicting or dropping a slot closes it, which ends its row. That row removes only its own slot, so that it
-//! never takes away a newer view with the same key.
+//! Evicting or dropping a slot closes it, which ends its view's task. That task removes only its own
+//! slot, so that it never takes away a newer view with the same key.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, RandomState};
@@ -127,7 +127,7 @@ pub(super) struct Slot<T> {
     parts: Mutex<BTreeMap<u8, Arc<ViewVersion>>>,
     failure: Mutex<Option<Box<ViewError>>>,
     is_closed: AtomicBool,
-    row: AtomicWaker,
+    waker: AtomicWaker,
     /// Version of the agent's token when the view was opened.
     token_version: u64,
     /// See [`Reader::permissions`].
@@ -152,7 +152,7 @@ impl<T> Slot<T> {
             parts: Mutex::default(),
             failure: Mutex::default(),
             is_closed: AtomicBool::new(false),
-            row: AtomicWaker::new(),
+            waker: AtomicWaker::new(),
             token_version,
             permissions: AtomicU64::new(0),
             saved: Default::default(),
@@ -247,20 +247,20 @@ impl<T> Slot<T> {
         self.invalidate();
     }
 
-    /// Asks the view's row to end.
+    /// Asks the view's task to end.
     pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::SeqCst);
         self.wake();
     }
 
-    /// Lets the view's row look at its slot and its token again.
+    /// Lets the view's task look at its slot and its token again.
     pub(super) fn wake(&self) {
-        self.row.wake();
+        self.waker.wake();
     }
 
-    /// Whether the view's row must end. If not, the next [`Slot::wake`] calls this waker.
-    pub(super) fn is_closed(&self, row: &Waker) -> bool {
-        self.row.register(row);
+    /// Whether the view's task must end. If not, the next [`Slot::wake`] calls this waker.
+    pub(super) fn is_closed(&self, waker: &Waker) -> bool {
+        self.waker.register(waker);
         self.is_closed.load(Ordering::SeqCst)
     }
 
@@ -480,8 +480,8 @@ mod tests {
             ..ProptestConfig::default()
         })]
 
-        /// No row is left running for a view that lookups cannot find, and no view is left without
-        /// its row.
+        /// No task is left running for a view that lookups cannot find, and no view is left without
+        /// its task.
         #[test]
         fn a_view_is_in_the_table_until_it_is_closed(
             steps in prop::collection::vec((0..40_usize, 0..8_u8), 0..100),
@@ -491,7 +491,7 @@ mod tests {
 
             for (number, action) in steps {
                 match (action, opened.get(number)) {
-                    // A row ends, possibly long after its key got a newer slot.
+                    // A task ends, possibly long after its key got a newer slot.
                     (0, Some((key, slot))) => {
                         table.remove(key, slot);
                         slot.close();

@@ -1,7 +1,7 @@
 //! State machine of one view: applies the events of a stream to the content, and knows how old that
 //! content is.
 //!
-//! [`Machine`] is sans-I/O. The view's row in [`super::subscriptions`] opens the stream, reads the
+//! [`Machine`] is sans-I/O. The view's task in [`super::subscriptions`] opens the stream, reads the
 //! clock, runs the timers, and publishes [`Machine::state`] whenever a call returns
 //! [`Effect::Publish`]. [`Content`] is what differs between the topics.
 //!
@@ -47,13 +47,13 @@
 //! counts as broken. The machine checks the latter for every event as well, because a process that
 //! was paused reads old events before its timers run.
 //!
-//! While a heartbeat [stands](causeway_rpc::view::standing), the row has no timer. A lapse then
+//! While a heartbeat [stands](causeway_rpc::view::standing), the task has no timer. A lapse then
 //! says how long ago the silence began.
 //!
 //! # Failures
 //!
 //! An event that cannot be used is a [`Violation`], and leaves the published content as it was. The
-//! row then calls [`Machine::broken`], and subscribes again after a [`backoff`].
+//! task then calls [`Machine::broken`], and subscribes again after a [`backoff`].
 
 mod content;
 mod names;

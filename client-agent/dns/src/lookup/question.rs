@@ -428,10 +428,11 @@ pub fn address_label(ip: IpAddr) -> String {
 }
 
 fn octet(label: &str) -> Option<u8> {
-    label
-        .parse()
-        .ok()
-        .filter(|_| label.len() <= 3 && !label.starts_with('+'))
+    // `parse` would accept a sign, and any number of leading zeros.
+    if label.len() > 3 || label.starts_with('+') {
+        return None;
+    }
+    label.parse().ok()
 }
 
 /// Whether the name is a part of a reverse name, so that names of addresses may exist below it.
@@ -457,9 +458,10 @@ fn reverse(labels: &[&str]) -> Option<IpAddr> {
         [nibbles @ .., "ip6", "arpa"] if nibbles.len() == 32 => {
             let mut bits = 0_u128;
             for nibble in nibbles.iter().rev() {
-                let digit = u128::from_str_radix(nibble, 16)
-                    .ok()
-                    .filter(|_| nibble.len() == 1)?;
+                if nibble.len() != 1 {
+                    return None;
+                }
+                let digit = u128::from_str_radix(nibble, 16).ok()?;
                 bits = bits << 4 | digit;
             }
             Some(Ipv6Addr::from(bits).into())

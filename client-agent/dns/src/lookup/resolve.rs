@@ -163,7 +163,13 @@ fn from_live<T>(
     let cacheable = reply.code == ResponseCode::NoError
         && reply.authorities.is_empty()
         && reply.follow.is_none();
-    let source = cacheable.then_some(Source {
+    if !cacheable {
+        return ImmediateReply {
+            reply,
+            source: None,
+        };
+    }
+    let source = Some(Source {
         view_version: live.view_version,
         version: live.version,
         orders,
@@ -196,22 +202,22 @@ fn service(
         .plan
         .answer_matcher(&selection.target, &live.value);
     // Read first, so that a change during the following step invalidates the reply.
-    let local = resolver
-        .filter(|_| selection.is_chosen())
-        .and_then(|resolver| {
-            let (own, id) = (resolver.datacenter(), &selection.target.id);
-            match resolver.views().cached_service(own, &id.service) {
-                Lookup::Warm(local) => Some((local.view_version, local.version)),
-                Lookup::Failed(_) | Lookup::Cold => None,
-            }
-        });
+    let mut local = None;
+    if let Some(resolver) = resolver
+        && selection.is_chosen()
+        && let Lookup::Warm(view) = resolver
+            .views()
+            .cached_service(resolver.datacenter(), &selection.target.id.service)
+    {
+        local = Some((view.view_version, view.version));
+    }
     let usable = asker(setup, context).without_neighbours(selection, &live.value, addressing);
-    let local = local.filter(|_| usable.is_some());
     let is_cacheable = usable.is_none() || local.is_some();
     match usable {
         Some(Ok(rest)) => live.value = rest.into(),
         Some(Err(overlap)) => return answer::unavailable(&overlap).into(),
-        None => {}
+        // No address overlaps, so the reply does not depend on the local view.
+        None => local = None,
     }
     let lookup = ServiceLookup {
         name: &selection.plan.request.service,
@@ -226,8 +232,11 @@ fn service(
         reply.by_client |= selection.steering.is_some();
         by_client(setup, lookup.dc, reply)
     });
-    let source = ready.source.filter(|_| is_cacheable);
-    ready.source = source.map(|source| Source { local, ..source });
+    if !is_cacheable {
+        ready.source = None;
+    } else if let Some(source) = &mut ready.source {
+        source.local = local;
+    }
     if ready.reply.code != ResponseCode::NXDomain || !selection.plan.can_fail_over() {
         return ready;
     }
@@ -250,16 +259,13 @@ fn cached_service(
 ) -> Option<ImmediateReply> {
     // The way to a target depends on its exports and on the members here, even for a client without
     // virtual addresses.
-    let tunnel = setup
-        .tunnel
-        .as_ref()
-        .filter(|_| selection.steering.is_some() || selection.is_chosen());
-    let exports = tunnel.map(|tunnel| {
-        (
-            tunnel.view_version().clone(),
-            tunnel.view_version().version(),
-        )
-    });
+    let mut exports = None;
+    if let Some(tunnel) = setup.tunnel.as_ref()
+        && (selection.steering.is_some() || selection.is_chosen())
+    {
+        let view_version = tunnel.view_version();
+        exports = Some((view_version.clone(), view_version.version()));
+    }
     let client = Client {
         setup,
         views,
@@ -289,12 +295,12 @@ fn cached_service(
         rng,
     );
     // Without a guard, the answer must not be cached.
-    let source = ready.source.filter(|_| selection.guard.is_some());
-    ready.source = source.map(|source| Source {
-        addressing: version,
-        guard: selection.guard,
-        ..source
-    });
+    if selection.guard.is_none() {
+        ready.source = None;
+    } else if let Some(source) = &mut ready.source {
+        source.addressing = version;
+        source.guard = selection.guard;
+    }
     Some(ready)
 }
 
@@ -712,18 +718,20 @@ async fn reverse(
 
     if let Some((_, reply)) = in_static_zone(setup, context, &Question::Ptr(ip)) {
         // While the catalog is unreachable, neither a wildcard nor NXDOMAIN is known to be right.
-        return failure
-            .filter(|failure| failure.code == ResponseCode::ServFail)
-            .unwrap_or(reply);
+        return match failure {
+            Some(failure) if failure.code == ResponseCode::ServFail => failure,
+            _ => reply,
+        };
     }
     if setup.config.recursors.is_empty() {
         return failure.unwrap_or_else(|| answer::missing(setup, context));
     }
     let reply = recurse(setup, context, tcp, deadline).await;
     // No other resolver knows the addresses of this datacenter.
-    failure
-        .filter(|_| reply.code == ResponseCode::NXDomain)
-        .unwrap_or(reply)
+    if reply.code == ResponseCode::NXDomain {
+        return failure.unwrap_or(reply);
+    }
+    reply
 }
 
 /// Seeds the shuffle. It needs no cryptographic randomness.
@@ -737,10 +745,10 @@ fn rng(context: &QueryContext, now: Instant) -> rand::rngs::SmallRng {
 async fn recurse(setup: &Setup, context: &QueryContext, tcp: bool, deadline: Instant) -> Reply {
     let mut query = Query::query(context.owner.clone(), context.qtype);
     query.set_query_class(DNSClass::IN);
-    let payload = context
-        .udp
-        .filter(|_| context.edns)
-        .and_then(|size| u16::try_from(size).ok());
+    let payload = match context.udp {
+        Some(size) if context.edns => u16::try_from(size).ok(),
+        _ => None,
+    };
     let request = recursor::forward(
         &setup.config,
         &setup.connections,

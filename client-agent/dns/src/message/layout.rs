@@ -118,9 +118,10 @@ pub fn truncate(answer: &mut Vec<u8>, max_bytes: usize) -> Option<bool> {
     let opt = layout
         .opt
         .map_or(answer.len()..answer.len(), |opt| opt.start..opt.options.end);
-    let room = max_bytes
-        .checked_sub(opt.len())
-        .filter(|_| opt.end == answer.len())?;
+    if opt.end != answer.len() {
+        return None;
+    }
+    let room = max_bytes.checked_sub(opt.len())?;
 
     let mut retained = [0_u16; 3];
     let mut end = layout.question_end;

@@ -86,19 +86,19 @@ impl State {
     pub fn faults(&self) -> Faults {
         let holds = || self.local.checks.values().filter(|check| is_hold(check));
         let services = || self.local.services.values();
-        let mut saved = services().filter(|it| it.source == Source::Api);
+        let mut saved = services().filter(|service| service.source == Source::Api);
         Faults {
             is_withheld: holds().any(|check| check.source == Source::Config),
             is_held: holds().any(|check| check.source == Source::Api),
             has_unusable: !self.skipped.is_empty()
-                || saved.any(|it| values::catalog_service(&it.service).is_err()),
-            has_lost_check: services().any(|it| !it.lost_check.is_empty()),
+                || saved.any(|local| values::catalog_service(&local.service).is_err()),
+            has_lost_check: services().any(|service| !service.lost_check.is_empty()),
         }
     }
 
     fn is_checked(&self, service_id: &str) -> bool {
         let mut checks = self.local.checks_of(service_id);
-        checks.any(|it| !matches!(it.definition.kind, CheckKind::Maintenance))
+        checks.any(|check| !matches!(check.definition.kind, CheckKind::Maintenance))
     }
 
     /// Puts a hold in the place of a saved check that may not run, if nothing else checks its service.
@@ -127,7 +127,7 @@ impl State {
             is_hold(check) && check.source == Source::Api && damaged_file(&check.check.id).is_none()
         };
         let refused = self.local.checks_of(service_id).filter(is_refused);
-        for id in Vec::from_iter(refused.map(|it| it.check.id.clone())) {
+        for id in Vec::from_iter(refused.map(|check| check.check.id.clone())) {
             self.drop_check(&id, effects);
         }
     }
@@ -135,15 +135,18 @@ impl State {
     /// The IDs of the services to which the check with this file may belong. An empty one stands for the
     /// node. `owner`: the ID that other data suggests.
     fn possible_owners(&self, name: &str, owner: Option<&str>) -> Vec<String> {
-        let is_it = |id: &str| layout::name(id) == name;
-        if is_it(NODE_MAINTENANCE) {
+        let has_this_file = |id: &str| layout::name(id) == name;
+        if has_this_file(NODE_MAINTENANCE) {
             return vec![String::new()];
         }
         let ids = || self.local.services.keys();
-        let by_name = ids().find(|service| generated_ids(service).any(|id| is_it(&id)));
+        let by_name = ids().find(|service| generated_ids(service).any(|id| has_this_file(&id)));
         if let Some(owner) = by_name.map(String::as_str).or(owner) {
             let exists = owner.is_empty() || self.local.services.contains_key(owner);
-            return Vec::from_iter(exists.then(|| owner.to_owned()));
+            if !exists {
+                return Vec::new();
+            }
+            return vec![owner.to_owned()];
         }
         // One file must not take a whole machine out of DNS, and the others are still checked.
         ids().filter(|id| !self.is_checked(id)).cloned().collect()
@@ -169,7 +172,9 @@ impl State {
             let id = format!("{DAMAGED_PREFIX}{name}:{service_id}");
             let service = self.local.services.get(&service_id);
             let definition = CheckDefinition {
-                token: service.map(|it| it.token.clone()).unwrap_or_default(),
+                token: service
+                    .map(|service| service.token.clone())
+                    .unwrap_or_default(),
                 ..hold(id, &service_id, notes.clone())
             };
             self.put_check(definition, Source::Api, now, &mut effects);

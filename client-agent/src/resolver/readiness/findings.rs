@@ -7,30 +7,39 @@ use causeway_proto::findings::trouble::{Blocked, taken_port};
 use causeway_proto::findings::{Kind, some_of};
 use causeway_proto::verdict::{Finding, Obstacle, Severity};
 
-use super::Flaw;
+use super::AffectedTarget;
 
 /// The number of values that a line of configuration spells out.
 const MAX_VALUES: usize = 20;
 
-/// The reason why callers do not reach a target.
+/// The reason why callers do not reach a target. A catalog supplies the first two as an [`Obstacle`],
+/// and the others follow from the rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Cause {
-    /// Its datacenter reports this.
+    /// The obstacle affects all instances of the target.
     Obstacle(Obstacle),
-    /// The same for only some instances.
+    /// The obstacle affects only some instances.
     SomeInstances(Obstacle),
-    /// Its route is only assumed, and an earlier target without a known way keeps the callers.
+    /// The route to the target is only assumed, so callers stay with an earlier target to which no route
+    /// is known.
     Outranked,
-    /// The federation has no datacenter of its name.
+    /// The federation has no datacenter with the target's name.
     Unknown,
-    /// This datacenter's `imports` leave it out.
+    /// This datacenter's `imports` leave the target out.
     Imports,
 }
 
 /// A list in the syntax of the configuration.
 fn list(values: &[String]) -> String {
-    let mut quoted = Vec::from_iter(values.iter().take(MAX_VALUES).map(|it| format!("{it:?}")));
-    quoted.extend((values.len() > MAX_VALUES).then(|| "...".to_owned()));
+    let mut quoted = Vec::from_iter(
+        values
+            .iter()
+            .take(MAX_VALUES)
+            .map(|value| format!("{value:?}")),
+    );
+    if values.len() > MAX_VALUES {
+        quoted.push("...".to_owned());
+    }
     format!("[{}]", quoted.join(", "))
 }
 
@@ -46,11 +55,11 @@ fn sorted(values: impl Iterator<Item = String>) -> Vec<String> {
     BTreeSet::from_iter(values).into_iter().collect()
 }
 
-/// The finding on flaws with the same cause and datacenter.
-pub(super) fn of_cause(own: &str, flaws: &[&Flaw<'_>]) -> Option<Finding> {
-    let worst = flaws.iter().min_by_key(|it| it.severity.rank())?;
+/// The finding on targets with the same cause and datacenter.
+pub(super) fn of_cause(own: &str, targets: &[&AffectedTarget<'_>]) -> Option<Finding> {
+    let worst = targets.iter().min_by_key(|target| target.severity.rank())?;
     let there = &*worst.datacenter;
-    let services = sorted(flaws.iter().map(|it| it.service.to_string()));
+    let services = sorted(targets.iter().map(|target| target.service.to_string()));
     let names = list(&services);
     let export = |more: &str| {
         format!(
@@ -92,7 +101,7 @@ pub(super) fn of_cause(own: &str, flaws: &[&Flaw<'_>]) -> Option<Finding> {
             export("") + &or_route,
         ),
         Cause::Obstacle(Obstacle::Networks) | Cause::SomeInstances(_) => {
-            let networks = sorted(flaws.iter().map(|it| network(it.address)));
+            let networks = sorted(targets.iter().map(|target| network(target.address)));
             (
                 "an instance without an agent lies outside the export's \"networks\"".to_owned(),
                 export(&format!(" networks = {}", list(&networks))) + &or_route,

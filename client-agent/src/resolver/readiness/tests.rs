@@ -273,7 +273,7 @@ fn the_report_of_an_agent_joins_the_finding_that_explains_it() {
         let nodes = vec!["app-1".into(), "app-2".into()];
         survey
             .reports
-            .insert(blocked, Witnesses { nodes, is_stranded });
+            .insert(blocked, AgentReports { nodes, is_stranded });
     };
     // The local instance has stopped cleanly, so only the agents know that the name is in use.
     let mut forgotten = survey("web", &listed(), &[("dc2", "web", ConnectExport)]);

@@ -189,7 +189,9 @@ impl Inner {
         }
         machine.share(choice.shared.lock().clone());
         // A healthy service is not moved to a later target because its view has arrived first.
-        let (mut can_wait, mut is_waiting, mut has_failure) = (false, false, false);
+        let mut can_wait = false;
+        let mut is_waiting = false;
+        let mut has_failure = false;
         let view = |target: &Target| {
             let live = match self.track(target, &mut inputs) {
                 _ if is_waiting && target.id != last.target.id => return None,
@@ -232,7 +234,10 @@ impl Inner {
             .split
             .at(self.point_for(&choice.plan.request.service))
             .cloned();
-        let split = at_point.is_some().then(|| Arc::new(resolution.split));
+        let mut split = None;
+        if at_point.is_some() {
+            split = Some(Arc::new(resolution.split));
+        }
         let target = at_point.unwrap_or(resolution.target);
         let is_fallback = target.id != choice.plan.first.id;
         let steering = resolution.steering.map(Arc::new);
@@ -255,6 +260,11 @@ impl Inner {
         if let Some(at) = resolution.wakeup {
             inputs.expire_at(at);
         }
+        // The wait for a view ends when the view arrives, or when another target is chosen.
+        let mut awaited_since = last.awaited_since;
+        if awaited_since.is_some() && (has_moved || self.cached_view(&target).is_some()) {
+            awaited_since = None;
+        }
         choice.decided.store(Arc::new(Decision {
             target: target.clone(),
             is_fallback,
@@ -264,9 +274,7 @@ impl Inner {
             inputs: Some(inputs),
             considered: resolution.considered,
             unknown,
-            awaited_since: last
-                .awaited_since
-                .filter(|_| !has_moved && self.cached_view(&target).is_none()),
+            awaited_since,
         }));
 
         // The follower still waits for the inputs of the last decision.

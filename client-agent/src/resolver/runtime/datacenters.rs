@@ -132,9 +132,11 @@ impl Inner {
             Ok(Ok(reply)) => {
                 let convert = |s: GatewayStatus| {
                     let linked = s.state() == GatewayState::Linked;
-                    let left = s.local || s.state() == GatewayState::Left;
+                    if s.local || s.state() == GatewayState::Left {
+                        return None;
+                    }
                     let rtt_us = Some(s.rtt_us).filter(|rtt| *rtt > 0);
-                    let datacenter = s.record.filter(|_| !left)?.datacenter;
+                    let datacenter = s.record?.datacenter;
                     Some(KnownDatacenter {
                         datacenter: datacenter.as_str().into(),
                         rtt_us,
@@ -142,7 +144,8 @@ impl Inner {
                     })
                 };
                 let index = ResponseMeta::from_response(&reply).index;
-                let (reply, now) = (reply.into_inner(), Instant::now());
+                let reply = reply.into_inner();
+                let now = Instant::now();
                 let last = self.datacenters.load();
                 let measured = reply.gateways.into_iter().filter_map(convert);
                 let mut list = without_noise(&last.list, measured);

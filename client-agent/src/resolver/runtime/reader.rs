@@ -70,14 +70,14 @@ enum Proof {
 }
 
 impl Proof {
-    /// Whether it holds for all instances. As at the servers, their registered names decide.
+    /// Whether the proof holds for all instances. As at the servers, their registered names decide.
     fn covers(self, client: &Authorizers, sought: Sought<'_>, view: &ServiceView) -> bool {
         let token = client.at(Some(sought.datacenter));
         let mut services = view.instances.iter().flat_map(|one| &one.service);
         match self {
             Self::Filtered => true,
-            Self::Listed => services.all(|it| token.service(&it.name, Access::Read)),
-            Self::Rule => services.all(|it| token.has_rule_for(Kind::Service, &it.name)),
+            Self::Listed => services.all(|service| token.service(&service.name, Access::Read)),
+            Self::Rule => services.all(|service| token.has_rule_for(Kind::Service, &service.name)),
         }
     }
 }
@@ -119,7 +119,7 @@ impl Instances {
                     && one
                         .service
                         .iter()
-                        .all(|it| token.service(&it.name, Access::Read))
+                        .all(|service| token.service(&service.name, Access::Read))
             });
         }
         let is_filtered = found.len() < wanted;
@@ -198,7 +198,8 @@ impl Reader {
         let inputs = &mut Inputs::default();
         if let Token::Client(own) = &self.token
             && let Some(client) = permissions(own.resolver.views(), inputs)
-            && !permissions(self.shared.views(), inputs).is_some_and(|it| can_share(&it, &client))
+            && !permissions(self.shared.views(), inputs)
+                .is_some_and(|agent| can_share(&agent, &client))
         {
             return &own.resolver;
         }
@@ -289,7 +290,7 @@ impl Reader {
                 // The agent's rule may be for another spelling than the registered one.
                 let has_all = is_local && agent.at(None).can_read_all(Kind::Service);
                 if let Some(found) = found.filter(|found| has_all || !found.is_empty()) {
-                    let filter = is_local.then(|| client.clone());
+                    let filter = if is_local { Some(client.clone()) } else { None };
                     return Ok(Some(Instances { filter, ..found }));
                 }
             }
@@ -372,7 +373,7 @@ impl Reader {
         nodes.retain(|node| token.has_rule_for(Kind::Node, node));
         let mut registered = view.value.instances.iter().flat_map(|one| &one.service);
         let may_read = token.has_rule_for(Kind::Service, &id.service)
-            && registered.all(|it| token.has_rule_for(Kind::Service, &it.name));
+            && registered.all(|service| token.has_rule_for(Kind::Service, &service.name));
         may_read.then_some(nodes)
     }
 

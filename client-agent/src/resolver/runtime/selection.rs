@@ -93,7 +93,11 @@ impl Selection {
         Self {
             target: target.clone(),
             is_fallback: target.id != self.plan.first.id,
-            guard: self.guard.clone().filter(|_| target.id == self.target.id),
+            guard: if target.id == self.target.id {
+                self.guard.clone()
+            } else {
+                None
+            },
             ..self.clone()
         }
     }

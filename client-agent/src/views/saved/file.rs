@@ -130,7 +130,8 @@ impl SavedFile {
 
     /// Discards the saved views if the token changed, since another one may have other rights.
     pub(in crate::views) fn set_token(&self, token: Option<&str>) {
-        let (mut state, token_digest) = (self.lock(), digest(token));
+        let mut state = self.lock();
+        let token_digest = digest(token);
         if state.token_digest != token_digest {
             state.saved.discard_agents();
             state.token_digest = token_digest;
@@ -151,7 +152,8 @@ impl SavedFile {
         key: &str,
         max_age: Duration,
     ) -> Option<(ViewEvent, Instant, u64)> {
-        let (state, key) = (self.lock(), &self.key(key));
+        let state = self.lock();
+        let key = &self.key(key);
         let (event, age) = state.saved.recall(kind, key, unix_ms(), max_age)?;
         Some((
             event,
@@ -249,8 +251,10 @@ impl SavedFile {
     /// the changes that can wait.
     pub(in crate::views) fn write(&self, now: Instant, is_complete: bool) {
         let mut state = self.lock();
-        let is_due = is_complete || state.retries.is_due(now);
-        let Some(path) = state.path.clone().filter(|_| is_due) else {
+        if !is_complete && !state.retries.is_due(now) {
+            return;
+        }
+        let Some(path) = state.path.clone() else {
             return;
         };
         let State {

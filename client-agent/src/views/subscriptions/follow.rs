@@ -27,9 +27,9 @@ use super::super::table::Slot;
 use super::super::view::{Effect, Machine, STALE_THRESHOLD, STREAM_TIMEOUT, Violation, backoff};
 use super::codec::Events;
 use super::outage::{MAX_RETRY_INTERVAL, Outage};
-use super::rows::Row;
 use super::saving::{Saving, forget_copy, is_forgotten, save_copy};
 use super::token::recheck;
+use super::view_tasks::ViewTask;
 use super::{Inner, Topic, Views, fact_key};
 use crate::acl::TokenState;
 
@@ -75,7 +75,7 @@ struct Subject<C: Topic> {
     token: Option<TokenState>,
 }
 
-/// A view ends with its row, also after a panic or a shutdown.
+/// A view ends with its task, also after a panic or a shutdown.
 impl<C: Topic> Drop for Subject<C> {
     fn drop(&mut self) {
         let is_answer = self.slot.status().is_some() && is_forgotten(&self.slot);
@@ -103,8 +103,8 @@ impl<C: Topic> Subject<C> {
         mut work: Pin<&'a mut (impl Future<Output = T> + ?Sized)>,
     ) -> impl Future<Output = Result<T, Interruption>> {
         poll_fn(move |cx: &mut Context<'_>| {
-            // All rows share one task. Waking this one makes that task yield at once, where it
-            // would otherwise poll each of the others in vain.
+            // All view tasks share one driver. Waking this one makes the driver yield at once, where
+            // it would otherwise poll each of the others in vain.
             if !coop::has_budget_remaining() {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
@@ -137,7 +137,7 @@ struct Retries {
     outage: Option<Arc<Outage>>,
 }
 
-/// The row of one view.
+/// The state of one [`ViewTask`].
 pub(super) struct Follower<C: Topic> {
     subject: Subject<C>,
     machine: Machine<C>,
@@ -175,14 +175,14 @@ impl<C: Topic> Follower<C> {
         }
     }
 
-    /// All waits but that for the next event are boxed, so that a quiet row is small.
-    pub(super) fn into_row(mut self) -> Row {
+    /// All waits but that for the next event are boxed, so that a quiet view task is small.
+    pub(super) fn into_task(mut self) -> ViewTask {
         Box::pin(async move {
             loop {
                 match self.attempt().await {
                     Ok(None) => return,
                     Ok(Some(())) => {}
-                    // That has decoded its content, as all other rows are about to.
+                    // `follow_token` has decoded the content, as all other view tasks are about to.
                     Err(Interruption::Token) if self.follow_token() => coop::consume_budget().await,
                     Err(Interruption::Token) => return self.subject.slot.fail(ViewError::Denied),
                     Err(Interruption::Closed) => {

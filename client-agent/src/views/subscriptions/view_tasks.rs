@@ -1,8 +1,9 @@
-//! The one task that runs all views of a token.
+//! Runs all views of a token in one Tokio task, the *driver*.
 //!
-//! A view is a row of that task. It is polled only after its stream has an event, or after
-//! [`Slot::wake`](crate::views::table::Slot::wake). The task watches the token, the time and the
-//! shutdown for all of them, so a quiet view waits for nothing but its stream.
+//! Each view has a [`ViewTask`], which is a future inside the driver and is not spawned. It is polled
+//! only after its stream has an event, or after [`Slot::wake`](crate::views::table::Slot::wake). The
+//! driver watches the token, the time and the shutdown for all of them, so a quiet view waits for
+//! nothing but its stream.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -18,14 +19,15 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::Inner;
 use crate::views::table::{Slot, Table};
 
-/// Follows one view to its end.
-pub(super) type Row = BoxFuture<'static, ()>;
+/// The future that follows one view to its end.
+pub(super) type ViewTask = BoxFuture<'static, ()>;
 
-/// Runs the rows until the views stop. `opened` has at most one for each slot of the tables.
-pub(super) async fn run(inner: Arc<Inner>, mut opened: mpsc::UnboundedReceiver<Row>) {
+/// The driver, which runs until the views stop. `opened` holds at most one view task for each slot
+/// of the tables.
+pub(super) async fn run(inner: Arc<Inner>, mut opened: mpsc::UnboundedReceiver<ViewTask>) {
     // The panic hook reports a defect in one view, and the others go on.
-    let contained = |row: Row| AssertUnwindSafe(row).catch_unwind();
-    let mut rows = FuturesUnordered::new();
+    let contained = |task: ViewTask| AssertUnwindSafe(task).catch_unwind();
+    let mut running = FuturesUnordered::new();
     let mut token_state = inner.token_state.subscribe();
     let mut sweeps =
         interval((inner.limits.idle / 4).clamp(Duration::from_millis(50), Duration::from_secs(30)));
@@ -37,20 +39,21 @@ pub(super) async fn run(inner: Arc<Inner>, mut opened: mpsc::UnboundedReceiver<R
             () = &mut stop => break,
             _ = token_state.changed() => inner.wake_all(),
             _ = sweeps.tick() => inner.drop_idle(Instant::now()),
-            Some(row) = opened.recv() => rows.push(contained(row)),
-            Some(_) = rows.next() => {}
+            Some(task) = opened.recv() => running.push(contained(task)),
+            Some(_) = running.next() => {}
         }
     }
 
     opened.close();
-    while let Some(row) = opened.recv().await {
-        rows.push(contained(row));
+    while let Some(task) = opened.recv().await {
+        running.push(contained(task));
     }
-    // They stay in their tables until they are saved, so that the last write of the file misses none.
+    // The views stay in their tables until they are saved, so that the last write of the file misses
+    // none.
     inner.services.for_each(|_, slot| slot.close());
     inner.nodes.for_each(|_, slot| slot.close());
     inner.names.for_each(|_, slot| slot.close());
-    while rows.next().await.is_some() {}
+    while running.next().await.is_some() {}
 }
 
 impl Inner {
