@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use causeway_proto::findings::trouble::{Blocked, taken_port};
 use causeway_proto::findings::{Kind, some_of};
 use causeway_proto::verdict::{Finding, Obstacle, Severity};
+use causeway_util::shell;
 
 use super::AffectedTarget;
 
@@ -184,8 +185,10 @@ pub(super) fn of_report(blocked: &Blocked, nodes: &[String], severity: Severity)
         Severity::Failure => "Programs there have no other target",
         _ => "Lookups there avoid that datacenter until a connection succeeds",
     };
-    let advice =
-        format!("`causeway resolve {service}` on {node} shows the error, and the next attempt");
+    let advice = format!(
+        "`causeway resolve {}` on {node} shows the error, and the next attempt",
+        shell::word(service)
+    );
     let finding = Finding::new(Kind::Failover, severity, datacenter, summary);
     Finding {
         service: service.clone(),

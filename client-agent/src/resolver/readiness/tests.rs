@@ -300,4 +300,13 @@ fn the_report_of_an_agent_joins_the_finding_that_explains_it() {
             "connections from app-1 and 1 more to web in dc2 fail"
         )
     );
+    assert!(found.advice.starts_with("`causeway resolve web` on app-1"));
+
+    let blocked = Blocked::parse("0 dc2 my shop;id").unwrap();
+    let found = findings::of_report(&blocked, &["app-1".into()], Severity::Warning);
+    assert!(
+        found
+            .advice
+            .starts_with("`causeway resolve 'my shop;id'` on app-1")
+    );
 }
