@@ -178,7 +178,8 @@ async fn follow(
                 print_out(&table(changes.iter(), with_authors));
                 none = if next == 0 { none.saturating_add(1) } else { 0 };
                 tokio::time::sleep(poll_delay(index, next, none, started.elapsed())).await;
-                (index, failures) = (next, 0);
+                index = next;
+                failures = 0;
             }
             Err(error @ (ApiError::Unreachable { .. } | ApiError::Refused { code: 500.., .. })) => {
                 failures = failures.saturating_add(1);

@@ -307,10 +307,11 @@ impl Api {
                     } else {
                         Material::load(Files { ca, cert, key }, "consul").map_err(|e| failed(&e))?
                     };
-                    let own = material
-                        .expiry_notice(SystemTime::now())
-                        .filter(|_| material.has_certificate());
-                    notice = own.map(|text| format!("-client-cert (CONSUL_CLIENT_CERT): {text}"));
+                    if material.has_certificate()
+                        && let Some(text) = material.expiry_notice(SystemTime::now())
+                    {
+                        notice = Some(format!("-client-cert (CONSUL_CLIENT_CERT): {text}"));
+                    }
                     trusted = Some(Arc::clone(&material));
                     causeway_certs::tls_config::https_client(&material, Some(name.as_str()))
                 };
@@ -611,8 +612,9 @@ impl Api {
                         let stream = tokio_rustls::TlsConnector::from(config.clone())
                             .connect(name, stream)
                             .await
-                            .map_err(|e| {
-                                handshake_advice(&e).map_or_else(|| fail(&e), |it| self.advise(it))
+                            .map_err(|error| match handshake_advice(&error) {
+                                Some(advice) => self.advise(advice),
+                                None => fail(&error),
                             })?;
                         self.send(stream, request).await
                     }

@@ -153,7 +153,9 @@ fn write(input: &Input) -> Outcome {
             return fail(&format!("Config entry not updated: {kind}/{name}"));
         }
         print_out(&format!("Config entry written: {kind}/{name}\n"));
-        if let Some(routing) = routing.as_ref().filter(|_| kind == SERVICE_RESOLVER) {
+        if let Some(routing) = &routing
+            && kind == SERVICE_RESOLVER
+        {
             spelling::check_rule(api, &name, routing);
         }
         Ok(ExitCode::SUCCESS)

@@ -47,23 +47,24 @@ fn run(input: &Input) -> Outcome {
     if file == "-" && io::stdout().is_terminal() {
         return fail("The archive has secrets: name a file, or pass the output to another program");
     }
-    let export = || {
-        let replaces = file != "-" && Path::new(file).is_file();
-        let replaced = replaces.then_some(file.as_str());
-        let bytes = archive(Path::new(directory), input.value("data-dir"), replaced)?;
-        match file.as_str() {
-            "-" => io::stdout()
-                .write_all(&bytes)
-                .and_then(|()| io::stdout().flush()),
-            file => check_destination(Path::new(file), Path::new(directory))
-                .and_then(|()| files::replace(Path::new(file), bytes, files::PRIVATE))
-                .map_err(named(Path::new(file))),
-        }
-    };
-    match export() {
+    match export(Path::new(directory), file, input.value("data-dir")) {
         Ok(()) => Ok(ExitCode::SUCCESS),
         Err(error) => fail(&format!("Cannot export {directory}: {error}")),
     }
+}
+
+/// Writes the archive to `file`, which is `-` for standard output.
+fn export(directory: &Path, file: &str, data_dir: Option<&str>) -> io::Result<()> {
+    if file == "-" {
+        let bytes = archive(directory, data_dir, None)?;
+        io::stdout().write_all(&bytes)?;
+        return io::stdout().flush();
+    }
+    let path = Path::new(file);
+    let replaced = if path.is_file() { Some(file) } else { None };
+    let bytes = archive(directory, data_dir, replaced)?;
+    check_destination(path, directory).map_err(named(path))?;
+    files::replace(path, bytes, files::PRIVATE).map_err(named(path))
 }
 
 /// Refuses a place where the archive would destroy something, or would not be where it is expected.
@@ -100,7 +101,8 @@ pub(crate) fn collect(
     }
     for entry in std::fs::read_dir(directory).map_err(named(directory))? {
         let entry = entry.map_err(named(directory))?;
-        let (path, name) = (entry.path(), name.join(entry.file_name()));
+        let path = entry.path();
+        let name = name.join(entry.file_name());
         // Kubernetes keeps the files of a mount in such directories, and links to each.
         let is_of_mount = entry.file_name().as_encoded_bytes().starts_with(b"..");
         if is_of_mount || data.is_some() && path.canonicalize().ok().as_deref() == data {
@@ -144,7 +146,10 @@ fn check_data(data: &Path, is_from_flag: bool, replaced: Option<&str>) -> io::Re
         return Ok(());
     }
     let refuse = |text: String| Err(io::Error::other(text));
-    if let Some(link) = data.ancestors().find(|it| it.is_symlink() && !it.exists()) {
+    if let Some(link) = data
+        .ancestors()
+        .find(|path| path.is_symlink() && !path.exists())
+    {
         return refuse(format!(
             "the link {} leads nowhere, so the current secrets are not known: mount the disk \
              with the data directory",
@@ -188,7 +193,10 @@ fn archive(
             "its files are not a node's whole configuration: {error}"
         ))
     })?;
-    let data = plan.data_dir.as_ref().and_then(|it| it.canonicalize().ok());
+    let data = plan
+        .data_dir
+        .as_ref()
+        .and_then(|path| path.canonicalize().ok());
     if let Some(path) = &plan.data_dir {
         check_data(path, data_dir.is_some(), replaced)?;
     }
@@ -212,7 +220,8 @@ fn archive(
 
     let inside = found.values().filter(|path| path.starts_with(&directory));
     let owners = Owners::of(&directory, inside.chain(&data))?;
-    let (mut archive, mut total) = (tar::Builder::new(Vec::new()), 0);
+    let mut archive = tar::Builder::new(Vec::new());
+    let mut total = 0;
     for (name, path) in found {
         let file = owners.open(&path).map_err(named(&path))?;
         let metadata = file.metadata().map_err(named(&path))?;

@@ -78,32 +78,32 @@ fn run(input: &Input) -> Outcome {
         } else {
             describe(&reports, clock::unix_ms(SystemTime::now()))
         });
-        let is_out_of_scope = |it: &Verdict| {
-            it.state == "hidden"
-                && it
-                    .findings
-                    .first()
-                    .is_some_and(|worst| worst.severity == "note")
-        };
-        let is_ignored =
-            |it| input.bool("ignore-applications") && has_only_failing_applications(it);
-        let is_healthy = reports
-            .iter()
-            .all(|it| it.state == "healthy" || is_out_of_scope(it) || is_ignored(it));
+        let ignores_applications = input.bool("ignore-applications");
+        let is_healthy = reports.iter().all(|report| {
+            report.state == "healthy"
+                || is_out_of_scope(report)
+                || (ignores_applications && has_only_failing_applications(report))
+        });
         Ok(ExitCode::from(if is_healthy { 0 } else { 2 }))
     })
+}
+
+/// Whether a datacenter is hidden, and its worst finding is only a note.
+fn is_out_of_scope(report: &Verdict) -> bool {
+    let worst = report.findings.first();
+    report.state == "hidden" && worst.is_some_and(|finding| finding.severity == "note")
 }
 
 /// The findings that make a datacenter other than healthy.
 fn faults(report: &Verdict) -> impl Iterator<Item = &Finding> {
     let all = report.findings.iter();
-    all.filter(|it| !["note", "planned"].contains(&it.severity.as_str()))
+    all.filter(|finding| !["note", "planned"].contains(&finding.severity.as_str()))
 }
 
 fn has_only_failing_applications(report: &Verdict) -> bool {
     report.state != "unavailable"
         && faults(report).next().is_some()
-        && faults(report).all(|it| it.application)
+        && faults(report).all(|finding| finding.application)
 }
 
 fn duration(since: Option<&str>, now_ms: u64) -> String {
@@ -147,17 +147,21 @@ fn describe(reports: &[Verdict], now_ms: u64) -> String {
         }));
         datacenters.push(row(&[&report.datacenter, &report.state, &details(report)]));
     }
-    let titled = |title: &str, application| {
+    // A table that has only its heading is left out.
+    let mut tables = Vec::new();
+    if checks.len() > 1 {
+        tables.push(columns(&checks));
+    }
+    for (title, application) in [("Applications", true), ("Causeway itself", false)] {
         let table = findings(reports, application, now_ms);
-        (table.lines().count() > 1).then(|| format!("{title}:\n{table}"))
-    };
-    let tables = [
-        (checks.len() > 1).then(|| columns(&checks)),
-        titled("Applications", true),
-        titled("Causeway itself", false),
-        (datacenters.len() > 1).then(|| columns(&datacenters)),
-    ];
-    Vec::from_iter(tables.into_iter().flatten()).join("\n")
+        if table.lines().count() > 1 {
+            tables.push(format!("{title}:\n{table}"));
+        }
+    }
+    if datacenters.len() > 1 {
+        tables.push(columns(&datacenters));
+    }
+    tables.join("\n")
 }
 
 /// The table of the findings on applications, or of the others.
@@ -173,8 +177,11 @@ fn findings(reports: &[Verdict], application: bool, now_ms: u64) -> String {
     // The lines below each row.
     let mut below = vec![Vec::new()];
     for report in reports {
-        let all = report.findings.iter();
-        for finding in all.filter(|it| it.cause.is_none() && it.application == application) {
+        for finding in &report.findings {
+            // A finding with a cause is named below that cause.
+            if finding.cause.is_some() || finding.application != application {
+                continue;
+            }
             rows.push(row(&[
                 &report.datacenter,
                 &finding.severity,
@@ -200,29 +207,38 @@ fn findings(reports: &[Verdict], application: bool, now_ms: u64) -> String {
 
 /// The numbers of a datacenter's checks that do not pass, and the main reason for its state.
 fn details(report: &Verdict) -> String {
-    let counts = ["critical", "warning", MAINTENANCE, STANDBY]
-        .into_iter()
-        .filter_map(|status| {
-            let count = report
-                .checks
-                .iter()
-                .filter(|it| it.status == status)
-                .count();
-            (count > 0).then(|| format!("{count} {status}"))
-        });
-    let worst = faults(report).min_by_key(|it| (it.application, it.cause.is_some()));
-    let reason = match worst.filter(|_| ["failing", "unavailable"].contains(&report.state.as_str()))
-    {
-        Some(Finding {
-            cause: Some(cause), ..
-        }) => Some(format!("because of {}", cause.datacenter)),
-        Some(finding) => Some(finding.summary.clone()),
-        None => report.incomplete.clone(),
+    let mut parts = Vec::new();
+    for status in ["critical", "warning", MAINTENANCE, STANDBY] {
+        let count = report
+            .checks
+            .iter()
+            .filter(|check| check.status == status)
+            .count();
+        if count > 0 {
+            parts.push(format!("{count} {status}"));
+        }
+    }
+    parts.extend(main_reason(report));
+    let mut details = parts.join(", ");
+    if has_only_failing_applications(report) {
+        details.push_str(" (Causeway itself is healthy)");
+    }
+    details
+}
+
+/// The main reason for a datacenter's state. Faults of Causeway come before those of applications,
+/// and causes before their consequences.
+fn main_reason(report: &Verdict) -> Option<String> {
+    if !["failing", "unavailable"].contains(&report.state.as_str()) {
+        return report.incomplete.clone();
+    }
+    let worst = faults(report).min_by_key(|finding| (finding.application, finding.cause.is_some()));
+    let Some(worst) = worst else {
+        return report.incomplete.clone();
     };
-    let details = Vec::from_iter(counts.chain(reason)).join(", ");
-    match has_only_failing_applications(report) {
-        true => format!("{details} (Causeway itself is healthy)"),
-        false => details,
+    match &worst.cause {
+        Some(cause) => Some(format!("because of {}", cause.datacenter)),
+        None => Some(worst.summary.clone()),
     }
 }
 
@@ -230,17 +246,15 @@ fn details(report: &Verdict) -> String {
 fn consequences(reports: &[Verdict], outage: &Finding) -> Option<String> {
     let mut places: BTreeMap<Vec<&str>, Vec<&str>> = BTreeMap::new();
     for report in reports {
-        let follows = |it: &&Finding| {
-            it.cause.as_ref().is_some_and(|cause| {
-                cause.name == outage.name && cause.datacenter == outage.subject
-            })
-        };
-        let names = report
-            .findings
-            .iter()
-            .filter(follows)
-            .map(|it| it.name.as_str());
-        let names = BTreeSet::from_iter(names);
+        let mut names = BTreeSet::new();
+        for finding in &report.findings {
+            if let Some(cause) = &finding.cause
+                && cause.name == outage.name
+                && cause.datacenter == outage.subject
+            {
+                names.insert(finding.name.as_str());
+            }
+        }
         if !names.is_empty() {
             places
                 .entry(Vec::from_iter(names))
@@ -248,16 +262,21 @@ fn consequences(reports: &[Verdict], outage: &Finding) -> Option<String> {
                 .push(&report.datacenter);
         }
     }
-    let parts =
-        Vec::from_iter(places.iter().map(|(names, at)| {
-            format!("findings named {} in {}", names.join(", "), at.join(", "))
-        }));
-    (!parts.is_empty()).then(|| {
-        format!(
-            "It also explains the {}, which -format json shows.",
-            parts.join("; the ")
-        )
-    })
+    if places.is_empty() {
+        return None;
+    }
+    let mut parts = Vec::new();
+    for (names, datacenters) in places {
+        parts.push(format!(
+            "findings named {} in {}",
+            names.join(", "),
+            datacenters.join(", ")
+        ));
+    }
+    Some(format!(
+        "It also explains the {}, which -format json shows.",
+        parts.join("; the ")
+    ))
 }
 
 fn shorten(output: &str) -> String {

@@ -121,7 +121,9 @@ fn enable(input: &Input) -> Outcome {
             .iter()
             .any(|network| network.contains(&IpAddr::V4(*address.ip())))
     });
-    if let Some(first) = others.first().filter(|_| !input.bool("force")) {
+    if let Some(first) = others.first()
+        && !input.bool("force")
+    {
         let addresses: Vec<String> = others.iter().map(ToString::to_string).collect();
         return fail(&format!(
             "The rule is not set, because it would cut off the programs that listen at {}. Leave \

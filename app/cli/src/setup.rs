@@ -175,7 +175,7 @@ fn set_up(input: &Input) -> Result<String, String> {
             files::Placement::check(bundle, input, parent, &service).map(Installation::Files)
         }
         Source::Token(token) => token::Redemption::check(token, input, parent, &service)
-            .map(|it| Installation::Token(Box::new(it))),
+            .map(|redemption| Installation::Token(Box::new(redemption))),
     };
     let installation = checked.map_err(unchanged)?;
     let target = installation.target();

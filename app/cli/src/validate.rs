@@ -66,10 +66,14 @@ fn check_for_start(input: &Input) -> Result<(Plan, Vec<String>), ConfigError> {
 }
 
 fn sources(input: &Input) -> Result<Sources, ConfigError> {
+    let mut flags = Vec::new();
+    if input.bool(SCRIPTS) {
+        flags.push((SCRIPTS, "true".to_owned()));
+    }
     Ok(Sources {
         paths: input.operands.iter().map(PathBuf::from).collect(),
         format: config_format(input)?,
-        flags: Vec::from_iter(input.bool(SCRIPTS).then(|| (SCRIPTS, "true".to_owned()))),
+        flags,
         // `data_dir` is often set by a flag.
         partial: true,
         ..Sources::default()
@@ -82,17 +86,13 @@ pub(super) fn check(input: &Input) -> Result<(Plan, Vec<String>), ConfigError> {
     let mut plan = sources(input)?.read_as_node()?;
     let mut warnings = causeway_node::check(&plan)?;
     warnings.extend(causeway_node::check_machine(&mut plan)?);
-    let empty = input
-        .operands
-        .iter()
-        .filter(|path| is_without_configuration(path));
-    warnings.extend(
-        empty
-            .filter(|_| input.value("config-format").is_none())
-            .map(|path| {
-                format!("{path} has no .json or .hcl file, and its subdirectories are not read")
-            }),
-    );
+    for path in &input.operands {
+        if is_without_configuration(path) && input.value("config-format").is_none() {
+            warnings.push(format!(
+                "{path} has no .json or .hcl file, and its subdirectories are not read"
+            ));
+        }
+    }
     Ok((plan, warnings))
 }
 

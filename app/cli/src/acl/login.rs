@@ -322,7 +322,7 @@ fn rule_id(api: &Api, id: &str) -> Result<String, Failure> {
     let mut found = all
         .iter()
         .map(BindingRule::id)
-        .filter(|it| it.starts_with(id));
+        .filter(|candidate| candidate.starts_with(id));
     let reason = match (found.next(), found.next()) {
         (Some(only), None) => return Ok(only.to_owned()),
         (None, _) => format!("No such rule ID with prefix: {id}"),

@@ -100,11 +100,14 @@ fn hubs(datacenters: &[Datacenter]) -> Option<Vec<&Datacenter>> {
     const MAX_FULL_MESH: usize = 20;
     const HUBS: usize = 2;
 
+    if datacenters.len() <= MAX_FULL_MESH {
+        return None;
+    }
     let is_any_public = datacenters.iter().any(Datacenter::has_public_address);
     let candidates = datacenters
         .iter()
         .filter(|datacenter| !is_any_public || datacenter.has_public_address());
-    (datacenters.len() > MAX_FULL_MESH).then(|| candidates.take(HUBS).collect())
+    Some(candidates.take(HUBS).collect())
 }
 
 /// Tells the operator of a large federation which datacenters are its hubs.
@@ -214,7 +217,7 @@ fn check_distinct_servers(datacenters: &[Datacenter]) -> Result<(), String> {
     {
         for (host, port) in machines {
             let is_local = !public.is_empty() || host.parse().is_ok_and(is_private);
-            let network = is_local.then_some(name);
+            let network = if is_local { Some(name) } else { None };
             let Some(other) = seen.insert((network, host.to_lowercase(), port), name) else {
                 continue;
             };
@@ -402,7 +405,7 @@ pub(crate) fn created(input: &Input) -> Result<String, FederationError> {
 
     let addresses = datacenters
         .iter()
-        .flat_map(|it| &it.machines)
+        .flat_map(|datacenter| &datacenter.machines)
         .flat_map(|(host, _)| host.parse())
         .collect();
     if let Some(company) = company_ca::named(input, ["ca", "ca-key"], "consul", addresses)
@@ -465,7 +468,11 @@ pub(crate) fn created(input: &Input) -> Result<String, FederationError> {
         datacenter.write(dir, &ca, own, &config)?;
     }
 
-    let names = Vec::from_iter(datacenters.iter().map(|it| it.name.as_str()));
+    let names = Vec::from_iter(
+        datacenters
+            .iter()
+            .map(|datacenter| datacenter.name.as_str()),
+    );
     let mut text = format!(
         "==> Wrote a directory for each datacenter: {}\n",
         names.join(", ")

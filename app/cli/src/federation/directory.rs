@@ -146,9 +146,11 @@ impl Datacenter {
 
     /// Makes its gateways listen for IPv6 as well, if others dial a name that may get such a record.
     pub(super) fn listen_for_names(&mut self) {
-        let is_name = |it: &String| !is_websocket(it) && it.parse::<SocketAddr>().is_err();
+        let is_name =
+            |address: &String| !is_websocket(address) && address.parse::<SocketAddr>().is_err();
         if self.gateways().iter().any(is_name)
-            && let Some(listen) = self.listen.as_mut().filter(|it| it.ip().is_unspecified())
+            && let Some(listen) = &mut self.listen
+            && listen.ip().is_unspecified()
         {
             listen.set_ip(Ipv6Addr::UNSPECIFIED.into());
         }
@@ -219,7 +221,8 @@ impl Datacenter {
         }
 
         if let Some(ip) = self.loopback() {
-            (config["bind_addr"], config["client_addr"]) = (json!(ip), json!(ip));
+            config["bind_addr"] = json!(ip);
+            config["client_addr"] = json!(ip);
         }
         if self.listen.is_some()
             && (!self.public.is_empty() || self.machines.len() == 1 || self.has_mixed_addresses())
@@ -295,10 +298,8 @@ impl Datacenter {
         }
 
         let file = |file_name: &str| format!("\"{place}/{file_name}\"");
-        let (ca, [cert, key]) = (
-            file(&self.ca()),
-            self.pair("cli").map(|file_name| file(&file_name)),
-        );
+        let ca = file(&self.ca());
+        let [cert, key] = self.pair("cli").map(|file_name| file(&file_name));
         let token = if self.access.is_some() {
             format!("export CONSUL_HTTP_TOKEN_FILE={}\n", file("token"))
         } else {
@@ -319,7 +320,13 @@ impl Datacenter {
         } else {
             self.dir.as_str()
         };
-        is_plain(dir).then(|| unit(&Path::new(dir).join(&self.name), self.data_dir.is_none()))
+        if !is_plain(dir) {
+            return None;
+        }
+        Some(unit(
+            &Path::new(dir).join(&self.name),
+            self.data_dir.is_none(),
+        ))
     }
 
     /// Writes all files except certificates into `dir`. The settings are last: their presence means
@@ -426,7 +433,10 @@ fn machine(text: &str) -> Option<(String, u16)> {
         None => (text, 443),
     };
     let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.');
-    (!host.is_empty() && host.chars().all(fits)).then(|| (host.to_owned(), port))
+    if host.is_empty() || !host.chars().all(fits) {
+        return None;
+    }
+    Some((host.to_owned(), port))
 }
 
 /// Secrets of a datacenter.

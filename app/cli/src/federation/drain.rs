@@ -124,7 +124,8 @@ fn ask_all(
     });
     let mut answers = futures::stream::iter(requests).buffer_unordered(MAX_PARALLEL);
 
-    let (mut failures, mut is_denied) = (0, false);
+    let mut failures = 0;
+    let mut is_denied = false;
     api.block_on(async {
         while let Some((datacenter, answer, runs_consul)) = answers.next().await {
             if runs_consul {
@@ -224,8 +225,9 @@ fn describe_connections(
         None => Some(format!("unknown from {name}")),
     });
     let mut parts = Vec::from_iter(parts);
-    parts
-        .extend((!is_whole).then(|| "unknown from the datacenters that are not listed".to_owned()));
+    if !is_whole {
+        parts.push("unknown from the datacenters that are not listed".to_owned());
+    }
     let bound = if is_whole && counts.values().all(Option::is_some) {
         ""
     } else {
@@ -240,7 +242,8 @@ fn describe_connections(
 }
 
 fn list(api: &Api, datacenters: &[String]) -> ExitCode {
-    let (mut rows, mut connections) = (Vec::new(), BTreeMap::<_, BTreeMap<_, _>>::new());
+    let mut rows = Vec::new();
+    let mut connections = BTreeMap::<_, BTreeMap<_, _>>::new();
     let code = ask_all(api, datacenters, ("GET", "", ""), |datacenter, answer| {
         let row = |drain: Drain| {
             let subject = match drain.service.as_str() {
@@ -248,9 +251,10 @@ fn list(api: &Api, datacenters: &[String]) -> ExitCode {
                 service => format!("{service} in {}", drain.datacenter),
             };
             // No gateway carries the connections of the drained datacenter's own programs.
-            let count = drain
-                .open_connections
-                .or((drain.datacenter == datacenter).then_some(0));
+            let count = match drain.open_connections {
+                None if drain.datacenter == datacenter => Some(0),
+                count => count,
+            };
             connections
                 .entry(subject)
                 .or_default()

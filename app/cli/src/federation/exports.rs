@@ -182,7 +182,11 @@ fn describe_change(change: &PendingChange) -> String {
 fn unknown_names<'a>(exports: &'a Exports, known: &[String]) -> BTreeSet<&'a str> {
     let names = exports.rules.iter().map(|rule| rule.to.as_str());
     names
-        .filter(|name| !known.iter().any(|it| matches_datacenter(name, it)))
+        .filter(|name| {
+            !known
+                .iter()
+                .any(|datacenter| matches_datacenter(name, datacenter))
+        })
         .collect()
 }
 

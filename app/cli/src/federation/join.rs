@@ -273,10 +273,10 @@ impl<'a> Machine<'a> {
 
     /// The proxy for the configuration: the one of the flag, or one that the join needed.
     fn kept_proxy(&self, granted: &JoinGrant) -> Option<&Proxy> {
-        self.egress
-            .proxy
-            .as_ref()
-            .filter(|_| self.proxy.is_some() || granted.used_proxy)
+        if self.proxy.is_none() && !granted.used_proxy {
+            return None;
+        }
+        self.egress.proxy.as_ref()
     }
 
     /// The datacenter's directory, as written by `federation create`. `machines`: those that run a
@@ -449,16 +449,13 @@ pub(crate) fn redeem(
     let clocks = clocks
         .map(|text| format!("WARNING: {text}.\n\n"))
         .unwrap_or_default();
-    let kept = machine
-        .kept_proxy(&granted)
-        .filter(|_| machine.token.purpose() != Purpose::Renewal);
-    let proxy = kept.map(|proxy| {
-        format!(
+    let proxy = match machine.kept_proxy(&granted) {
+        Some(proxy) if machine.token.purpose() != Purpose::Renewal => format!(
             "The proxy {} is stored as gateway.proxy, with any login.\n",
             proxy.address()
-        )
-    });
-    let proxy = proxy.unwrap_or_default();
+        ),
+        _ => String::new(),
+    };
     Ok(Joined {
         text: format!("{done}{proxy}Joined by {}.\n{clocks}", granted.path),
         has_changed: true,

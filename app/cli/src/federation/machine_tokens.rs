@@ -161,7 +161,8 @@ fn revoke(api: &Api, input: &Input) -> Outcome {
         || "all".to_owned(),
         |id| format!("id={}", escape(id, false)),
     );
-    let (mut done, mut code) = (serde_json::Map::new(), ExitCode::SUCCESS);
+    let mut done = serde_json::Map::new();
+    let mut code = ExitCode::SUCCESS;
     for datacenter in datacenters {
         let path = format!("{PATH}?dc={}&{which}", escape(&datacenter, false));
         let answer = api.request("DELETE", &path, "");

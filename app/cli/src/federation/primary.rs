@@ -143,26 +143,27 @@ fn undone(change: &str) -> &str {
 /// pairs of an addition and a deletion would bury the other losses in the table.
 fn accepted_losses(all: &[LostWrite]) -> String {
     let mut by_name: BTreeMap<_, Vec<&LostWrite>> = BTreeMap::new();
-    for it in all {
-        let name = match it.name.split_once(' ') {
-            Some((_accessor, description)) if it.kind == "token" => description,
-            _ => &it.name,
+    for write in all {
+        let name = match write.name.split_once(' ') {
+            Some((_accessor, description)) if write.kind == "token" => description,
+            _ => &write.name,
         };
         by_name
-            .entry((&it.datacenter, &it.kind, name))
+            .entry((&write.datacenter, &write.kind, name))
             .or_default()
-            .push(it);
+            .push(write);
     }
 
-    let (mut lost, mut replaced) = (Vec::new(), Vec::new());
+    let mut lost = Vec::new();
+    let mut replaced = Vec::new();
     for ((_, kind, name), changes) in by_name {
-        let has = |change: &str| changes.iter().any(|it| it.change == change);
+        let has = |change: &str| changes.iter().any(|write| write.change == change);
         if changes.len() == 2 && has("added") && has("deleted") {
             replaced.push(format!("{kind} {name:?}"));
         } else {
-            lost.extend(changes.into_iter().map(|it| LostWrite {
-                change: undone(&it.change).to_owned(),
-                ..it.clone()
+            lost.extend(changes.into_iter().map(|write| LostWrite {
+                change: undone(&write.change).to_owned(),
+                ..write.clone()
             }));
         }
     }
@@ -183,18 +184,18 @@ fn views(all: &[PrimaryView]) -> String {
     let head = ["Datacenter", "Primary", "Move", "Problem"]
         .map(str::to_owned)
         .to_vec();
-    let row = |it: &PrimaryView| {
-        let term = if it.primary.is_empty() {
+    let row = |view: &PrimaryView| {
+        let term = if view.primary.is_empty() {
             String::new()
         } else {
-            it.term.to_string()
+            view.term.to_string()
         };
-        let problem = if it.error.is_empty() {
-            &it.problem
+        let problem = if view.error.is_empty() {
+            &view.problem
         } else {
-            &it.error
+            &view.error
         };
-        [&it.datacenter, &it.primary, &term, problem]
+        [&view.datacenter, &view.primary, &term, problem]
             .map(|text| or_dash(text))
             .to_vec()
     };

@@ -57,7 +57,7 @@ impl Scope<'_> {
         }
 
         named.retain(|name| valid.contains(name));
-        (!named.is_empty()).then_some(named)
+        if named.is_empty() { None } else { Some(named) }
     }
 
     /// Narrows the field `Datacenters`, and returns whether the grant is still valid somewhere.
@@ -226,7 +226,7 @@ pub(super) fn merged_anonymous(source: &Item, destination: &Item) -> Item {
         let mut grants = list(&body[field]).to_vec();
         let added: Vec<Value> = list(&source.body[field])
             .iter()
-            .filter(|it| !grants.contains(it))
+            .filter(|grant| !grants.contains(grant))
             .cloned()
             .collect();
         if !added.is_empty() {

@@ -246,8 +246,8 @@ fn keys(at: &End<'_>) -> Result<Vec<Item>, ImportError> {
         deleting.extend(
             sessions
                 .iter()
-                .filter(|it| it["Behavior"] == "delete")
-                .map(|it| text(it, "ID")),
+                .filter(|session| session["Behavior"] == "delete")
+                .map(|session| text(session, "ID")),
         );
     }
 
@@ -260,10 +260,14 @@ fn keys(at: &End<'_>) -> Result<Vec<Item>, ImportError> {
         {
             continue;
         }
+        let protected = if !at.is_source && is_locked(entry) {
+            Some("a session holds its lock at the destination")
+        } else {
+            None
+        };
         all.push(Item {
             index: entry["ModifyIndex"].as_u64().unwrap_or_default(),
-            protected: (!at.is_source && is_locked(entry))
-                .then_some("a session holds its lock at the destination"),
+            protected,
             ..Item::new(key.clone(), key, pick(entry, &["Value", "Flags"]))
         });
     }

@@ -24,7 +24,10 @@ fn id(flag: &str) -> Option<u32> {
 
 /// Adds a directory and all below it, without following links.
 fn walk(path: PathBuf, found: &mut Vec<PathBuf>) {
-    if path.symlink_metadata().is_ok_and(|it| it.is_dir()) {
+    if path
+        .symlink_metadata()
+        .is_ok_and(|metadata| metadata.is_dir())
+    {
         for entry in fs::read_dir(&path).into_iter().flatten().flatten() {
             walk(entry.path(), found);
         }
@@ -109,7 +112,9 @@ impl Account {
             .flatten()
         {
             let name = PathBuf::from(entry.file_name());
-            let is_unreadable = entry.metadata().is_ok_and(|it| !self.can_read(&it));
+            let is_unreadable = entry
+                .metadata()
+                .is_ok_and(|metadata| !self.can_read(&metadata));
             let is_placed = placed.iter().any(|path| path.starts_with(&name));
             let is_new = !target.is_member && (target.is_generated() || is_placed);
             if is_new || is_config(&name) && is_unreadable {
@@ -117,7 +122,9 @@ impl Account {
             }
         }
         // A further name of a file may be anywhere, so its owner stays.
-        let is_due = |it: Metadata| Some(it.uid()) != self.user && (it.is_dir() || it.nlink() == 1);
+        let is_due = |metadata: Metadata| {
+            Some(metadata.uid()) != self.user && (metadata.is_dir() || metadata.nlink() == 1)
+        };
         paths.retain(|path| path.symlink_metadata().is_ok_and(is_due));
         if paths.is_empty() {
             return Ok(());

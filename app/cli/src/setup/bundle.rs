@@ -37,7 +37,7 @@ pub(super) fn is_config(name: &Path) -> bool {
     is_on_top
         && name
             .extension()
-            .is_some_and(|it| it == "json" || it == "hcl")
+            .is_some_and(|extension| extension == "json" || extension == "hcl")
 }
 
 /// An entry of the source; the error says why it cannot be installed.
@@ -45,10 +45,15 @@ type Entry = Result<File, &'static str>;
 
 /// The relative path of an archive's entry, unless that leads out of the directory.
 fn relative(path: &Path) -> Option<PathBuf> {
-    let parts = path.components().filter(|it| *it != Component::CurDir);
-    parts
-        .map(|part| matches!(part, Component::Normal(_)).then_some(part))
-        .collect()
+    let mut name = PathBuf::new();
+    for part in path.components() {
+        match part {
+            Component::Normal(part) => name.push(part),
+            Component::CurDir => {}
+            _ => return None,
+        }
+    }
+    Some(name)
 }
 
 impl Bundle {
@@ -57,7 +62,8 @@ impl Bundle {
         let mut found = BTreeMap::new();
         collect(directory, Path::new(""), data.as_deref(), &mut found)
             .map_err(|error| error.to_string())?;
-        let (mut entries, mut total) = (BTreeMap::new(), 0);
+        let mut entries = BTreeMap::new();
+        let mut total = 0;
         for (name, path) in found.into_iter().filter(|(_, path)| path.is_file()) {
             let metadata = path.metadata().map_err(at(&path))?;
             total += metadata.len();
@@ -88,7 +94,7 @@ impl Bundle {
         let mut parents = first
             .ancestors()
             .skip(1)
-            .filter(|it| it.is_relative() && !it.starts_with(".."));
+            .filter(|parent| parent.is_relative() && !parent.starts_with(".."));
         let top = parents.find(|top| entries.keys().all(|name| name.starts_with(top)));
         let depth = top.map_or(0, |top| top.iter().count());
         if depth > 0 {
@@ -138,7 +144,7 @@ impl Bundle {
     fn of_entries(entries: BTreeMap<PathBuf, Entry>) -> Result<Self, String> {
         let marks = entries.keys().filter(|name| name.ends_with("node-id"));
         let mut data_directories =
-            Vec::from_iter(marks.filter_map(|it| it.parent().map(Path::to_owned)));
+            Vec::from_iter(marks.filter_map(|mark| mark.parent().map(Path::to_owned)));
         if data_directories.contains(&PathBuf::new()) {
             return Err("it is the data directory of a node, which is never copied".to_owned());
         }

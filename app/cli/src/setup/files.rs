@@ -67,8 +67,11 @@ impl Stage {
         let stage = stage.map_err(|error| format!("cannot make a temporary directory: {error}"))?;
         for (name, file) in files {
             let mut bytes = file.bytes.clone();
-            if let Some(directory) = directory.filter(|_| is_config(name)) {
-                let [old, new] = [directory, stage.path()].map(|it| format!("\"{}/", it.display()));
+            if let Some(directory) = directory
+                && is_config(name)
+            {
+                let old = format!("\"{}/", directory.display());
+                let new = format!("\"{}/", stage.path().display());
                 bytes = replace(&bytes, &old, &new);
             }
             let path = stage.path().join(name);
@@ -136,19 +139,26 @@ fn relocate(bundle: &mut Bundle, directory: &Path) {
 /// The listed servers, if their addresses show that this machine is none of them. Public addresses
 /// and names show nothing, because a router may forward them.
 fn foreign_servers(join: &[String], interfaces: &[Interface], is_export: bool) -> Option<String> {
-    let ip = |entry: &String| {
-        let with_port = entry.parse::<SocketAddr>().map(|it| it.ip());
-        let ip = entry.parse::<IpAddr>().or(with_port).ok()?;
-        (is_private(ip) && !ip.is_loopback()).then_some(ip)
-    };
-    let listed: Vec<IpAddr> = join.iter().map(ip).collect::<Option<_>>()?;
-    let fits = |ip: &IpAddr| {
-        interfaces.iter().any(|own| {
-            let is_near = Network::new(own.ip, own.bits).is_ok_and(|network| network.contains(ip));
-            own.ip == *ip || is_export && is_near
-        })
-    };
-    (!listed.is_empty() && !listed.iter().any(fits)).then(|| join.join(", "))
+    if join.is_empty() {
+        return None;
+    }
+    for entry in join {
+        let ip = match entry.parse::<SocketAddr>() {
+            Ok(address) => address.ip(),
+            Err(_) => entry.parse::<IpAddr>().ok()?,
+        };
+        if !is_private(ip) || ip.is_loopback() {
+            return None;
+        }
+        for own in interfaces {
+            let is_near = Network::new(own.ip, own.bits).is_ok_and(|network| network.contains(&ip));
+            // An export is meant for further servers too, which the list cannot have yet.
+            if own.ip == ip || is_export && is_near {
+                return None;
+            }
+        }
+    }
+    Some(join.join(", "))
 }
 
 /// Refuses to make this machine a server if the datacenter has its servers at other addresses.
@@ -161,7 +171,7 @@ pub(super) fn check_address(
     let Some(listed) = foreign_servers(servers, &interfaces, is_export) else {
         return Ok(());
     };
-    let own = interfaces.iter().map(|it| it.ip);
+    let own = interfaces.iter().map(|interface| interface.ip);
     let own = own.filter(|ip| !ip.is_loopback() && !sockaddr::link_local(*ip));
     Err(format!(
         "the source is for the servers of {datacenter} at {listed}, and this machine has {}. Use \
@@ -211,39 +221,42 @@ fn check_same_node(there: &Occupant, source: &Settings, datacenter: &str) -> Res
 fn take_other_files(bundle: &mut Bundle, plan: &Plan) -> BTreeMap<PathBuf, File> {
     let mut found = BTreeMap::new();
     for path in named_files(plan) {
-        let name = name_elsewhere(&path).display().to_string();
-        let is_its = |it: &PathBuf| {
-            let rest = it.to_str()?.strip_prefix(&name)?;
-            // `ca_path` names a directory, whose files follow its name.
-            match rest.strip_prefix('_') {
-                Some(file) if path.extension().is_none() => Some(path.join(file)),
-                _ => rest.is_empty().then(|| path.clone()),
+        for name in Vec::from_iter(bundle.files.keys().cloned()) {
+            if let Some(original) = original_path(&name, &path)
+                && let Some(file) = bundle.files.remove(&name)
+            {
+                found.insert(original, file);
             }
-        };
-        let names = Vec::from_iter(
-            bundle
-                .files
-                .keys()
-                .filter_map(|it| Some((it.clone(), is_its(it)?))),
-        );
-        for (name, original) in names {
-            found.extend(bundle.files.remove(&name).map(|file| (original, file)));
         }
     }
     found
 }
 
+/// The path from which `export-config` took the file `name`, if that is `configured` or a file in it.
+fn original_path(name: &Path, configured: &Path) -> Option<PathBuf> {
+    let prefix = name_elsewhere(configured).display().to_string();
+    let rest = name.to_str()?.strip_prefix(&prefix)?;
+    if rest.is_empty() {
+        return Some(configured.to_owned());
+    }
+    // `ca_path` names a directory, whose files follow its name.
+    if configured.extension().is_some() {
+        return None;
+    }
+    Some(configured.join(rest.strip_prefix('_')?))
+}
+
 fn listed(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> String {
     let names = paths
         .into_iter()
-        .map(|it| it.as_ref().display().to_string());
+        .map(|path| path.as_ref().display().to_string());
     printable(&Vec::from_iter(names).join(", ")).into_owned()
 }
 
 /// Whether nothing, or only the package's template, is at a path.
 fn is_free(path: &Path) -> bool {
     path.symlink_metadata().is_err()
-        || std::fs::read(path).is_ok_and(|it| it == PACKAGED_CONFIG.as_bytes())
+        || std::fs::read(path).is_ok_and(|bytes| bytes == PACKAGED_CONFIG.as_bytes())
 }
 
 fn has_content(path: &Path, file: &File) -> bool {
@@ -260,7 +273,7 @@ impl Placement {
     ) -> Result<Self, String> {
         if let Some(flag) = join::SHARED_FLAGS
             .iter()
-            .find(|it| input.value(it).is_some())
+            .find(|flag| input.value(flag).is_some())
         {
             return Err(format!("-{flag} applies only to a join token"));
         }
@@ -364,20 +377,21 @@ impl Placement {
             if !is_new(name) || has_content(&path, file) {
                 continue;
             }
-            let mut parents = path.ancestors().take_while(|it| it != directory);
-            if let Some(link) = parents.find(|it| it.is_symlink()) {
+            let mut parents = path.ancestors().take_while(|parent| parent != directory);
+            if let Some(link) = parents.find(|parent| parent.is_symlink()) {
                 return Err(format!("{} is a symbolic link. Remove it", link.display()));
             }
             self.missing.insert(path, file.clone());
         }
 
         let mut lacking = named_files(&plan);
-        lacking
-            .retain(|path| !path.exists() && !self.missing.keys().any(|it| it.starts_with(path)));
+        lacking.retain(|path| {
+            !path.exists() && !self.missing.keys().any(|file| file.starts_with(path))
+        });
         if !lacking.is_empty() {
             let names = lacking
                 .iter()
-                .map(|it| it.strip_prefix(stage.0.path()).unwrap_or(it));
+                .map(|path| path.strip_prefix(stage.0.path()).unwrap_or(path));
             return Err(format!(
                 "the source lacks {}, which its configuration names",
                 listed(names)

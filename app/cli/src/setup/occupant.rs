@@ -72,7 +72,9 @@ impl Occupant {
     }
 
     pub(super) fn datacenter(&self) -> String {
-        if let Some(identity) = self.identity.as_ref().filter(|_| self.is_member) {
+        if let Some(identity) = &self.identity
+            && self.is_member
+        {
             return identity.datacenter.clone();
         }
         let name = self.settings.string_or_default(&t::DATACENTER);
@@ -98,8 +100,11 @@ impl Occupant {
     pub(super) fn removal(&self) -> String {
         let directory = self.directory.display();
         let mut paths = Vec::new();
-        let data = self.data_dir.as_ref().and_then(|it| it.canonicalize().ok());
-        paths.extend(data.map(|it| it.display().to_string()));
+        if let Some(data) = &self.data_dir
+            && let Ok(data) = data.canonicalize()
+        {
+            paths.push(data.display().to_string());
+        }
         if self.directory == Path::new(CONFIG_ROOT) {
             paths.push(format!(
                 "this node's settings and credentials in {directory}"
@@ -145,10 +150,10 @@ pub(super) fn check_others(
     let root = Path::new(CONFIG_ROOT);
     let below = std::fs::read_dir(root).into_iter().flatten().flatten();
     let generated = below
-        .map(|it| it.path())
-        .filter(|it| it.join(UNIT_FILE).exists());
+        .map(|entry| entry.path())
+        .filter(|path| path.join(UNIT_FILE).exists());
     let all = of_unit.into_iter().chain([root]).map(Path::to_owned);
-    for directory in all.chain(generated).filter(|it| *it != own.directory) {
+    for directory in all.chain(generated).filter(|path| *path != own.directory) {
         let other = Occupant::read(&directory)?;
         let has_own_unit = of_unit == Some(&directory) && directory != root;
         if other.is_member || other.has_joined() || has_own_unit {

@@ -34,8 +34,10 @@ fn conflict(status: &str) -> Option<&'static str> {
             "it has global name servers, and would send either of them the queries for the other",
         );
     }
-    (has(global, "Fallback DNS Servers") && !has(links, "DNS Servers"))
-        .then_some("it depends on its fallback servers, which it would stop using")
+    if has(global, "Fallback DNS Servers") && !has(links, "DNS Servers") {
+        return Some("it depends on its fallback servers, which it would stop using");
+    }
+    None
 }
 
 /// The address at which programs on this machine reach the agent's DNS.
@@ -43,7 +45,7 @@ fn agent_address(plan: &Plan) -> Option<SocketAddr> {
     let local = plan
         .dns
         .iter()
-        .find(|it| it.ip().is_loopback() || it.ip().is_unspecified());
+        .find(|address| address.ip().is_loopback() || address.ip().is_unspecified());
     local.or(plan.dns.first()).copied().map(on_this_machine)
 }
 
@@ -60,7 +62,7 @@ pub(super) fn on_this_machine(mut listener: SocketAddr) -> SocketAddr {
 impl Resolver {
     pub(super) fn parse(name: &str) -> Result<Self, String> {
         let mut all = [Self::Resolved, Self::Dnsmasq].into_iter();
-        all.find(|it| it.unit() == name).ok_or_else(|| {
+        all.find(|resolver| resolver.unit() == name).ok_or_else(|| {
             format!("-resolver must be systemd-resolved or dnsmasq, not {name:?}. docs/dns.md covers others")
         })
     }
@@ -123,7 +125,7 @@ impl Resolver {
 
     /// Lists the changes of a dry run, which may not know the agent's address.
     pub(super) fn list(self, changes: &mut Changes) {
-        let missing = Vec::from_iter(self.paths().iter().filter(|it| !Path::new(it).exists()));
+        let missing = Vec::from_iter(self.paths().iter().filter(|path| !Path::new(path).exists()));
         for path in &missing {
             changes.report(&format!("write {path}"));
         }
@@ -149,7 +151,7 @@ impl Resolver {
             let there = std::fs::read_to_string(path).map_err(at(path))?;
             if let Some(line) = text
                 .lines()
-                .find(|line| !there.lines().any(|it| it.trim() == *line))
+                .find(|line| !there.lines().any(|present| present.trim() == *line))
             {
                 return Err(format!(
                     "the agent runs, but {} exists without the line {line}. Add it and restart {}, \
@@ -195,12 +197,13 @@ fn warn_if_unused(resolver: Resolver) {
     let mut servers = text
         .lines()
         .filter_map(|line| line.strip_prefix("nameserver"));
-    let first = servers
+    let Some(Ok(first)) = servers
         .next()
-        .and_then(|it| it.trim().parse::<std::net::IpAddr>().ok());
-    if let Some(first) = first
-        .filter(|it| !it.is_loopback() || resolver == Resolver::Dnsmasq && *it == RESOLVED_STUB)
-    {
+        .map(|server| server.trim().parse::<std::net::IpAddr>())
+    else {
+        return;
+    };
+    if !first.is_loopback() || resolver == Resolver::Dnsmasq && first == RESOLVED_STUB {
         eprintln!(
             "Warning: programs may not ask that resolver, because /etc/resolv.conf names {first}."
         );

@@ -32,7 +32,9 @@ pub(super) struct Service {
 }
 
 fn find_unit(name: &str) -> Option<PathBuf> {
-    let mut paths = UNIT_DIRECTORIES.iter().map(|it| Path::new(it).join(name));
+    let mut paths = UNIT_DIRECTORIES
+        .iter()
+        .map(|directory| Path::new(directory).join(name));
     paths.find(|path| path.exists())
 }
 
@@ -86,7 +88,7 @@ fn provide_executable(changes: &mut Changes) -> Result<(), String> {
             causeway_util::files::replace(Path::new(EXECUTABLES[0]), std::fs::read(own)?, 0o755)
         });
     };
-    let size = |path: &Path| path.metadata().map(|it| it.len()).ok();
+    let size = |path: &Path| path.metadata().map(|metadata| metadata.len()).ok();
     if size(installed) != size(&own) {
         eprintln!(
             "Note: the service runs {}, which is not this executable.",
@@ -109,7 +111,10 @@ impl Service {
             .into_iter()
             .flatten();
         let mut drop_ins = Vec::from_iter(drop_ins.flatten().map(|entry| entry.path()));
-        drop_ins.retain(|path| path.extension().is_some_and(|it| it == "conf"));
+        drop_ins.retain(|path| {
+            path.extension()
+                .is_some_and(|extension| extension == "conf")
+        });
         drop_ins.sort();
         let mut text = String::new();
         for path in [&unit].into_iter().chain(&drop_ins) {
@@ -131,19 +136,23 @@ impl Service {
 
     /// The place for the generated directory of a datacenter. `parent` is the value of `-dir`.
     pub(super) fn directory_of(&self, datacenter: &str, parent: Option<PathBuf>) -> PathBuf {
-        let installed = self
-            .directory
-            .clone()
-            .filter(|it| it.ends_with(datacenter) && it != Path::new(CONFIG_ROOT));
-        let named = parent.map(|parent| parent.join(datacenter));
-        named
-            .or(installed)
-            .unwrap_or_else(|| Path::new(CONFIG_ROOT).join(datacenter))
+        if let Some(parent) = parent {
+            return parent.join(datacenter);
+        }
+        if let Some(installed) = self.directory()
+            && installed.ends_with(datacenter)
+            && installed != Path::new(CONFIG_ROOT)
+        {
+            return installed.to_owned();
+        }
+        Path::new(CONFIG_ROOT).join(datacenter)
     }
 
     /// Refuses what would fail after the files are installed.
     pub(super) fn check(&self, target: &Target, input: &Input) -> Result<(), String> {
-        if let Some(flag) = ["reach", "backups"].into_iter().find(|it| input.bool(it))
+        if let Some(flag) = ["reach", "backups"]
+            .into_iter()
+            .find(|flag| input.bool(flag))
             && !self.has_systemd
         {
             return Err(format!(
@@ -167,7 +176,7 @@ impl Service {
         // The unit is not active yet while its agent starts.
         let state = run("systemctl", &["show", "causeway", "--property=ActiveState"]);
         if Occupant::read(&target.directory)?.is_running
-            && !state.is_ok_and(|it| it.contains("activating"))
+            && !state.is_ok_and(|state| state.contains("activating"))
         {
             return Err(format!(
                 "an agent that systemd has not started runs with {}. Stop it first",

@@ -37,8 +37,8 @@ pub(super) struct Redemption {
 fn is_of_same_federation(there: &Occupant, token: &Token) -> bool {
     let authorities = there.authorities().unwrap_or_default();
     let mut certificates =
-        in_force::secrets(&authorities).filter_map(|it| certificate(it.as_bytes()));
-    certificates.any(|it| fingerprint(&it) == *token.pin)
+        in_force::secrets(&authorities).filter_map(|pem| certificate(pem.as_bytes()));
+    certificates.any(|der| fingerprint(&der) == *token.pin)
 }
 
 impl Redemption {
@@ -86,7 +86,7 @@ impl Redemption {
         if redemption.is_done {
             if let Some(flag) = join::SHARED_FLAGS
                 .iter()
-                .find(|it| input.value(it).is_some())
+                .find(|flag| input.value(flag).is_some())
             {
                 eprintln!(
                     "Note: -{flag} counts only when a token is redeemed. To change the node, edit its files."
@@ -119,7 +119,10 @@ impl Redemption {
                 there.removal()
             ));
         }
-        let Some(identity) = there.identity.as_ref().filter(|_| there.is_member) else {
+        if !there.is_member {
+            return Ok(());
+        }
+        let Some(identity) = &there.identity else {
             return Ok(());
         };
         let of_token = Some(self.token.node.as_str()).filter(|node| !is_pattern(node));
@@ -153,7 +156,8 @@ impl Redemption {
         let has = |file: &str| directory.join(file).exists();
         let is_installed = self.target.is_member || has("server.json") || has("gateway.json");
         let (file, receipt) = self.receipt();
-        self.is_done = is_installed && std::fs::read_to_string(file).is_ok_and(|it| it == receipt);
+        self.is_done =
+            is_installed && std::fs::read_to_string(file).is_ok_and(|stored| stored == receipt);
         if self.is_done {
             return Ok(());
         }

@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use causeway_api::definition::ServiceDefinition;
 use causeway_api::documents::catalog::{Check, NodeServices};
 use causeway_api::documents::operator::AutopilotState;
 use causeway_certs::in_force;
@@ -32,17 +31,18 @@ const QUIET_TIME: Duration = Duration::from_secs(3);
 enum State {
     /// The wait is over, with this result.
     Done(String),
-    /// It has a leader, and reaches none in this primary.
+    /// The datacenter has a leader, but reaches no leader of this primary.
     Unlinked(String),
     /// The catalog lacks this service of the files.
     Unregistered(String),
+    /// The wait goes on, for this reason.
     Pending(String),
 }
 
 /// A client for the local agent. `None`: it has no listener that this command can use.
 fn connect(plan: &Plan) -> Result<Option<Api>, ApiError> {
     let token = plan.settings.optional_string(&t::ACL_TOKENS_AGENT);
-    let token = token.filter(|it| !it.is_empty());
+    let token = token.filter(|token| !token.is_empty());
     if let Some(listener) = plan.http.first() {
         let address = match listener {
             Listen::Tcp(address) => format!("http://{}", on_this_machine(*address)),
@@ -50,14 +50,13 @@ fn connect(plan: &Plan) -> Result<Option<Api>, ApiError> {
         };
         return Api::with_tls(&address, token, &|_, _| None).map(Some);
     }
-    let files = plan
-        .https_tls
-        .as_ref()
-        .map(|it| &it.files)
-        .filter(|it| it.cert.is_some());
-    let (Some(address), Some(files)) = (plan.https.first(), files) else {
+    let (Some(address), Some(tls)) = (plan.https.first(), &plan.https_tls) else {
         return Ok(None);
     };
+    let files = &tls.files;
+    if files.cert.is_none() {
+        return Ok(None);
+    }
     let role = if plan.server { "server" } else { "client" };
     let choose = |flag: &str, _: &str| {
         let path = match flag {
@@ -69,7 +68,7 @@ fn connect(plan: &Plan) -> Result<Option<Api>, ApiError> {
             "client-key" => files.key.as_ref(),
             _ => None,
         };
-        path.map(|it| it.display().to_string())
+        path.map(|path| path.display().to_string())
     };
     let address = format!("https://{}", on_this_machine(*address));
     Api::with_tls(&address, token, &choose).map(Some)
@@ -135,12 +134,10 @@ impl Observer<'_> {
 
     /// A datacenter gets its tokens from the primary, so it refuses all until it has a link.
     fn unlinked(&self) -> Result<Option<State>, ApiError> {
-        let Some(primary) = self
-            .plan
-            .primary_datacenter
-            .as_ref()
-            .filter(|_| self.plan.server)
-        else {
+        if !self.plan.server {
+            return Ok(None);
+        }
+        let Some(primary) = &self.plan.primary_datacenter else {
             return Ok(None);
         };
         let answer = self
@@ -151,8 +148,10 @@ impl Observer<'_> {
             // Only a primary that answers can refuse the question.
             Err(error) => !error.is_denied(),
         };
-        let is_missing = is_missing && *primary != self.plan.datacenter;
-        Ok(is_missing.then(|| State::Unlinked(primary.clone())))
+        if is_missing && *primary != self.plan.datacenter {
+            return Ok(Some(State::Unlinked(primary.clone())));
+        }
+        Ok(None)
     }
 
     /// What the catalog lacks of this node, as the agent's own token sees it.
@@ -176,17 +175,24 @@ impl Observer<'_> {
         let checks: Vec<Check> = self.api.read(&format!("/v1/health/node/{name}"))?;
         if !checks
             .iter()
-            .any(|it| it.check_id == "serfHealth" && it.status == "passing")
+            .any(|check| check.check_id == "serfHealth" && check.status == "passing")
         {
             return pending("the servers do not see this node alive in gossip");
         }
-        let is_registered = |own: &ServiceDefinition| {
-            let mut all = entry.services.values();
-            all.any(|it| it.service == own.name && (own.port == 0 || it.port == own.port))
-        };
-        let mut defined = self.plan.definitions.services.iter();
-        let missing = defined.find(|it| !is_filtered && !is_registered(it));
-        Ok(missing.map(|service| State::Unregistered(service.name.clone())))
+        // A service that the token may not read would look as if it were missing.
+        if is_filtered {
+            return Ok(None);
+        }
+        for defined in &self.plan.definitions.services {
+            let is_registered = entry.services.values().any(|instance| {
+                instance.service == defined.name
+                    && (defined.port == 0 || instance.port == defined.port)
+            });
+            if !is_registered {
+                return Ok(Some(State::Unregistered(defined.name.clone())));
+            }
+        }
+        Ok(None)
     }
 
     fn as_voter(&self) -> Result<State, ApiError> {
@@ -209,7 +215,7 @@ impl Observer<'_> {
             state => state?,
         };
         let own = history::node_id(self.data_dir).and_then(|id| state.servers.get(&id));
-        if own.is_some_and(|it| it.healthy && it.status != "non-voter") {
+        if own.is_some_and(|server| server.healthy && server.status != "non-voter") {
             return Ok(State::Done(format!(
                 "{node} is a healthy voter of {datacenter}."
             )));
@@ -240,9 +246,11 @@ impl Observer<'_> {
 fn judge(plan: &Plan, others: &BTreeMap<IpAddr, OtherServer>, needed: usize) -> State {
     const IF_OUTDATED: &str = "If these files are from before a rotation, stop the service, remove them \
                                with their data, and use `causeway export-config` of that server";
-    let (node, datacenter, gossip_port) =
-        (&plan.node_name, &plan.datacenter, plan.gossip_bind.port());
-    let (mut running, mut silent) = (Vec::new(), Vec::new());
+    let node = &plan.node_name;
+    let datacenter = &plan.datacenter;
+    let gossip_port = plan.gossip_bind.port();
+    let mut running = Vec::new();
+    let mut silent = Vec::new();
     for (ip, other) in others {
         match other {
             OtherServer::Silent => silent.push(ip.to_string()),
@@ -287,7 +295,8 @@ pub(super) fn until_member(
     limit: Duration,
     reload: impl FnOnce() -> Result<(), String>,
 ) -> Result<String, String> {
-    let (node, datacenter) = (&plan.node_name, &plan.datacenter);
+    let node = &plan.node_name;
+    let datacenter = &plan.datacenter;
     let api = connect(plan).map_err(|error| error.to_string())?;
     let (Some(api), Some(data_dir)) = (api, plan.data_dir.as_deref()) else {
         return Ok(format!(
@@ -301,9 +310,10 @@ pub(super) fn until_member(
         data_dir,
     };
     let start = Instant::now();
-    let (mut current, mut since) = (String::new(), start);
+    let mut current = String::new();
+    let mut since = start;
     let mut printed = BTreeSet::new();
-    let mut reload = (!plan.server).then_some(reload);
+    let mut reload = if plan.server { None } else { Some(reload) };
     loop {
         let reason = match observer.state() {
             Ok(State::Done(text)) => return Ok(text),
@@ -323,8 +333,9 @@ pub(super) fn until_member(
                      with -service {}, and a server needs a token in the definition and a reload",
                     shell::word(&service)
                 );
-                if let Some(reload) =
-                    reload.take_if(|_| reason == current && since.elapsed() >= RELOAD_PATIENCE)
+                if reason == current
+                    && since.elapsed() >= RELOAD_PATIENCE
+                    && let Some(reload) = reload.take()
                 {
                     reload()?;
                 }
@@ -345,7 +356,8 @@ pub(super) fn until_member(
             ));
         }
         if reason != current {
-            (current, since) = (reason, Instant::now());
+            current = reason;
+            since = Instant::now();
         } else if since.elapsed() >= QUIET_TIME && printed.insert(reason) {
             print_out(&format!("Waiting: {current}\n"));
         }

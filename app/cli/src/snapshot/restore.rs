@@ -30,7 +30,8 @@ const ALLOWED_WHEN_EMPTY: [&str; 4] = [
 
 pub(super) fn run(input: &Input) -> Outcome {
     let bytes = read(input)?;
-    let (is_dry_run, is_forced) = (input.bool("dry-run"), input.bool("force"));
+    let is_dry_run = input.bool("dry-run");
+    let is_forced = input.bool("force");
     if let Some(directory) = input.value("data-dir") {
         if directory.is_empty() || is_dry_run || is_forced || input.value("datacenter").is_some() {
             return fail(
@@ -161,12 +162,12 @@ fn summary(summary: &RestoreSummary) -> String {
             .map(str::to_owned)
             .to_vec(),
     ];
-    rows.extend(summary.changes.iter().map(|it| {
+    rows.extend(summary.changes.iter().map(|change| {
         vec![
-            it.kind.clone(),
-            it.added.to_string(),
-            it.changed.to_string(),
-            it.removed.to_string(),
+            change.kind.clone(),
+            change.added.to_string(),
+            change.changed.to_string(),
+            change.removed.to_string(),
         ]
     }));
     let revived = "These tokens become valid. Delete again those that you had revoked:";

@@ -103,7 +103,9 @@ fn config(
         ("verify_incoming", &t::VERIFY_INCOMING),
         ("telemetry", &t::TELEMETRY_PROMETHEUS_RETENTION_TIME),
     ] {
-        if let Some(all) = config.as_object_mut().filter(|_| there.is_set(def)) {
+        if there.is_set(def)
+            && let Some(all) = config.as_object_mut()
+        {
             all.remove(key);
         }
     }
@@ -158,7 +160,9 @@ fn outdated_keyring(
     };
     match std::fs::read_to_string(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        keys => Ok((!keys.map_err(disk(&path))?.contains(gossip_key)).then_some(path)),
+        Err(error) => Err(disk(&path)(error)),
+        Ok(keys) if keys.contains(gossip_key) => Ok(None),
+        Ok(_) => Ok(Some(path)),
     }
 }
 
@@ -185,7 +189,11 @@ pub(super) fn join(
         return refuse(format!("-out {}: name a directory", out.display()));
     }
     let sources = Sources {
-        paths: Vec::from_iter(out.is_dir().then(|| out.clone())),
+        paths: if out.is_dir() {
+            vec![out.clone()]
+        } else {
+            Vec::new()
+        },
         partial: true,
         ..Sources::default()
     };

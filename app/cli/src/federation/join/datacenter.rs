@@ -34,18 +34,19 @@ pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), Federat
                 .or_else(|| advertise::outward(&[]))?;
             Some(SocketAddr::new(ip, listen.port()).to_string())
         });
-        let gateways = datacenter.gateways();
-        datacenter
-            .public
-            .extend(dialled.filter(|it| !gateways.contains(it)));
+        if let Some(address) = dialled
+            && !datacenter.gateways().contains(&address)
+        {
+            datacenter.public.push(address);
+        }
     }
     write_directory(&datacenter, machine, &keys, &granted, &secrets)?;
 
     let name = &machine.name;
-    let access = granted.access.as_ref().filter(|_| secrets.tokens.is_none());
-    let access = access
-        .map(|access| token_instructions(name, access))
-        .unwrap_or_default();
+    let access = match &granted.access {
+        Some(access) if secrets.tokens.is_none() => token_instructions(name, access),
+        _ => String::new(),
+    };
     let out = machine.out.display();
     let issuer = &machine.token.issuer;
     let mut done = format!("{name} has joined the federation of {issuer}.");
@@ -130,14 +131,17 @@ fn servers(machine: &Machine<'_>) -> Result<Vec<(String, u16)>, FederationError>
                 members: literal_addresses(&machine.token.addresses),
                 ..Hints::default()
             };
+            let Some(mut choice) = advertise::find(&Hints::default()) else {
+                return Ok(Vec::new());
+            };
             // Among several private networks, one with a route of its own to the federation is the likeliest.
-            let choice = advertise::find(&Hints::default()).map(|first| {
-                let routed = advertise::find(&toward_hubs).filter(|it| it.basis == Basis::Route);
-                routed
-                    .filter(|_| first.basis == Basis::Guess)
-                    .unwrap_or(first)
-            });
-            if let Some(choice) = choice.as_ref().filter(|it| !it.others.is_empty()) {
+            if let Some(routed) = advertise::find(&toward_hubs)
+                && routed.basis == Basis::Route
+                && choice.basis == Basis::Guess
+            {
+                choice = routed;
+            }
+            if !choice.others.is_empty() {
                 eprintln!(
                     "The machines of {} will reach this server at {}. It also has {}. To choose \
                      another address, replace that one in retry_join of server.json and \
@@ -147,7 +151,7 @@ fn servers(machine: &Machine<'_>) -> Result<Vec<(String, u16)>, FederationError>
                     choice.others.join(", ")
                 );
             }
-            Ok(Vec::from_iter(choice.map(|it| (it.ip.to_string(), port))))
+            Ok(vec![(choice.ip.to_string(), port)])
         }
     }
 }

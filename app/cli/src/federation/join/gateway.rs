@@ -131,15 +131,15 @@ pub(super) fn join(
         .first()
         .map_or(neighbour.token.as_str(), |token| token.0.as_str());
     let mut config = config(&datacenter, &neighbour, token);
-    (config["ca_file"], config["data_dir"]) = (json!(beside(&datacenter.ca())), json!(data));
+    config["ca_file"] = json!(beside(&datacenter.ca()));
+    config["data_dir"] = json!(data);
     if let [[gateway, gateway_key], [client, client_key]] = pairs.as_slice() {
-        (
-            config["gateway"]["cert_file"],
-            config["gateway"]["key_file"],
-        ) = (json!(gateway), json!(gateway_key));
+        config["gateway"]["cert_file"] = json!(gateway);
+        config["gateway"]["key_file"] = json!(gateway_key);
         // The agent in this process uses an agent's certificate: servers do not forward a gateway's
         // calls to other datacenters.
-        (config["cert_file"], config["key_file"]) = (json!(client), json!(client_key));
+        config["cert_file"] = json!(client);
+        config["key_file"] = json!(client_key);
     }
     datacenter.store_egress(&dir, &mut config)?;
     let file = dir.join("gateway.json");

@@ -100,7 +100,7 @@ fn forget_if_overtaken(ca: &Path, key: &Path) -> Result<(), ApiError> {
         .and_then(|key| Authority::from_pem(trusted.as_bytes(), key.as_bytes()).ok());
     if !has_ours(&trusted) {
         remove_state(key)?;
-    } else if signer.is_some_and(|it| !has_ours(&succession::pem(it.der()))) {
+    } else if signer.is_some_and(|signer| !has_ours(&succession::pem(signer.der()))) {
         // The mark of a theft stays, because the stolen CA may still be trusted.
         std::fs::remove_file(&file).map_err(|e| settings(&file, e))?;
     }
@@ -225,8 +225,10 @@ impl Succession {
     /// encoding are never overwritten.
     fn save_key(&self, key: &Path) -> Result<PathBuf, ApiError> {
         let is_ours = self.old.is_root() && in_force::contains(&self.old_key, self.old.key_pem());
-        // If this fails, the key goes to another file.
-        let _ = is_ours.then(|| change(key, self.old.key_pem(), self.new.key_pem()));
+        if is_ours {
+            // If this fails, the key goes to another file.
+            let _ = change(key, self.old.key_pem(), self.new.key_pem());
+        }
         if let Some(path) = file_with(key, |text| in_force::contains(text, self.new.key_pem())) {
             return Ok(path);
         }
@@ -274,9 +276,12 @@ fn change(path: &Path, old: &str, new: &str) -> Result<(), ApiError> {
     let written = in_force::read_new_pem(path).map_err(|e| settings(path, e))?;
     let current = in_force::read_pem(path).map_err(|e| settings(path, e))?;
     let wanted = ledger.apply(&current).unwrap_or_else(|| current.clone());
-    match (wanted != written).then(|| super::super::rewrite(path, &wanted)) {
+    if wanted == written {
+        return Ok(());
+    }
+    match super::super::rewrite(path, &wanted) {
         // The node has the successors for a read-only file.
-        Some(Err(error)) if wanted != current => Err(ApiError::Settings(format!(
+        Err(error) if wanted != current => Err(ApiError::Settings(format!(
             "{error}. On a server with read-only files, set CAUSEWAY_DATA_DIR"
         ))),
         _ => Ok(()),
@@ -478,7 +483,7 @@ pub(super) fn rotate(
         .as_array()
         .into_iter()
         .flatten()
-        .flat_map(|it| text(it, "Addr").parse());
+        .flat_map(|server| text(server, "Addr").parse());
     let chosen = company_ca::named(
         input,
         ["new-ca", "new-key"],
@@ -523,7 +528,7 @@ pub(super) fn rotate(
             .into_iter()
             .flatten()
             .filter_map(Value::as_str)
-            .any(|it| it.eq_ignore_ascii_case(name))
+            .any(|standby| standby.eq_ignore_ascii_case(name))
     };
     let mut holders = datacenters.to_vec();
     holders.retain(|name| *name == own || (is_standby(name) && !is_stolen));

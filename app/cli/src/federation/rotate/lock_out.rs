@@ -72,7 +72,8 @@ fn confirm(api: &Api, own: &str, serial: u64) -> Result<Vec<String>, ApiError> {
                 .to_owned(),
         });
     }
-    let (mut outdated, mut pending) = (Vec::new(), Vec::new());
+    let mut outdated = Vec::new();
+    let mut pending = Vec::new();
     for member in members {
         let accepts_agents = (member.tag(tag::ROLE) == "consul"
             || !member.tag(tag::GATEWAY).is_empty())
@@ -133,7 +134,7 @@ fn lock_out(api: &Api, retries: &Retries<'_>, node: &str) -> Outcome {
             // The report above has named those that cannot catch up.
             rotation
                 .skipped
-                .retain(|it| !revocation.machines.contains(it));
+                .retain(|node| !revocation.machines.contains(node));
             warn_of_left_clients(datacenter, &rotation.skipped);
             Ok(format!(
                 "the other members ({}) use a new gossip key",

@@ -126,7 +126,8 @@ fn succeed(api: &Api, token: &Value, name: &str) -> Result<String, ApiError> {
         &format!("/v1/acl/token/{}?dc=", text(token, "AccessorID")),
         body.to_string(),
     )?;
-    (body["Description"], body["AccessorID"]) = (name.into(), accessor.into());
+    body["Description"] = name.into();
+    body["AccessorID"] = accessor.into();
     let made = api.put("/v1/acl/token?dc=", body.to_string())?;
     let new: Value =
         serde_json::from_slice(&made).map_err(|e| ApiError::Unreadable(e.to_string()))?;
@@ -284,8 +285,9 @@ fn obstacle(verdict: &Verdict, primary: &str) -> Option<String> {
         ));
     }
     let mut findings = verdict.findings.iter();
-    let failure =
-        findings.find(|it| it.name == Kind::AclReplication.name() && it.severity == "failure");
+    let failure = findings.find(|finding| {
+        finding.name == Kind::AclReplication.name() && finding.severity == "failure"
+    });
     failure.map(|finding| finding.text())
 }
 
@@ -295,7 +297,7 @@ fn check_replica(api: &Api, datacenter: &str, primary: &str) -> Result<(), Rotat
     let mut verdicts = verdicts
         .iter()
         .flatten()
-        .filter(|it| it.datacenter == datacenter);
+        .filter(|verdict| verdict.datacenter == datacenter);
     match verdicts.find_map(|verdict| obstacle(verdict, primary)) {
         Some(reason) => Err(RotationError::Failed(format!(
             "new tokens would lock it out, because {}. It keeps its old ones until `causeway health` \
