@@ -15,7 +15,7 @@ use causeway_proto::access::{DefaultPolicy, TokenKind, Tokens};
 use causeway_proto::channel::{Channel, Request};
 use causeway_proto::meta::TOKEN;
 use causeway_server::access::acl as server;
-use causeway_util::files;
+use causeway_util::{files, shell};
 
 /// File with tokens that were set over HTTP; Consul's name.
 pub(super) const TOKENS_FILE: &str = "acl-tokens.json";
@@ -153,15 +153,16 @@ pub(super) fn definitions_without_token(plan: &Plan) -> Vec<String> {
             let name = &service.name;
             warnings.push(warning(
                 format!("the service {name:?}"),
-                format!("-service-identity {name}"),
+                format!("-service-identity {}", shell::word(name)),
             ));
         }
     }
     for check in &plan.definitions.checks {
         if check.token.get().is_none() && check.service_id.is_empty() {
+            let identity = format!("{}:{}", plan.node_name, plan.datacenter);
             warnings.push(warning(
                 format!("the check {:?}", check.name),
-                format!("-node-identity {}:{}", plan.node_name, plan.datacenter),
+                format!("-node-identity {}", shell::word(&identity)),
             ));
         }
     }

@@ -306,6 +306,17 @@ mod tests {
     }
 
     #[test]
+    fn advice_on_missing_tokens_quotes_names() {
+        let text = r#"{"node_name":"my node","acl":{"enabled":true,"default_policy":"deny"},
+            "service":{"name":"my web"},"check":{"name":"disk","ttl":"10s"}}"#;
+        let warnings = verdict("x.json", text.as_bytes()).unwrap();
+        for identity in ["-service-identity 'my web'", "-node-identity 'my node:dc1'"] {
+            let command = format!("`causeway acl token create -local {identity}`");
+            assert!(warnings.contains(&command), "{warnings}");
+        }
+    }
+
+    #[test]
     fn zones_are_validated_with_their_files() {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| {

@@ -24,7 +24,7 @@ use causeway_proto::findings::Kind;
 use causeway_proto::machines;
 use causeway_proto::member::{Member, tag};
 use causeway_proto::verdict::{Finding, Severity};
-use causeway_util::{backoff, base64, files};
+use causeway_util::{backoff, base64, files, shell};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
@@ -252,8 +252,8 @@ impl Keeper {
              has taken its name, it was away for over a week, or it joined after a snapshot that was \
              restored. To let it in, run `causeway federation token create -readmit -node {}` with its \
              services on a server, and `causeway federation join -out {} -join-token-file FILE` here",
-            self.plan().node_name,
-            self.directory.display()
+            shell::word(&self.plan().node_name),
+            shell::word(&self.directory.to_string_lossy())
         );
         self.fault(reasons, advice)
     }

@@ -11,6 +11,7 @@ use causeway_proto::method::ROTATE_GOSSIP;
 use causeway_proto::peer::Role;
 use causeway_proto::rejection::Reason;
 use causeway_rpc::dial::Dialer;
+use causeway_util::shell;
 use tonic::Status;
 
 use crate::shared::Shared;
@@ -63,7 +64,8 @@ async fn check_all_gossip(gateway: Channel, members: &Members) -> Result<(), Sta
         Some(name) => Err(Reason::Refused.status(format!(
             "the gateway {name} does not gossip with the others of its datacenter, and would miss \
              the change: give them one gossip key and retry_join or, if it is gone for good, run \
-             `causeway federation gateway remove {name}` on another one"
+             `causeway federation gateway remove {}` on another one",
+            shell::word(&name)
         ))),
     }
 }

@@ -465,7 +465,7 @@ fn replacement(path: &Path, der: &CertificateDer<'_>, domain: &str) -> String {
         Some(format!(
             "run `causeway federation token create -renew -datacenter {datacenter}` in the \
              primary, and `causeway federation join -out {} TOKEN` here. Or {by_hand}",
-            out.display()
+            causeway_util::shell::word(&out.to_string_lossy())
         ))
     };
     by_token().unwrap_or(by_hand)
