@@ -118,7 +118,9 @@ pub fn replace<'a>(
     let before = file.as_deref().map(load).transpose()?.unwrap_or_default();
     let mut ledger = before.clone();
     change(&mut ledger);
-    if let Some(file) = file.as_ref().filter(|_| ledger != before) {
+    if let Some(file) = &file
+        && ledger != before
+    {
         files::replace(file, ledger.encode(), files::PRIVATE)
             .map_err(|error| named(file, error))?;
     }

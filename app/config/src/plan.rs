@@ -203,7 +203,7 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
         tagged_addresses,
         rpc_port,
     } = network::network(&check, &join, data_dir.as_deref())?;
-    let detected = detection.as_ref().map(|it| &it.choice);
+    let detected = detection.as_ref().map(|detection| &detection.choice);
     let gateway_ip = network::gateway_ip(s, detected, advertise_wan);
     let domain = self::domain(s, &t::DOMAIN)?.unwrap_or_else(|| "consul".to_owned());
 
@@ -335,8 +335,11 @@ fn refuse_idle_default_policy(s: &Settings) -> Result<(), ConfigError> {
 /// Warns of `bootstrap` without a server. Consul refuses it, but release 0.1.0 did not, and files
 /// that it read must go on working.
 fn bootstrap_warning(s: &Settings, server: bool) -> Option<String> {
+    if server || !s.bool(&t::BOOTSTRAP) {
+        return None;
+    }
     let text = "has no effect without \"server\": true";
-    (s.bool(&t::BOOTSTRAP) && !server).then(|| s.error(&t::BOOTSTRAP, text).to_string())
+    Some(s.error(&t::BOOTSTRAP, text).to_string())
 }
 
 /// Warns of a standby as release 0.3.0 generated it: a secondary with the CA key and no secrets.
@@ -344,23 +347,28 @@ fn standby_warning(s: &Settings, server: bool) -> Option<String> {
     let primary = s.optional_string(&t::PRIMARY_DATACENTER)?;
     s.optional_string(&t::GATEWAY_CA_KEY_FILE)?;
     let is_secondary = !primary.eq_ignore_ascii_case(&s.string(&t::DATACENTER));
+    if !server || !is_secondary || !s.bool(&t::ACL_ENABLED) || s.is_set(&t::ACL_STANDBY_DATACENTERS)
+    {
+        return None;
+    }
     let text = "makes this datacenter a standby, but a promotion by force would leave it without \
                 the secrets of tokens; list it and the primary in \"acl.standby_datacenters\" on \
                 the servers of both";
-    (server && is_secondary && s.bool(&t::ACL_ENABLED) && !s.is_set(&t::ACL_STANDBY_DATACENTERS))
-        .then(|| s.error(&t::GATEWAY_CA_KEY_FILE, text).to_string())
+    Some(s.error(&t::GATEWAY_CA_KEY_FILE, text).to_string())
 }
 
 /// Warns if any client of the HTTP API can run commands.
 fn script_checks_warning(s: &Settings) -> Option<String> {
-    let open = !s.bool(&t::ACL_ENABLED) && s.list(&t::HTTP_ALLOW_WRITE_FROM).is_empty();
+    let is_restricted = s.bool(&t::ACL_ENABLED)
+        || s.optional_string(&t::LEGACY_ACL_DATACENTER).is_some()
+        || !s.list(&t::HTTP_ALLOW_WRITE_FROM).is_empty();
+    if is_restricted || !s.bool(&t::ENABLE_SCRIPT_CHECKS) {
+        return None;
+    }
     let text = "without access control and without \"http_config.allow_write_http_from\" lets any \
                 client of the HTTP API run commands on this machine; use \
                 \"enable_local_script_checks\", which is for files alone";
-    (s.bool(&t::ENABLE_SCRIPT_CHECKS)
-        && open
-        && s.optional_string(&t::LEGACY_ACL_DATACENTER).is_none())
-    .then(|| s.error(&t::ENABLE_SCRIPT_CHECKS, text).to_string())
+    Some(s.error(&t::ENABLE_SCRIPT_CHECKS, text).to_string())
 }
 
 fn unix(s: &Settings) -> Result<UnixPlan, ConfigError> {

@@ -189,12 +189,10 @@ impl Acl {
         let s = &plan.settings;
         let (default, down) = policies(s)?;
         let tokens = Tokens::default();
-        let persists = s.bool(&t::ACL_ENABLE_TOKEN_PERSISTENCE);
-        let file = plan
-            .data_dir
-            .as_ref()
-            .filter(|_| persists)
-            .map(|dir| dir.join(TOKENS_FILE));
+        let file = match &plan.data_dir {
+            Some(dir) if s.bool(&t::ACL_ENABLE_TOKEN_PERSISTENCE) => Some(dir.join(TOKENS_FILE)),
+            _ => None,
+        };
         let staged = AgentTokens::of(plan, file.as_deref())?;
         staged.set(&tokens);
         let initial_management = server::InitialManagement::default();
@@ -212,7 +210,10 @@ impl Acl {
 
     /// Settings that a gateway passes to joining datacenters.
     pub(super) fn access(&self, plan: &Plan) -> Option<causeway_gateway::Access> {
-        self.enabled.then(|| causeway_gateway::Access {
+        if !self.enabled {
+            return None;
+        }
+        Some(causeway_gateway::Access {
             primary: plan
                 .primary_datacenter
                 .clone()
@@ -247,8 +248,11 @@ impl Acl {
 
     /// Settings of a server.
     pub(super) fn server(&self, plan: &Plan) -> Option<server::Settings> {
+        if !self.enabled {
+            return None;
+        }
         let s = &plan.settings;
-        self.enabled.then(|| server::Settings {
+        Some(server::Settings {
             default: self.default,
             down: match self.down {
                 agent::DownPolicy::Extend => server::DownPolicy::Extend,
@@ -270,21 +274,22 @@ impl Acl {
 
     /// Token resolution of the agent; `channel` leads to the servers.
     pub(super) fn agent(&self, plan: &Plan, channel: Channel) -> Option<agent::Acls> {
-        self.enabled.then(|| {
-            let settings = agent::Settings {
-                datacenter: plan.datacenter.clone(),
-                node: plan.node_name.clone(),
-                down: self.down,
-                // A server has the tokens in its own process, so its agent needs no cache.
-                ttl: if plan.server {
-                    Duration::ZERO
-                } else {
-                    plan.settings.duration(&t::ACL_TOKEN_TTL)
-                },
-                tokens: self.tokens.clone(),
-            };
-            agent::Acls::new(channel, settings)
-        })
+        if !self.enabled {
+            return None;
+        }
+        let settings = agent::Settings {
+            datacenter: plan.datacenter.clone(),
+            node: plan.node_name.clone(),
+            down: self.down,
+            // A server has the tokens in its own process, so its agent needs no cache.
+            ttl: if plan.server {
+                Duration::ZERO
+            } else {
+                plan.settings.duration(&t::ACL_TOKEN_TTL)
+            },
+            tokens: self.tokens.clone(),
+        };
+        Some(agent::Acls::new(channel, settings))
     }
 
     /// Adds one of the agent's tokens to calls without one. The token is read at each call, since a

@@ -38,7 +38,8 @@ const MAX_WITNESSES: usize = 7;
 /// addresses. Returns the hints for [`follow`]; `None`: the address is configured.
 pub async fn settle(plan: &mut Plan) -> Option<Hints> {
     let Some(detection) = &plan.detection else {
-        let (listen, advertised) = (plan.bind, plan.advertise);
+        let listen = plan.bind;
+        let advertised = plan.advertise;
         let is_elsewhere =
             !listen.is_unspecified() && !advertised.is_loopback() && listen != advertised;
         if is_elsewhere && advertise::is_own(advertised) {
@@ -47,24 +48,27 @@ pub async fn settle(plan: &mut Plan) -> Option<Hints> {
         return None;
     };
     let has_choice = !detection.choice.others.is_empty();
-    let names = detection.sources.host_names().filter(|_| has_choice);
-    let lookups = names.map(|name| async move {
-        let found = timeout(LOOKUP_TIMEOUT, join::find(std::slice::from_ref(name))).await;
-        let mut found = found.unwrap_or_default();
-        // A name with addresses of both families must not move a datacenter to IPv6.
-        if found.iter().any(IpAddr::is_ipv4) {
-            found.retain(IpAddr::is_ipv4);
-        }
-        (name.clone(), found)
-    });
-    let mut hints = detection
-        .sources
-        .hints(&BTreeMap::from_iter(join_all(lookups).await));
+    let resolved = if has_choice {
+        let lookups = detection.sources.host_names().map(|name| async move {
+            let found = timeout(LOOKUP_TIMEOUT, join::find(std::slice::from_ref(name))).await;
+            let mut found = found.unwrap_or_default();
+            // A name with addresses of both families must not move a datacenter to IPv6.
+            if found.iter().any(IpAddr::is_ipv4) {
+                found.retain(IpAddr::is_ipv4);
+            }
+            (name.clone(), found)
+        });
+        BTreeMap::from_iter(join_all(lookups).await)
+    } else {
+        BTreeMap::new()
+    };
+    let mut hints = detection.sources.hints(&resolved);
     hints.members.truncate(MAX_WITNESSES);
     let host = hints.read_host(&[]);
     let choice = advertise::choose(&hints, &host).unwrap_or_else(|| detection.choice.clone());
 
-    let (address, others) = (choice.ip, choice.others.join(", "));
+    let address = choice.ip;
+    let others = choice.others.join(", ");
     let without_past = Hints {
         inherited: None,
         proofs: Vec::new(),
@@ -97,7 +101,8 @@ pub async fn settle(plan: &mut Plan) -> Option<Hints> {
 /// Drops the proofs of a node whose address is configured, so that it does not return to an address
 /// from which an operator has moved it.
 pub fn forget_if_configured(plan: &Plan) {
-    if let (None, Some(directory)) = (&plan.detection, &plan.data_dir)
+    if plan.detection.is_none()
+        && let Some(directory) = &plan.data_dir
         && let Err(error) = std::fs::remove_file(directory.join(PROOFS_FILE))
         && error.kind() != ErrorKind::NotFound
     {
@@ -149,7 +154,8 @@ pub async fn follow(
     sync: Arc<AntiEntropy>,
     announcer: Option<Arc<Announcer>>,
 ) {
-    let (mut plan, mut reach) = (Box::new(plan), Reach::default());
+    let mut plan = Box::new(plan);
+    let mut reach = Reach::default();
     loop {
         // Two nodes that follow each other's guess in step would swap their networks for ever.
         sleep(ADDRESS_POLL_INTERVAL.mul_f64(rand::random_range(0.8..1.2))).await;
@@ -159,12 +165,13 @@ pub async fn follow(
             let finding = probe::run(&due, &members, gossip.unreached_address()).await;
             reach.note(Instant::now(), finding);
         }
-        let (before, visitors) = (plan.advertise, gossip.take_visitors().await);
+        let before = plan.advertise;
+        let visitors = gossip.take_visitors().await;
         let reviewed = tokio::task::spawn_blocking(move || {
             review(&mut plan, &mut hints, &mut reach, &visitors);
             (plan, hints, reach)
         });
-        // It fails when the runtime shuts down.
+        // The task fails when the runtime shuts down.
         let Ok(reviewed) = reviewed.await else { return };
         (plan, hints, reach) = reviewed;
 
@@ -172,7 +179,10 @@ pub async fn follow(
             announcer.set_default(gateway.default_ip).await;
         }
         if plan.advertise != before {
-            let why = plan.detection.as_ref().map(|it| it.choice.basis.reason());
+            let why = plan
+                .detection
+                .as_ref()
+                .map(|detection| detection.choice.basis.reason());
             tracing::warn!(%before, now = %plan.advertise, why, "advertise address changed");
             gossip.move_to(plan.advertise).await;
             let node = agent::node(&plan, &node_id);
@@ -184,45 +194,56 @@ pub async fn follow(
 /// Selects the members whose routes count. A failed server does, because the cause may be the loss of this
 /// host's route.
 fn set_witnesses(hints: &mut Hints, members: &[Member], own: &str) {
-    let of = |is_wanted: fn(&Member) -> bool| {
-        let others = members.iter().filter(|it| it.name != own && is_wanted(it));
-        Vec::from_iter(others.map(Member::ip).take(MAX_WITNESSES))
-    };
-    hints.servers = of(|it| it.is_server() && it.status != MemberStatus::Left);
-    hints.clients = of(|it| !it.is_server() && it.is_alive());
+    hints.servers.clear();
+    hints.clients.clear();
+    for member in members.iter().filter(|member| member.name != own) {
+        if member.is_server() {
+            if member.status != MemberStatus::Left && hints.servers.len() < MAX_WITNESSES {
+                hints.servers.push(member.ip());
+            }
+        } else if member.is_alive() && hints.clients.len() < MAX_WITNESSES {
+            hints.clients.push(member.ip());
+        }
+    }
 }
 
 /// Reads the host, chooses anew, and saves what the next start must know. It blocks.
 fn review(plan: &mut Plan, hints: &mut Hints, reach: &mut Reach, visitors: &[IpAddr]) {
-    let Some(before) = plan.detection.as_ref().map(|it| it.choice.clone()) else {
+    let Some(detection) = &plan.detection else {
         return;
     };
-    let save = |name: &str, text: String| {
-        if let Some(directory) = &plan.data_dir
-            && let Err(error) = files::replace(&directory.join(name), text, files::PUBLIC)
-        {
-            tracing::warn!(%error, "cannot save the address for the next start");
-        }
-    };
-    let (proofs, host) = (hints.proofs.clone(), hints.read_host(visitors));
+    let before = detection.choice.clone();
+    let proofs = hints.proofs.clone();
+    let host = hints.read_host(visitors);
     reach.watch(Instant::now(), &before, hints, &host);
-    if let Some(address) = reach.unreached().filter(|_| hints.unreached.is_none()) {
+    if hints.unreached.is_none()
+        && let Some(address) = reach.unreached()
+    {
         tracing::warn!(%address, "the members answer this host, but not at this address, which its routes to them bypass");
     }
     hints.unreached = reach.unreached();
     let choice = hints.review(&before, visitors, &host);
     if hints.proofs != proofs {
-        save(PROOFS_FILE, proofs_text(&hints.proofs));
+        save(plan, PROOFS_FILE, proofs_text(&hints.proofs));
         tracing::info!(address = %before.ip, "the datacenter has reached this address, so the node keeps it");
     }
     if choice.is_awaited && !before.is_awaited {
         tracing::warn!(address = %choice.ip, "this host has lost its address, and waits for it; to choose another one, set advertise_addr");
     }
-    if (choice.ip, choice.basis) != (before.ip, before.basis) {
+    if choice.ip != before.ip || choice.basis != before.basis {
         let text = datadir::machine_record(choice.ip, Some(choice.basis));
-        save(MACHINE_FILE, text);
+        save(plan, MACHINE_FILE, text);
     }
     plan.advertise_at(choice);
+}
+
+/// Writes a file of the data directory, if the node has one. It blocks.
+fn save(plan: &Plan, name: &str, text: String) {
+    if let Some(directory) = &plan.data_dir
+        && let Err(error) = files::replace(&directory.join(name), text, files::PUBLIC)
+    {
+        tracing::warn!(%error, "cannot save the address for the next start");
+    }
 }
 
 /// The report on an address that members cannot reach. A client behind a NAT that only looks up names
@@ -230,7 +251,12 @@ fn review(plan: &mut Plan, hints: &mut Hints, reach: &mut Reach, visitors: &[IpA
 pub fn trouble(gossip: &Gossip, registry: &Registry, serves: bool) -> Option<(Outcome, String)> {
     let address = gossip.unreached_address()?.to_string();
     let local = registry.snapshot();
-    let mut published = local.services.values().map(|it| &it.service.address);
-    let is_needed = serves || published.any(|it| it.is_empty() || *it == address);
-    is_needed.then_some((Outcome::Unreached, address))
+    let is_published = local
+        .services
+        .values()
+        .any(|entry| entry.service.address.is_empty() || entry.service.address == address);
+    if !serves && !is_published {
+        return None;
+    }
+    Some((Outcome::Unreached, address))
 }

@@ -74,16 +74,15 @@ pub(super) fn start(shared: &Shared, agent: &Agent, servers: &Servers, gossip: &
         return;
     };
 
-    let https = materials.https.as_ref().filter(|_| {
-        plan.https_tls
-            .as_ref()
-            .is_some_and(|h| h.files.cert.is_none())
-    });
-    let dns = materials.dns.as_ref().filter(|_| {
-        plan.encrypted_dns
-            .as_ref()
-            .is_some_and(|d| d.files.cert.is_none())
-    });
+    // A listener without a certificate of its own uses the issued one.
+    let https = match &plan.https_tls {
+        Some(listener) if listener.files.cert.is_none() => materials.https.as_ref(),
+        _ => None,
+    };
+    let dns = match &plan.encrypted_dns {
+        Some(listener) if listener.files.cert.is_none() => materials.dns.as_ref(),
+        _ => None,
+    };
     let renewer = CertificateRenewer {
         request: request.clone(),
         node: plan.node_name.clone(),

@@ -67,7 +67,8 @@ impl CertificateNotice {
     pub(super) fn update(&self) {
         // The lock keeps an earlier update from overwriting a later one.
         let old_authority = self.old_authority.lock();
-        let (all, now) = (&self.shared.materials, SystemTime::now());
+        let all = &self.shared.materials;
+        let now = SystemTime::now();
         let materials = [&all.rpc, &all.gateway, &all.https, &all.dns];
         let materials = || materials.into_iter().flatten();
         let ends = |material: &Material| material.not_after().min(material.authority_not_after());
@@ -75,8 +76,11 @@ impl CertificateNotice {
             .filter_map(|material| Some((ends(material), material.expiry_notice(now)?)))
             // Of those that share a file, the first knows why it is not renewed.
             .min_by_key(|(end, _)| *end);
-        let advice = old_authority.is_some().then(|| self.old_key_advice());
-        let text = advice.or(first.map(|(_, text)| text));
+        let text = if old_authority.is_some() {
+            Some(self.old_key_advice())
+        } else {
+            first.map(|(_, text)| text)
+        };
 
         // Node names have no characters that are invalid in headers.
         let node = &self.shared.plan.node_name;
@@ -87,8 +91,11 @@ impl CertificateNotice {
             self.began.notify_one();
         }
 
-        let authorities = materials().filter(|it| it.has_authorities());
-        if let Some(end) = authorities.map(|it| it.authority_not_after()).min() {
+        let authorities = materials().filter(|material| material.has_authorities());
+        if let Some(end) = authorities
+            .map(|material| material.authority_not_after())
+            .min()
+        {
             let left = end.duration_since(now).unwrap_or_default();
             metrics::gauge!("causeway_authority_seconds_left").set(left.as_secs_f64());
         }

@@ -141,16 +141,18 @@ fn read(path: &Path) -> Result<Option<String>, DataDirError> {
 
 /// ID of the host: the mainboard's UUID, else the machine ID.
 fn host_id() -> Option<String> {
-    let board = fs::read_to_string("/sys/class/dmi/id/product_uuid")
-        .ok()
-        .map(|id| id.trim().to_ascii_lowercase());
-    board.filter(|id| uuid::is_valid(id)).or_else(|| {
-        let machine = fs::read_to_string("/etc/machine-id").ok()?;
-        let hex = machine.trim();
-        (hex.len() == 32)
-            .then(|| u128::from_str_radix(hex, 16).ok())?
-            .map(uuid::format)
-    })
+    if let Ok(text) = fs::read_to_string("/sys/class/dmi/id/product_uuid") {
+        let board = text.trim().to_ascii_lowercase();
+        if uuid::is_valid(&board) {
+            return Some(board);
+        }
+    }
+    let machine = fs::read_to_string("/etc/machine-id").ok()?;
+    let hex = machine.trim();
+    if hex.len() != 32 {
+        return None;
+    }
+    u128::from_str_radix(hex, 16).ok().map(uuid::format)
 }
 
 /// Derives a node's UUID from the host's, as Consul does: a digest, since hosts of one batch have
@@ -164,6 +166,19 @@ fn derive_node_id(host: &str) -> String {
             .take(16)
             .fold(0, |id, byte| id << 8 | u128::from(*byte)),
     )
+}
+
+/// The UUID of a node that has none in its data directory.
+fn new_node_id(plan: &Plan) -> String {
+    if let Some(id) = &plan.node_id {
+        return id.clone();
+    }
+    if plan.host_node_id
+        && let Some(host) = host_id()
+    {
+        return derive_node_id(&host);
+    }
+    uuid::v4_from_bits(rand::random())
 }
 
 /// The content of [`MACHINE_FILE`] for this host.
@@ -181,28 +196,16 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
         "node_name {}\ndatacenter {}\n",
         plan.node_name, plan.datacenter
     );
-    let choice = plan.detection.as_ref().map(|it| &it.choice);
-    let machine = machine_record(plan.advertise, choice.map(|it| it.basis));
+    let choice = plan.detection.as_ref().map(|detection| &detection.choice);
+    let machine = machine_record(plan.advertise, choice.map(|choice| choice.basis));
     let mut former_name = None;
     let is_client = !plan.server && plan.gateway.is_none();
     let has_gossip_key = !plan.gossip_keys.is_empty();
-    let id_of_host = || {
-        host_id()
-            .as_deref()
-            .map(derive_node_id)
-            .filter(|_| plan.host_node_id)
-    };
-    let new_id = || {
-        plan.node_id
-            .clone()
-            .or_else(id_of_host)
-            .unwrap_or_else(|| uuid::v4_from_bits(rand::random()))
-    };
 
     let Some(dir) = &plan.data_dir else {
         return Ok(DataDir {
             dir: None,
-            node_id: new_id(),
+            node_id: new_node_id(plan),
             identity,
             machine,
             former_name,
@@ -231,7 +234,7 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
     let other_identity = read(&dir.join("identity"))?.filter(|text| *text != identity);
     let is_other_id = plan.node_id.is_some() && plan.node_id != history::node_id(dir);
     let starts_anew = (other_identity.is_some() || is_other_id) && history::is_alone(dir);
-    if let Some(text) = other_identity.filter(|_| !starts_anew) {
+    if !starts_anew && let Some(text) = other_identity {
         let Some(Identity {
             node_name: has,
             datacenter: has_dc,
@@ -244,9 +247,11 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
         };
         let follows_host = !plan.server && plan.settings.optional_string(&t::NODE_NAME).is_none();
         let is_this_machine = |text: String| {
-            let [before, now] = [&text, &machine].map(|it| it.split_whitespace().take(2));
+            // The first two words are the host's ID and its address.
+            let before = text.split_whitespace().take(2);
+            let now = machine.split_whitespace().take(2);
             // A copy of the disk would wait for the address of the original.
-            before.eq(now) && !choice.is_some_and(|it| it.is_awaited)
+            before.eq(now) && !choice.is_some_and(|choice| choice.is_awaited)
         };
         if !follows_host
             || has_dc != plan.datacenter
@@ -280,9 +285,10 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
         _ => dir.join("node-id"),
     };
 
-    // The directory may be part of an image, whose machines must not share an ID.
-    let node_id = match read(&id_file)?.filter(|_| !starts_anew) {
-        None => new_id(),
+    let node_id = match read(&id_file)? {
+        None => new_node_id(plan),
+        // The directory may be part of an image, whose machines must not share an ID.
+        Some(_) if starts_anew => new_node_id(plan),
         Some(text) => {
             let has = text.trim().to_ascii_lowercase();
             if !uuid::is_valid(&has) {

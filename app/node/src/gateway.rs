@@ -36,11 +36,16 @@ use super::shared::Shared;
 /// A dialer with the gateway's certificate, if the rest of this node uses another one that is not a
 /// server's, as `federation join` configures gateways without a server.
 pub(super) fn own_dialer(shared: &Shared) -> Option<Dialer> {
-    let (plan, materials) = (&shared.plan, &shared.materials);
-    let certificate = |material: &Arc<Material>| material.files().cert;
-    let own = materials.gateway.as_ref().filter(|own| {
-        !plan.server && materials.rpc.as_ref().map(certificate) != Some(certificate(own))
-    })?;
+    let plan = &shared.plan;
+    if plan.server {
+        return None;
+    }
+    let own = shared.materials.gateway.as_ref()?;
+    if let Some(rpc) = &shared.materials.rpc
+        && rpc.files().cert == own.files().cert
+    {
+        return None;
+    }
     Some(Dialer::new(
         Some(own.clone()),
         &plan.datacenter,
@@ -89,9 +94,13 @@ pub(super) async fn start(
         members: gossip.members(),
     };
     // Consul's KV store is only read.
-    let is_writable = shared.consul.is_none();
-    let shared_state = is_writable
-        .then(|| SharedState::servers(shared.acl.with_token(local_channel, Tokens::agent)));
+    let shared_state = if shared.consul.is_some() {
+        None
+    } else {
+        Some(SharedState::servers(
+            shared.acl.with_token(local_channel, Tokens::agent),
+        ))
+    };
     let extras = Extras {
         authority,
         shared_state,

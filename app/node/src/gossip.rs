@@ -56,7 +56,7 @@ pub(super) async fn start(
             let mut delay = Duration::from_secs(5);
             while tokio::time::timeout(
                 delay,
-                members.wait_for(|all| all.iter().filter(|it| it.is_alive()).count() > 1),
+                members.wait_for(|all| all.iter().filter(|member| member.is_alive()).count() > 1),
             )
             .await
             .is_err()

@@ -56,13 +56,20 @@ pub(crate) struct Joined(PathBuf);
 
 impl Joined {
     pub(crate) fn of(plan: &Plan, sources: &Sources) -> Option<Self> {
-        let directory = |path: &PathBuf| match path.is_dir() {
-            true => path.clone(),
-            false => path.with_file_name(""),
-        };
-        let mut directories = sources.paths.iter().map(directory);
-        let found = directories.find(|it| it.join(KEY_FILE).exists())?;
-        (!plan.server && plan.gateway.is_none()).then_some(Self(found))
+        if plan.server || plan.gateway.is_some() {
+            return None;
+        }
+        for path in &sources.paths {
+            let directory = if path.is_dir() {
+                path.clone()
+            } else {
+                path.with_file_name("")
+            };
+            if directory.join(KEY_FILE).exists() {
+                return Some(Self(directory));
+            }
+        }
+        None
     }
 
     /// Keeps the machine in its datacenter, or reports why it cannot.
@@ -84,7 +91,9 @@ impl Joined {
             tracing::error!(file = %file.display(), error, "cannot read this machine's key, so it could not catch up with a rotation; join again with a new join token");
         }
         // The fault must outlast a review, or a whole fleet would ask after each election.
-        let (mut attempts, mut since, mut jitter) = (0, Instant::now(), 0.0);
+        let mut since = Instant::now();
+        let mut attempts = 0;
+        let mut jitter = 0.0;
         let mut was_away = true;
         loop {
             sleep(REVIEW_INTERVAL).await;
@@ -96,12 +105,14 @@ impl Joined {
             was_away = !sees_server || was_away && !keeper.has_only_current_secrets().await;
             if !was_away && keeper.reloader.agent.sync.obstacle().is_none() {
                 keeper.report(None);
-                (attempts, since) = (0, Instant::now() + REVIEW_INTERVAL);
+                attempts = 0;
+                since = Instant::now() + REVIEW_INTERVAL;
                 continue;
             }
-            let longest = match sees_server && keeper.finding.load().is_none() {
-                true => MAX_PAUSE_AS_MEMBER,
-                false => MAX_PAUSE,
+            let longest = if sees_server && keeper.finding.load().is_none() {
+                MAX_PAUSE_AS_MEMBER
+            } else {
+                MAX_PAUSE
             };
             let pause = backoff::delay(REVIEW_INTERVAL / 2, longest, attempts.max(1), jitter);
             if keeper.gossip.has_lost_its_name() {
@@ -112,8 +123,9 @@ impl Joined {
             } else if Instant::now() >= since + pause && keeper.gossip.takes_part().await {
                 let outcome = Box::pin(keeper.catch_up()).await;
                 keeper.report(outcome.err());
-                (attempts, since, jitter) =
-                    (attempts.saturating_add(1), Instant::now(), rand::random());
+                attempts = attempts.saturating_add(1);
+                since = Instant::now();
+                jitter = rand::random();
             }
         }
     }
@@ -154,12 +166,14 @@ impl Keeper {
         alive.filter_map(Member::rpc_addr).collect()
     }
 
-    /// Saves the live servers if one of them is new, so that an outage shortens the list by nothing.
+    /// Saves the live servers if one of them is new, so that an outage does not shorten the list.
     /// Returns whether any is alive.
     async fn remember_servers(&mut self) -> bool {
         let live = self.live_servers();
         let sees_server = !live.is_empty();
-        if let (false, Some(file)) = (live.is_subset(&self.servers), self.servers_file()) {
+        if !live.is_subset(&self.servers)
+            && let Some(file) = self.servers_file()
+        {
             let text = String::from_iter(live.iter().map(|server| format!("{server}\n")));
             self.servers = live;
             let write = move || files::replace(&file, text, files::PUBLIC);
@@ -173,12 +187,14 @@ impl Keeper {
     /// Whether this node has one CA, and no gossip key that a server lacks.
     async fn has_only_current_secrets(&self) -> bool {
         let members = self.gossip.members().borrow().clone();
-        let server = members.iter().find(|it| it.is_server() && it.is_alive());
+        let server = members
+            .iter()
+            .find(|member| member.is_server() && member.is_alive());
         let rpc = self.reloader.shared.materials.rpc.as_ref();
         match server {
             Some(server) => {
                 self.gossip.retire_keys_unknown_to(server.addr).await
-                    && rpc.is_none_or(|it| it.authorities().len() < 2)
+                    && rpc.is_none_or(|material| material.authorities().len() < 2)
             }
             None => false,
         }
@@ -227,7 +243,8 @@ impl Keeper {
 
     /// The finding on a fault of this machine.
     fn fault(&self, reason: impl ToString, advice: impl Into<String>) -> Finding {
-        let (node, datacenter) = (&self.plan().node_name, &self.plan().datacenter);
+        let node = &self.plan().node_name;
+        let datacenter = &self.plan().datacenter;
         let summary = format!("{node} is shut out of {datacenter}");
         Finding::new(Kind::Agent, Severity::Failure, node, summary)
             .because(reason.to_string())
@@ -238,9 +255,11 @@ impl Keeper {
     }
 
     fn explain(&self, failures: &[Failure]) -> Finding {
-        let cause = failures.iter().map(|it| it.cause).max();
-        let decisive = failures.iter().filter(|it| Some(it.cause) == cause);
-        let lines = decisive.map(|it| format!("{}: {:.200}", it.server, it.reason));
+        let cause = failures.iter().map(|failure| failure.cause).max();
+        let decisive = failures
+            .iter()
+            .filter(|failure| Some(failure.cause) == cause);
+        let lines = decisive.map(|failure| format!("{}: {:.200}", failure.server, failure.reason));
         let reasons = Vec::from_iter(lines.take(MAX_QUOTED)).join("; ");
         if cause.is_none_or(|cause| cause == Cause::Transient) {
             let mut finding = Finding::no_leader(&self.plan().datacenter).because(reasons);
@@ -366,12 +385,14 @@ fn successions(own: &str, current: &str) -> Vec<(String, String)> {
     let (kept, retired): (Vec<_>, Vec<_>) = in_force::secrets(own)
         .filter(is_ca)
         .partition(|block| in_force::contains(current, block));
-    let replaced = match retired.is_empty() {
-        true => kept.into_iter().take(usize::from(lacks_one)).collect(),
-        false => retired,
+    let replaced = if retired.is_empty() && lacks_one {
+        // No CA is retired, so the first one brings those that are missing.
+        kept.into_iter().take(1).collect()
+    } else {
+        retired
     };
-    let replaced = replaced.into_iter();
     replaced
+        .into_iter()
         .map(|old| (old.to_owned(), current.to_owned()))
         .collect()
 }

@@ -56,7 +56,7 @@ pub async fn ask_other_servers(plan: &Plan) -> Result<BTreeMap<IpAddr, OtherServ
     let dialer = Dialer::new(material.transpose()?, &plan.datacenter, &plan.domain);
     let own = sockaddr::host(None);
     let mut others = BTreeSet::from_iter(join::find(&plan.join).await);
-    others.retain(|ip| *ip != plan.advertise && own.iter().all(|it| it.ip != *ip));
+    others.retain(|ip| *ip != plan.advertise && own.iter().all(|address| address.ip != *ip));
     let answers = others
         .iter()
         .map(|ip| ask(&dialer, SocketAddr::new(*ip, plan.rpc_port)));

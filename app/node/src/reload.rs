@@ -121,7 +121,10 @@ impl Reloader {
     /// Reads the configuration and applies the reloadable settings. The error names the file or
     /// key. Returns a warning about the new settings.
     pub(super) async fn reload(&self) -> Result<Option<String>, ReloadError> {
-        let was_open = self.agreement.as_ref().is_some_and(|it| it.is_open());
+        let was_open = self
+            .agreement
+            .as_ref()
+            .is_some_and(|agreement| agreement.is_open());
         let warning = self.apply(Purpose::Reload).await?;
         let Some(agreement) = &self.agreement else {
             return Ok(warning);
@@ -338,7 +341,11 @@ impl Reloader {
 
     /// Whether the gateway signs with this CA, or would after a restart.
     pub(super) async fn signs_with(&self, ca: &CertificateDer<'static>) -> std::io::Result<bool> {
-        if self.gateway.as_ref().is_some_and(|it| it.signs_with(ca)) {
+        if self
+            .gateway
+            .as_ref()
+            .is_some_and(|gateway| gateway.signs_with(ca))
+        {
             return Ok(true);
         }
         let sources = self.sources.clone();
@@ -378,7 +385,11 @@ impl Reloader {
         let mut keys = Vec::from_iter(keys.filter(|key| *key != t::ENCRYPT.key));
         // A reload replaces certificates and keys, but it starts and stops nothing that uses them.
         keys.extend(self.shared.materials.toggled_keys(new));
-        let signs = |plan: &Plan| plan.gateway.as_ref().map(|it| it.ca_key.is_some());
+        let signs = |plan: &Plan| {
+            plan.gateway
+                .as_ref()
+                .map(|gateway| gateway.ca_key.is_some())
+        };
         match (signs(started), signs(new)) {
             (before, after) if before == after => {}
             (Some(_), Some(_)) => keys.push(t::GATEWAY_CA_KEY_FILE.key),
@@ -395,7 +406,10 @@ impl Reloader {
         }
         *waiting = keys;
         let names = waiting.join(", ");
-        (!names.is_empty()).then(|| format!("restart the agent to apply the changes of {names}"))
+        if names.is_empty() {
+            return None;
+        }
+        Some(format!("restart the agent to apply the changes of {names}"))
     }
 }
 

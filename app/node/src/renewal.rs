@@ -104,7 +104,10 @@ impl CommandLine {
     /// `None`: this node is no server, or has no certificate.
     pub(super) fn of(shared: &Shared) -> Option<Self> {
         let plan = &shared.plan;
-        let server = shared.materials.rpc.clone().filter(|_| plan.server)?;
+        if !plan.server {
+            return None;
+        }
+        let server = shared.materials.rpc.clone()?;
         Some(Self {
             server,
             plan: Arc::new(plan.clone()),
@@ -263,9 +266,11 @@ pub(super) async fn renew(
     else {
         return Err(RenewError::NoCertificate);
     };
-    let (certificate, old_key) = (material.certificate_der(), private_key(&key)?);
+    let certificate = material.certificate_der();
+    let old_key = private_key(&key)?;
     let request_for = |pem| KeyRequest::new(pem).map_err(|e| RenewError::Key(key.clone(), e));
-    let (same, new) = (request_for(Some(&old_key))?, request_for(None)?);
+    let same = request_for(Some(&old_key))?;
+    let new = request_for(None)?;
     let mut request = RenewRequest {
         certificate: certificate.clone(),
         csr: same.csr.clone(),
@@ -282,7 +287,7 @@ pub(super) async fn renew(
 
     let renewed = request_renewal(channel, &request).await?;
     let renewed = succession::certificate(renewed.as_bytes())
-        .filter(|it| material.accepts(it, SystemTime::now()))
+        .filter(|renewed| material.accepts(renewed, SystemTime::now()))
         .ok_or(RenewError::Unusable)?;
     let mut pairs = vec![(succession::pem(&certificate), succession::pem(&renewed))];
     if new.is_certified_by(&renewed) {

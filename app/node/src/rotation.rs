@@ -99,8 +99,12 @@ impl Rotation {
         pem: String,
     ) -> Result<(), RotationError> {
         let gateway = self.reloader.shared.plan.gateway.as_ref();
-        let mut secrets =
-            Vec::from_iter(gateway.and_then(|it| Some((outset::KEY, it.ca_key.clone()?))));
+        let mut secrets = Vec::new();
+        if let Some(gateway) = gateway
+            && let Some(ca_key) = &gateway.ca_key
+        {
+            secrets.push((outset::KEY, ca_key.clone()));
+        }
         for material in self
             .issued_by(&[outgoing, std::slice::from_ref(new)].concat())
             .await
@@ -165,7 +169,7 @@ impl Rotation {
             .rpc
             .iter()
             .chain(&materials.gateway)
-            .filter(|it| it.trusts(old))
+            .filter(|material| material.trusts(old))
         {
             let file = material.files().ca.into_iter().next().unwrap_or_default();
             let ledger = in_force::ledger_of(&file).map_err(|_| KeyringError::Settings)?;
@@ -389,14 +393,16 @@ impl Rotation {
             return Err(KeyringError::ByHand(text.into()));
         }
 
-        for old in outgoing.iter().filter(|_| step != Step::Trust) {
-            let signs = self.reloader.signs_with(old).await.map_err(|error| {
-                tracing::error!(%error, "cannot look for the key of the old CA");
-                KeyringError::Settings
-            })?;
-            if signs {
-                self.reloader.certificate_notice.report_old_key(old.clone());
-                return Err(KeyringError::OldKey);
+        if step != Step::Trust {
+            for old in &outgoing {
+                let signs = self.reloader.signs_with(old).await.map_err(|error| {
+                    tracing::error!(%error, "cannot look for the key of the old CA");
+                    KeyringError::Settings
+                })?;
+                if signs {
+                    self.reloader.certificate_notice.report_old_key(old.clone());
+                    return Err(KeyringError::OldKey);
+                }
             }
         }
 
@@ -510,7 +516,11 @@ impl SettingsBackend for Rotation {
 
     fn gateways(&self) -> Vec<(String, Channel)> {
         self.others(Role::Gateway, |member| {
-            member.gateway_addr().filter(|_| !member.is_server())
+            if member.is_server() {
+                None
+            } else {
+                member.gateway_addr()
+            }
         })
     }
 }

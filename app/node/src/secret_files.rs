@@ -86,7 +86,8 @@ impl SecretFiles {
 
     /// Follows renewals and the operator's changes.
     pub(super) async fn keep(self: Arc<Self>) {
-        let (mut is_first, mut is_failing) = (true, false);
+        let mut is_first = true;
+        let mut is_failing = false;
         loop {
             let this = self.clone();
             let review = move || {
@@ -176,7 +177,8 @@ impl SecretFiles {
             return Ok(());
         }
 
-        let (mut outdated, mut current) = (Vec::new(), BTreeMap::new());
+        let mut outdated = Vec::new();
+        let mut current = BTreeMap::new();
         for path in now
             .1
             .keys()
@@ -299,7 +301,7 @@ pub fn named_files(plan: &Plan) -> BTreeSet<PathBuf> {
     for files in plan
         .tls
         .iter()
-        .chain(gateway.map(|it| &it.tls))
+        .chain(gateway.map(|gateway| &gateway.tls))
         .chain(https)
     {
         all.extend(

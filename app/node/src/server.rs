@@ -96,8 +96,10 @@ pub(super) async fn start(
             .get()
             .is_some_and(|gossip| gossip.proves(message, proof))
     });
-    let (gossip, material) = (neighbors.gossip.clone(), materials.rpc.clone());
-    let (domain, certificate_ttl) = (plan.domain.clone(), plan.agent_certificate_ttl);
+    let gossip = neighbors.gossip.clone();
+    let material = materials.rpc.clone();
+    let domain = plan.domain.clone();
+    let certificate_ttl = plan.agent_certificate_ttl;
     let secrets = Box::new(move || {
         Some(AgentSecrets {
             domain: domain.clone(),
@@ -134,9 +136,10 @@ fn proxy(env: impl Fn(&str) -> Option<String>) -> login::Proxy {
     login::Proxy::new(move |target| {
         let proxy = proxy.clone();
         let target = target.to_owned();
-        proxy
-            .serves(&target)
-            .then(|| async move { proxy.connect(&target).await }.boxed())
+        if !proxy.serves(&target) {
+            return None;
+        }
+        Some(async move { proxy.connect(&target).await }.boxed())
     })
 }
 

@@ -3,7 +3,6 @@
 //! A healthy agent sends nothing. Neither does any agent while no server is current, which the verdict knows anyway. In a
 //! large pool, agents wait for different times, and stay silent once enough others have reported the same.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,7 +12,7 @@ use causeway_certs::succession;
 use causeway_config::options::table as t;
 use causeway_gossip::Gossip;
 use causeway_http::call::backend::Notice;
-use causeway_proto::findings::trouble::{Blocked, Failing, MAX_REPORTERS, Outcome};
+use causeway_proto::findings::trouble::{Failing, MAX_REPORTERS, Outcome};
 use causeway_proto::member::{Member, tag};
 use causeway_tunnel::Outlook;
 
@@ -34,7 +33,7 @@ const MAX_VIEW_AGE: Duration = Duration::from_secs(10);
 /// A disk is nearly full if it has less than this, and less than a twentieth of its size.
 const MIN_FREE_BYTES: u64 = 1 << 30;
 
-/// Decides when to report. Pure.
+/// Decides when to report, without I/O.
 #[derive(Default)]
 struct Patience {
     outcome: Option<Outcome>,
@@ -58,25 +57,26 @@ impl Patience {
     }
 }
 
-/// Reports where connections fail besides the one trouble that a tag can hold.
+/// Reports the datacenters to which connections fail, since the tag for trouble holds only one outcome.
 #[derive(Default)]
-struct Further {
+struct FailingDatacenters {
     patience: Patience,
     shown: String,
 }
 
-impl Further {
+impl FailingDatacenters {
     fn review(&mut self, gossip: &Gossip, outlook: &Outlook, reported: Option<&(Outcome, String)>) {
         let blocked = outlook.avoided.iter().chain(&outlook.stranded);
         let others =
-            blocked.filter(|it| reported.is_none_or(|(_, shown)| *shown != it.to_reason()));
-        let names = Failing::from_iter(others.map(|it| it.datacenter.clone())).tag();
-        if names.is_empty() && !std::mem::take(&mut self.shown).is_empty() {
+            blocked.filter(|target| reported.is_none_or(|(_, shown)| *shown != target.to_reason()));
+        let names = Failing::from_iter(others.map(|target| target.datacenter.clone())).tag();
+        if names.is_empty() && !self.shown.is_empty() {
+            self.shown.clear();
             gossip.remove_tag(tag::FAILING);
         }
 
         let members = gossip.members().borrow().clone();
-        let says_so = |it: &&Member| it.is_alive() && it.tag(tag::FAILING) == names;
+        let says_so = |member: &&Member| member.is_alive() && member.tag(tag::FAILING) == names;
         let news = (names != self.shown).then_some(Outcome::Avoiding);
         let reporters = members.iter().filter(says_so).count();
         if self.patience.is_due(news, members.len(), reporters) {
@@ -92,17 +92,15 @@ pub(super) fn of_secrets(shared: &Shared) -> Vec<(Outcome, String)> {
     let several = materials
         .map(|material| material.authorities())
         .find(|all| all.len() > 1);
-    let names = several
-        .map(|all| Vec::from_iter(all.iter().take(4).map(|one| succession::name(one))).join("; "));
-    let retired = shared
-        .secret_files
-        .outdated()
-        .map(|files| (Outcome::Retired, files));
-    names
-        .map(|names| (Outcome::SecondCa, names))
-        .into_iter()
-        .chain(retired)
-        .collect()
+    let mut found = Vec::new();
+    if let Some(all) = several {
+        let names = Vec::from_iter(all.iter().take(4).map(|one| succession::name(one)));
+        found.push((Outcome::SecondCa, names.join("; ")));
+    }
+    if let Some(files) = shared.secret_files.outdated() {
+        found.push((Outcome::Retired, files));
+    }
+    found
 }
 
 /// What an operator should know about this node's definitions and saved state.
@@ -139,20 +137,26 @@ fn rank((outcome, reason): &(Outcome, String), own: &str) -> u8 {
 }
 
 pub(super) fn start(shared: &Arc<Shared>, agent: Arc<Agent>, notice: Notice, gossip: Gossip) {
-    let (own, data_dir) = (shared.plan.datacenter.clone(), shared.plan.data_dir.clone());
+    let own = shared.plan.datacenter.clone();
+    let data_dir = shared.plan.data_dir.clone();
     // The verdict asks servers and gateways about their certificates.
     let is_asked = shared.plan.server || shared.plan.gateway.is_some();
     let mut patience = Patience {
         lot: rand::random::<u16>().into(),
         ..Patience::default()
     };
-    let mut further = Further::default();
-    further.patience.lot = patience.lot;
+    let mut failing = FailingDatacenters::default();
+    failing.patience.lot = patience.lot;
     // The verdict asks servers about their files and secrets.
-    let client = (!shared.plan.server).then(|| shared.clone());
+    let client = if shared.plan.server {
+        None
+    } else {
+        Some(shared.clone())
+    };
     let translates = shared.plan.settings.bool(&t::TRANSLATE_WAN_ADDRS);
     shared.spawn(async move {
-        let (mut outlook, mut moved) = (Outlook::default(), telemetry::moved_names());
+        let mut outlook = Outlook::default();
+        let mut moved = telemetry::moved_names();
         let mut definitions = Vec::new();
         let mut reported: Option<(Outcome, String)> = None;
         for review in 0..usize::MAX {
@@ -167,12 +171,12 @@ pub(super) fn start(shared: &Arc<Shared>, agent: Arc<Agent>, notice: Notice, gos
                 let names = outlook.moved.iter();
                 moved.set(
                     std::time::Instant::now(),
-                    names.map(|it| ["lookups", it.local, &it.datacenter, &it.service]),
+                    names.map(|name| ["lookups", name.local, &name.datacenter, &name.service]),
                 );
             }
             let invalid_place = client
                 .as_ref()
-                .and_then(|it| it.failed_reload.lock().clone());
+                .and_then(|shared| shared.failed_reload.lock().clone());
             let mut found = troubles(&agent, &outlook, &own, invalid_place, expires, is_full);
             found.extend(client.iter().flat_map(|shared| of_secrets(shared)));
             found.extend(definitions.iter().cloned());
@@ -223,7 +227,7 @@ pub(super) fn start(shared: &Arc<Shared>, agent: Arc<Agent>, notice: Notice, gos
                 gossip.set_tag(tag::TROUBLE, &outcome.tag(&reason));
                 reported = Some((outcome, reason));
             }
-            further.review(&gossip, &outlook, reported.as_ref());
+            failing.review(&gossip, &outlook, reported.as_ref());
         }
     });
 }
@@ -241,32 +245,38 @@ fn troubles(
     old.retain(|(_, age)| *age > MAX_VIEW_AGE);
     // A datacenter that was lost long ago must not hide anything else.
     old.sort_by_key(|(_, age)| *age);
-    let stale = old.into_iter().map(|(name, _)| (Outcome::Stale, name));
-    let (local, remote): (Vec<_>, Vec<_>) = stale.partition(|(_, name)| name == own);
 
-    let mut all = Vec::from_iter(
-        agent
-            .sync
-            .obstacle()
-            .map(|reason| (Outcome::Unsynced, reason)),
-    );
-    all.extend(local);
-    let reasons = |all: &BTreeSet<Blocked>| Vec::from_iter(all.iter().map(Blocked::to_reason));
-    all.extend(
-        reasons(&outlook.stranded)
-            .into_iter()
-            .map(|it| (Outcome::Stranded, it)),
-    );
-    all.extend(invalid_place.map(|place| (Outcome::Configuration, place)));
-    all.extend(expires.then(|| (Outcome::Certificate, String::new())));
-    all.extend(is_full.then(|| (Outcome::Disk, String::new())));
-    all.extend(causeway_agent::limits::recent().map(|limit| (Outcome::Limit, limit.to_owned())));
-    all.extend(
-        reasons(&outlook.avoided)
-            .into_iter()
-            .map(|it| (Outcome::Avoiding, it)),
-    );
-    all.extend(remote);
+    let mut all = Vec::new();
+    if let Some(reason) = agent.sync.obstacle() {
+        all.push((Outcome::Unsynced, reason));
+    }
+    let mut stale_elsewhere = Vec::new();
+    for (datacenter, _) in old {
+        if datacenter == own {
+            all.push((Outcome::Stale, datacenter));
+        } else {
+            stale_elsewhere.push((Outcome::Stale, datacenter));
+        }
+    }
+    for target in &outlook.stranded {
+        all.push((Outcome::Stranded, target.to_reason()));
+    }
+    if let Some(place) = invalid_place {
+        all.push((Outcome::Configuration, place));
+    }
+    if expires {
+        all.push((Outcome::Certificate, String::new()));
+    }
+    if is_full {
+        all.push((Outcome::Disk, String::new()));
+    }
+    if let Some(limit) = causeway_agent::limits::recent() {
+        all.push((Outcome::Limit, limit.to_owned()));
+    }
+    for target in &outlook.avoided {
+        all.push((Outcome::Avoiding, target.to_reason()));
+    }
+    all.extend(stale_elsewhere);
     all
 }
 

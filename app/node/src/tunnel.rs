@@ -85,7 +85,8 @@ fn noting_silence(
     unanswered: Arc<Mutex<HashMap<SocketAddr, Instant>>>,
 ) -> Channel {
     Channel::from_fn(move |request| {
-        let (channel, unanswered) = (channel.clone(), unanswered.clone());
+        let channel = channel.clone();
+        let unanswered = unanswered.clone();
         async move {
             unanswered.lock().entry(addr).or_insert_with(Instant::now);
             let response = channel.call(request).await?;
@@ -140,7 +141,11 @@ pub(super) fn other_gateways(
             .iter()
             .filter(|m| m.is_alive() && m.tag(tag::DC) == datacenter && m.name != own);
         let this_node = members.iter().find(|m| m.name == own);
-        let source = this_node.filter(|_| is_detected).map(|m| m.ip());
+        let source = if is_detected {
+            this_node.map(|node| node.ip())
+        } else {
+            None
+        };
         let mut channels = channels.lock();
         channels.retain(|(from, _), _| *from == source);
         let mut channel = |addr| {
@@ -183,7 +188,8 @@ pub(super) fn local_ports(
 pub(super) fn listener(block: &listeners::Listener) -> Arc<Listener> {
     let tag = block.tag.as_deref();
     let subset = tag.and_then(|tag| tag.strip_suffix(".subset"));
-    let matcher = Matcher::of_dns(tag.filter(|_| subset.is_none()), false);
+    let plain_tag = if subset.is_some() { None } else { tag };
+    let matcher = Matcher::of_dns(plain_tag, false);
     let host = Host::selection(
         &block.datacenter,
         &block.service,

@@ -32,9 +32,9 @@ pub(super) fn start(
 ) {
     // The reloader holds a channel to the server, which holds the inspector.
     let weak = Arc::downgrade(reloader);
-    let gateway = reloader.shared.plan.gateway.as_ref();
-    // The same holds for its channel.
+    // `Failovers` holds such a channel too.
     let weak_failovers = Arc::downgrade(&failovers);
+    let gateway = reloader.shared.plan.gateway.as_ref();
     let process = Process {
         failovers: Box::new(move |report, request| {
             let failovers = weak_failovers.upgrade();
@@ -45,10 +45,11 @@ pub(super) fn start(
                 }
             })
         }),
-        has_ca_key: gateway.is_some_and(|it| it.ca_key.is_some()),
+        has_ca_key: gateway.is_some_and(|gateway| gateway.ca_key.is_some()),
         expected_servers: reloader.expected_servers.clone(),
         findings: Box::new(move || {
-            let (reloader, notice) = (weak.upgrade(), notice.clone());
+            let reloader = weak.upgrade();
+            let notice = notice.clone();
             Box::pin(async move {
                 match reloader {
                     Some(reloader) => of_process(&reloader, &notice).await,
@@ -102,21 +103,30 @@ async fn keep_metric(inspector: &Inspector, metrics_read: &Notify, is_pushed: bo
             () = metrics_read.notified() => {}
             () = tokio::time::sleep(PUSH_UPDATE_INTERVAL), if is_pushed => {}
         }
-        let findings = match inspector.whole(ReportRequest::default()).await {
+        let mut findings = match inspector.whole(ReportRequest::default()).await {
             Ok(report) => report.findings,
             Err(_) => vec![Finding::new(Kind::Release, Severity::Unknown, "", "")],
         };
-        let all = || findings.iter().filter(|it| it.severity() != Severity::Pass);
+        findings.retain(|finding| finding.severity() != Severity::Pass);
         let now = std::time::Instant::now();
         subjects.set(
             now,
-            all().map(|it| [&it.name, it.severity().word(), &it.subject]),
+            findings
+                .iter()
+                .map(|finding| [&finding.name, finding.severity().word(), &finding.subject]),
         );
-        kinds.set(now, all().map(|it| [&it.name, it.severity().word()]));
-        let served = all().filter(|it| it.is(Kind::Service) && !it.served_by.is_empty());
+        kinds.set(
+            now,
+            findings
+                .iter()
+                .map(|finding| [&finding.name, finding.severity().word()]),
+        );
+        let served = findings
+            .iter()
+            .filter(|finding| finding.is(Kind::Service) && !finding.served_by.is_empty());
         moved.set(
             now,
-            served.map(|it| ["verdict", "down", &it.served_by, &it.service]),
+            served.map(|finding| ["verdict", "down", &finding.served_by, &finding.service]),
         );
         tokio::time::sleep(MIN_UPDATE_INTERVAL).await;
     }

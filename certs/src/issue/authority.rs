@@ -189,7 +189,8 @@ impl Authority {
     pub(super) fn alone(self) -> Self {
         let mut others =
             Vec::from_iter(CertificateDer::pem_slice_iter(self.cert_pem.as_bytes()).flatten());
-        let (mut cert_pem, mut last) = (to_pem(CERTIFICATE, &self.der), self.der.clone());
+        let mut cert_pem = to_pem(CERTIFICATE, &self.der);
+        let mut last = self.der.clone();
         while let Some(at) = others.iter().position(|other| names_issuer(&last, other)) {
             last = others.swap_remove(at);
             cert_pem += &to_pem("X509 CERTIFICATE", &last);
@@ -284,12 +285,13 @@ impl Authority {
             .flatten()
             .next()
             .is_some();
-        domains.filter(|_| !excludes).ok_or_else(|| {
-            IssueError(
+        match domains {
+            Some(domains) if !excludes => Ok(domains),
+            _ => Err(IssueError(
                 "the name constraints of the CA are about more than permitted DNS domains"
                     .to_owned(),
-            )
-        })
+            )),
+        }
     }
 
     /// The private key, PEM (PKCS #8). A secret.

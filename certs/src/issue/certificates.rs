@@ -57,7 +57,9 @@ impl Subject {
     pub fn dns_names(&self) -> Vec<String> {
         let name_for_role = |role: &str| format!("{role}.{}.{}", self.datacenter, self.domain);
         let mut names = self.additional_dns.clone();
-        if let Some(node) = self.node.as_ref().filter(|_| self.kind == Kind::Server) {
+        if self.kind == Kind::Server
+            && let Some(node) = &self.node
+        {
             names.push(format!("{node}.{}", name_for_role("server")));
         }
         names.push(name_for_role(self.kind.as_str()));

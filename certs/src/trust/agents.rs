@@ -80,7 +80,9 @@ impl Holder {
 pub fn lock_out(text: &str, node: &str, now: u64, end: u64) -> String {
     let mark = node_mark(node);
     let end = end.max(last_lock_out(text) + 1);
-    let stays = |line: &&str| LockOut::parse(line).is_none_or(|it| now < it.end && it.mark != mark);
+    let stays = |line: &&str| {
+        LockOut::parse(line).is_none_or(|lock_out| now < lock_out.end && lock_out.mark != mark)
+    };
     let lines = text.lines().filter(stays).flat_map(|line| [line, "\n"]);
     String::from_iter(lines) + &format!("{LOCKED_OUT}{end} {now} {mark}\n")
 }
@@ -90,7 +92,7 @@ pub fn lock_out(text: &str, node: &str, now: u64, end: u64) -> String {
 /// It is the end of that lock-out, which [`lock_out`] puts after all others.
 pub fn last_lock_out(text: &str) -> u64 {
     let all = text.lines().filter_map(LockOut::parse);
-    all.map(|it| it.end).max().unwrap_or(0)
+    all.map(|lock_out| lock_out.end).max().unwrap_or(0)
 }
 
 /// The former authorities in the text of one, each with its end and its certificate in base64.
@@ -115,7 +117,7 @@ pub fn retire(old: &str, now: u64, end: u64) -> String {
         .chain([(end, &*body)]);
     let lock_outs = old
         .lines()
-        .filter(|line| LockOut::parse(line).is_some_and(|it| now < it.end));
+        .filter(|line| LockOut::parse(line).is_some_and(|lock_out| now < lock_out.end));
     all.map(|(end, certificate)| format!("{RETIRED}{end} {certificate}\n"))
         .chain(lock_outs.map(|line| format!("{line}\n")))
         .collect()
@@ -175,7 +177,9 @@ impl AgentRoots {
     }
 
     pub(crate) fn locks_out(&self, holder: &Holder) -> bool {
-        self.lock_outs.iter().any(|it| it.covers(holder))
+        self.lock_outs
+            .iter()
+            .any(|lock_out| lock_out.covers(holder))
     }
 
     /// Verifies that a certificate is valid and names agents only.

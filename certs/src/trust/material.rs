@@ -232,7 +232,7 @@ impl Material {
         async move {
             if let Some(holder) = holder {
                 let covers = |roots: &Option<Arc<AgentRoots>>| {
-                    roots.as_ref().is_some_and(|it| it.locks_out(&holder))
+                    roots.as_ref().is_some_and(|roots| roots.locks_out(&holder))
                 };
                 if agents.wait_for(covers).await.is_ok() {
                     return;
@@ -296,11 +296,10 @@ impl Material {
     /// The time until our certificate is due for renewal. One from the future is due at once.
     pub fn until_renewal(&self, now: SystemTime) -> Duration {
         let due = super::agents::renewal_time(self.not_before(), self.not_after());
-        let has_begun = self.not_before() <= now + crate::verify::CLOCK_SKEW_TOLERANCE;
-        due.duration_since(now)
-            .ok()
-            .filter(|_| has_begun)
-            .unwrap_or_default()
+        if self.not_before() > now + crate::verify::CLOCK_SKEW_TOLERANCE {
+            return Duration::ZERO;
+        }
+        due.duration_since(now).unwrap_or_default()
     }
 
     /// `None`: our certificate comes from the servers, and the agent renews it.

@@ -219,20 +219,18 @@ impl Settings {
             let named = file
                 .extension()
                 .and_then(|end| Format::parse(end.to_str()?));
-            // Excludes certificates and keys.
-            let is_config = || {
-                file.file_name()
-                    .and_then(|name| name.to_str())
-                    .is_some_and(looks_like_config)
-            };
-            match named.or_else(|| format.filter(|_| is_config())) {
-                Some(format) => self.read_file(&file, format)?,
-                None => skipped.extend(
-                    file.file_name()
-                        .and_then(|name| name.to_str())
-                        .filter(|n| looks_like_config(n))
-                        .map(str::to_owned),
-                ),
+            if let Some(format) = named {
+                self.read_file(&file, format)?;
+                continue;
+            }
+            // Certificates and keys are skipped without a warning.
+            if let Some(name) = file.file_name().and_then(|name| name.to_str())
+                && looks_like_config(name)
+            {
+                match format {
+                    Some(format) => self.read_file(&file, format)?,
+                    None => skipped.push(name.to_owned()),
+                }
             }
         }
 
@@ -268,7 +266,8 @@ impl Settings {
         let Value::Object(map) = &file.value else {
             return Err(ConfigError::new(origin, "must hold an object { ... }"));
         };
-        let (mut unknown, mut repeats) = (Vec::new(), Repeats::default());
+        let mut unknown = Vec::new();
+        let mut repeats = Repeats::default();
         self.read_object(origin, "", map, &mut unknown, &mut repeats)?;
         if !unknown.is_empty() {
             return Err(ConfigError::new(origin, unknown.join("; ")));

@@ -73,7 +73,8 @@ impl<'a> Repeats<'a> {
         }
         let mut spellings = BTreeMap::new();
         for (key, value) in value.as_object().into_iter().flatten() {
-            let (name, path) = (plain(key), below(path, key));
+            let name = plain(key);
+            let path = below(path, key);
             let earlier = spellings.insert(name.clone(), value);
             let is_single = SINGLE.contains(&name.as_str());
             if earlier.is_some_and(|earlier| earlier != value) || (is_single && differ(value)) {

@@ -112,8 +112,14 @@ impl Hints {
 
     /// Notes the choice of a start.
     pub fn begin(&mut self, choice: &Choice, host: &Host) {
-        let named = std::mem::take(&mut self.named).into_iter();
-        (self.named, self.named_late) = named.partition(|ip| host.address(*ip).is_some());
+        self.named_late.clear();
+        for ip in std::mem::take(&mut self.named) {
+            if host.address(ip).is_some() {
+                self.named.push(ip);
+            } else {
+                self.named_late.push(ip);
+            }
+        }
         // Release 0.7.0 saved no proofs, and its address may only come late in this boot.
         if let Some((ip, _)) = self.previous
             && self.proofs.is_empty()
@@ -140,16 +146,16 @@ impl Hints {
     /// Chooses anew for a node that runs. `visitors`: the members whose packets have arrived at the current
     /// address since the last review.
     pub fn review(&mut self, current: &Choice, visitors: &[IpAddr], host: &Host) -> Choice {
-        let choose = |hints: &Self| choose(hints, host).unwrap_or_else(|| current.clone());
-        let mut choice = choose(self);
+        let mut choice = choose(self, host).unwrap_or_else(|| current.clone());
         // A stand-in gains nothing from the packets that came just before the lost address returned.
         let is_outranked = choice.ip != current.ip && choice.basis >= Basis::Proven;
         let mut sources = visitors.iter().filter_map(|ip| host.source_for(*ip));
-        if let Some(reached) = sources.find(|it| it.ip == current.ip && !it.is_makeshift())
+        if let Some(reached) =
+            sources.find(|source| source.ip == current.ip && !source.is_makeshift())
             && !is_outranked
         {
             self.prove(reached, host);
-            choice = choose(self);
+            choice = choose(self, host).unwrap_or_else(|| current.clone());
         }
         self.remember(&choice, host);
         choice
@@ -157,10 +163,14 @@ impl Hints {
 
     fn prove(&mut self, reached: &Address, host: &Host) {
         // Only the absent addresses that ranked higher keep their claim, so a stand-in is forgotten.
-        let earlier = std::mem::take(&mut self.proofs).into_iter();
-        let higher = earlier.take_while(|it| it.ip != reached.ip);
-        let is_absent = |ip| host.address(ip).is_none() || self.unreached == Some(ip);
-        self.proofs = higher.filter(|it| is_absent(it.ip)).collect();
+        for proof in std::mem::take(&mut self.proofs) {
+            if proof.ip == reached.ip {
+                break;
+            }
+            if host.address(proof.ip).is_none() || self.unreached == Some(proof.ip) {
+                self.proofs.push(proof);
+            }
+        }
         self.proofs.push(Proof {
             ip: reached.ip,
             interface: reached.interface.clone(),
@@ -170,7 +180,9 @@ impl Hints {
     }
 
     fn remember(&mut self, choice: &Choice, host: &Host) {
-        if host.address(choice.ip).is_some_and(|it| !it.is_makeshift()) {
+        if let Some(address) = host.address(choice.ip)
+            && !address.is_makeshift()
+        {
             self.previous = Some((choice.ip, choice.basis));
         }
     }
@@ -187,45 +199,46 @@ pub fn find(hints: &Hints) -> Option<Choice> {
 
 /// Chooses among the addresses of a host; `None`: it has none that others could reach.
 pub fn choose(hints: &Hints, host: &Host) -> Option<Choice> {
-    let mut all = Vec::from_iter(host.addresses.iter().filter(|it| hints.can_receive(it.ip)));
-    all.sort_by_key(|it| (rank(it), !it.is_default));
-    let best = *all.first()?;
-    let here = |ip: IpAddr| all.iter().copied().find(|it| it.ip == ip);
-    let named = |listed: &[IpAddr]| {
-        let mut own = listed.iter().filter_map(|ip| here(*ip));
-        Some((own.find(|it| it.kind != Kind::Shared)?.ip, Basis::Named))
-    };
+    let mut candidates = Vec::from_iter(&host.addresses);
+    candidates.retain(|address| hints.can_receive(address.ip));
+    candidates.sort_by_key(|address| (rank(address), !address.is_default));
+    let best = *candidates.first()?;
 
     let lost = hints
         .previous
-        .filter(|(ip, _)| hints.can_receive(*ip) && here(*ip).is_none());
+        .filter(|(ip, _)| hints.can_receive(*ip) && candidate(&candidates, *ip).is_none());
     let allows_makeshift = best.is_makeshift() && lost.is_none();
     let routed = by_route(hints, host, allows_makeshift);
     // A VPN that leads to no server is no reason to stop waiting.
-    let awaited = lost.filter(|_| best.kind != Kind::Stable && !best.is_default);
+    let awaited = if best.kind != Kind::Stable && !best.is_default {
+        lost
+    } else {
+        None
+    };
 
-    let inherited = hints.inherited.and_then(here);
-    let (ip, basis) = inherited
-        .map(|it| (it.ip, Basis::Inherited))
-        .or_else(|| named(&hints.named))
-        .or_else(|| by_proof(&hints.proofs, routed, here))
-        .or_else(|| named(&hints.named_late))
+    // The first rule that applies decides.
+    let (ip, basis) = by_inheritance(hints, &candidates)
+        .or_else(|| by_name(&hints.named, &candidates))
+        .or_else(|| by_proof(&hints.proofs, routed, &candidates))
+        .or_else(|| by_name(&hints.named_late, &candidates))
         .or(routed)
         .or(awaited)
-        .or_else(|| unchanged(hints.previous?, best, here))
-        .unwrap_or(match all[..] {
-            [_, second, ..] if rank(second) == rank(best) => (best.ip, Basis::Guess),
-            _ => (best.ip, Basis::OnlyOfItsKind),
-        });
-    let others = all.iter().filter(|it| it.ip != ip);
+        .or_else(|| unchanged(hints.previous?, best, &candidates))
+        .unwrap_or_else(|| by_kind(best, &candidates));
+    let others = candidates.iter().filter(|address| address.ip != ip);
     Some(Choice {
         ip,
         basis,
-        is_awaited: here(ip).is_none(),
+        is_awaited: candidate(&candidates, ip).is_none(),
         others: others
-            .map(|it| format!("{} on {}", it.ip, it.interface))
+            .map(|address| format!("{} on {}", address.ip, address.interface))
             .collect(),
     })
+}
+
+/// Looks an IP address up among those that the node could advertise.
+fn candidate<'a>(candidates: &[&'a Address], ip: IpAddr) -> Option<&'a Address> {
+    candidates.iter().copied().find(|address| address.ip == ip)
 }
 
 /// The likeliest kind of address sorts first.
@@ -234,68 +247,122 @@ fn rank(address: &Address) -> (Kind, bool, bool) {
     (address.kind, ip.is_ipv6(), !sockaddr::is_private(ip))
 }
 
+/// The address under a release before 0.7.0, if the host still has it.
+fn by_inheritance(hints: &Hints, candidates: &[&Address]) -> Option<(IpAddr, Basis)> {
+    let address = candidate(candidates, hints.inherited?)?;
+    Some((address.ip, Basis::Inherited))
+}
+
+/// The first of the named addresses that this host has, and does not share with others.
+fn by_name(named: &[IpAddr], candidates: &[&Address]) -> Option<(IpAddr, Basis)> {
+    let mut own = named.iter().filter_map(|ip| candidate(candidates, *ip));
+    let address = own.find(|address| address.kind != Kind::Shared)?;
+    Some((address.ip, Basis::Named))
+}
+
 /// The first proven address that the host has, unless it only stands in for an interface that has since
 /// been renumbered.
-fn by_proof<'a>(
+fn by_proof(
     proofs: &[Proof],
     routed: Option<(IpAddr, Basis)>,
-    here: impl Fn(IpAddr) -> Option<&'a Address>,
+    candidates: &[&Address],
 ) -> Option<(IpAddr, Basis)> {
-    let kept = proofs.iter().find_map(|it| here(it.ip))?;
-    let mut lost = proofs.iter().take_while(|it| it.ip != kept.ip);
-    let is_renumbered = routed.and_then(|(ip, _)| here(ip)).is_some_and(|new| {
-        new.interface != kept.interface && lost.any(|it| it.interface == new.interface)
-    });
-    (!is_renumbered).then_some((kept.ip, Basis::Proven))
+    let kept = proofs
+        .iter()
+        .find_map(|proof| candidate(candidates, proof.ip))?;
+    if let Some((ip, _)) = routed
+        && let Some(new) = candidate(candidates, ip)
+        && new.interface != kept.interface
+    {
+        let mut lost = proofs.iter().take_while(|proof| proof.ip != kept.ip);
+        if lost.any(|proof| proof.interface == new.interface) {
+            return None;
+        }
+    }
+    Some((kept.ip, Basis::Proven))
+}
+
+/// The best of the sorted candidates, which is a guess if the second ranks the same.
+fn by_kind(best: &Address, candidates: &[&Address]) -> (IpAddr, Basis) {
+    match candidates.get(1) {
+        Some(second) if rank(second) == rank(best) => (best.ip, Basis::Guess),
+        _ => (best.ip, Basis::OnlyOfItsKind),
+    }
 }
 
 /// The source of the routes to the datacenter.
 fn by_route(hints: &Hints, host: &Host, allows_makeshift: bool) -> Option<(IpAddr, Basis)> {
-    // One stale entry among the witnesses must not decide.
-    let majority = |witnesses: &[IpAddr], allows_tunnel: bool| {
-        let counts = |source: &Address| match source.kind {
-            // The only way on which the members are known to answer is better than none.
-            _ if hints.unreached.is_some() => true,
-            Kind::Stable => true,
-            Kind::Tunnel => allows_tunnel || hints.previous.is_some_and(|(ip, _)| ip == source.ip),
-            Kind::Temporary | Kind::Bridge | Kind::Shared => allows_makeshift,
-        };
-        let mut votes = BTreeMap::<(IpAddr, Basis), usize>::new();
-        let sources = witnesses.iter().filter_map(|ip| host.source_for(*ip));
-        for source in sources.filter(|it| counts(it) && hints.can_receive(it.ip)) {
-            let basis = if source.is_default {
-                Basis::DefaultRoute
-            } else {
-                Basis::Route
-            };
-            *votes.entry((source.ip, basis)).or_default() += 1;
-        }
-        let votes = votes.into_iter();
-        let winner = votes.max_by_key(|((ip, basis), count)| (*count, ip.is_ipv4(), *basis));
-        winner.map(|(source, _)| source)
+    let with_tunnels = AllowedSources {
+        tunnel: true,
+        makeshift: allows_makeshift,
     };
-
-    let configured = majority(&hints.members, true);
-    // What the members advertise may be a guess too, and the operator's word is none.
+    let configured = majority(&hints.members, with_tunnels, hints, host);
+    // What the members advertise may be a guess, unlike an address that the operator has configured.
     if configured.is_some_and(|(_, basis)| basis == Basis::Route) {
         return configured;
     }
     if hints.knows_other_server(host) {
-        return majority(&hints.servers, true).or(configured);
+        return majority(&hints.servers, with_tunnels, hints, host).or(configured);
     }
     // The next client may not be on the VPN.
-    majority(&hints.clients, false).or(configured)
+    let without_tunnels = AllowedSources {
+        tunnel: false,
+        ..with_tunnels
+    };
+    majority(&hints.clients, without_tunnels, hints, host).or(configured)
+}
+
+/// The kinds of addresses that count as the source of a route, besides stable ones.
+#[derive(Clone, Copy)]
+struct AllowedSources {
+    tunnel: bool,
+    makeshift: bool,
+}
+
+/// The source of most routes to the witnesses, so that one stale entry among them does not decide.
+fn majority(
+    witnesses: &[IpAddr],
+    allowed: AllowedSources,
+    hints: &Hints,
+    host: &Host,
+) -> Option<(IpAddr, Basis)> {
+    let mut votes = BTreeMap::<(IpAddr, Basis), usize>::new();
+    for source in witnesses.iter().filter_map(|ip| host.source_for(*ip)) {
+        let counts = match source.kind {
+            // The only way on which the members are known to answer is better than none.
+            _ if hints.unreached.is_some() => true,
+            Kind::Stable => true,
+            Kind::Tunnel => allowed.tunnel || hints.previous.is_some_and(|(ip, _)| ip == source.ip),
+            Kind::Temporary | Kind::Bridge | Kind::Shared => allowed.makeshift,
+        };
+        if !counts || !hints.can_receive(source.ip) {
+            continue;
+        }
+        let basis = if source.is_default {
+            Basis::DefaultRoute
+        } else {
+            Basis::Route
+        };
+        *votes.entry((source.ip, basis)).or_default() += 1;
+    }
+    let (winner, _) = votes
+        .into_iter()
+        .max_by_key(|((ip, basis), count)| (*count, ip.is_ipv4(), *basis))?;
+    Some(winner)
 }
 
 /// The previous choice, which a new interface changes only if it was a poor one.
-fn unchanged<'a>(
+fn unchanged(
     (ip, basis): (IpAddr, Basis),
     best: &Address,
-    here: impl Fn(IpAddr) -> Option<&'a Address>,
+    candidates: &[&Address],
 ) -> Option<(IpAddr, Basis)> {
-    let address = here(ip)?;
+    let address = candidate(candidates, ip)?;
     let had_evidence = basis >= Basis::Remembered && !address.is_makeshift();
-    (had_evidence || address.kind == best.kind).then_some((ip, basis.min(Basis::Remembered)))
+    if !had_evidence && address.kind != best.kind {
+        return None;
+    }
+    Some((ip, basis.min(Basis::Remembered)))
 }
 
 /// The address that a gateway gives other datacenters by default. It is that of its node, unless that is a
@@ -304,17 +371,17 @@ pub fn for_gateway(node: &Choice, peers: &[IpAddr], host: &Host) -> IpAddr {
     if node.basis >= Basis::Named || !sockaddr::is_private(node.ip) {
         return node.ip;
     }
-    let is_public = |it: &&Address| {
-        it.kind == Kind::Stable
-            && !sockaddr::is_private(it.ip)
-            && (it.ip.is_ipv4() || node.ip.is_ipv6())
+    let is_public = |address: &&Address| {
+        address.kind == Kind::Stable
+            && !sockaddr::is_private(address.ip)
+            && (address.ip.is_ipv4() || node.ip.is_ipv6())
     };
     let public = match host.outward(peers) {
         Some(source) => Some(source).filter(is_public),
         // The route may be gone only for a moment.
         None => host.addresses.iter().find(is_public),
     };
-    public.map_or(node.ip, |it| it.ip)
+    public.map_or(node.ip, |address| address.ip)
 }
 
 #[cfg(test)]

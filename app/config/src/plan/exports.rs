@@ -371,8 +371,8 @@ pub fn servers_only(s: &Settings, server: bool) -> Result<(), ConfigError> {
         return Err(s.error(&t::EXPORTS, text));
     }
 
-    match set(&t::EXPORTS)
-        .filter(|_| !is_consuls)
+    let exported = if is_consuls { None } else { set(&t::EXPORTS) };
+    match exported
         .or_else(|| set(&t::IMPORTS))
         .or_else(|| set(&t::KV_REPLICATION))
     {

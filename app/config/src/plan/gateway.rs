@@ -53,8 +53,11 @@ pub struct GatewayPlan {
 impl GatewayPlan {
     /// The addresses that are advertised to other datacenters.
     pub fn advertised(&self) -> Vec<String> {
-        let Some(mut listen) = self.listen.filter(|_| self.configured_addresses.is_empty()) else {
+        if !self.configured_addresses.is_empty() {
             return self.configured_addresses.clone();
+        }
+        let Some(mut listen) = self.listen else {
+            return Vec::new();
         };
         if listen.ip().is_unspecified() {
             listen.set_ip(self.default_ip);
@@ -275,10 +278,11 @@ pub(super) fn plan(
         default_ip: advertise,
         peers,
         lan_port: u16::try_from(s.integer_in(&t::GATEWAY_LAN_PORT, 0..=65535)?).unwrap_or(0),
-        connect_from: s
-            .is_set(&t::GATEWAY_CONNECT_FROM)
-            .then(|| s.networks(&t::GATEWAY_CONNECT_FROM))
-            .transpose()?,
+        connect_from: if s.is_set(&t::GATEWAY_CONNECT_FROM) {
+            Some(s.networks(&t::GATEWAY_CONNECT_FROM)?)
+        } else {
+            None
+        },
         bbr: congestion == "bbr",
         relay: s.bool(&t::GATEWAY_RELAY),
         qlog_dir: s.optional_string(&t::GATEWAY_QLOG_DIR).map(PathBuf::from),

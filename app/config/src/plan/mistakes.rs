@@ -36,27 +36,34 @@ impl<'a> Inspection<'a> {
         let error = |error| ConfigError::new(origin, format!("service {id:?}: {error}"));
 
         let location = values::location(&service.address, service.port, &service.tagged_addresses);
-        self.mistakes.extend(location.err().map(|it| Mistake {
-            error: error(it),
-            withheld: vec![id.clone()],
-        }));
+        if let Err(fault) = location {
+            self.mistakes.push(Mistake {
+                error: error(fault),
+                withheld: vec![id.clone()],
+            });
+        }
         // Despite these, the service is checked and its answers are right.
         let mut others = vec![values::service_meta(&service.meta)];
         for key in ["check", "checks"] {
             others.extend(reader.blocks(key, |check| Ok(values::one_kind(check)))?);
         }
         let others = others.into_iter().filter_map(Result::err);
-        self.mistakes.extend(others.map(|it| error(it).into()));
+        self.mistakes
+            .extend(others.map(|fault| error(fault).into()));
         for key in ["check", "checks"] {
             let found = reader.blocks(key, |check| contradiction(check, Some(&id)))?;
             self.mistakes.extend(found.into_iter().flatten());
         }
 
         if let Some(first) = self.services.get(&id) {
-            let conflicting = (first.definition != service).then(|| id.clone());
+            let withheld = if first.definition == service {
+                Vec::new()
+            } else {
+                vec![id.clone()]
+            };
             self.mistakes.push(Mistake {
                 error: repeated("service", &id, origin, first.origin),
-                withheld: Vec::from_iter(conflicting),
+                withheld,
             });
             return Ok(());
         }
@@ -109,15 +116,19 @@ fn contradiction(
     check: &Reader<'_>,
     service: Option<&str>,
 ) -> Result<Option<Mistake>, ConfigError> {
-    let (id, other) = (check.string("id")?, check.string("check_id")?);
+    let id = check.string("id")?;
+    let other = check.string("check_id")?;
     if !id.is_empty() && !other.is_empty() && id != other {
         let text = format!("is {other:?}, but \"id\" is {id:?}; keep one");
         return Ok(Some(check.error("check_id", text).into()));
     }
     let owner = check.string("service_id")?;
-    let Some(service) = service.filter(|it| !owner.is_empty() && owner != *it) else {
+    let Some(service) = service else {
         return Ok(None);
     };
+    if owner.is_empty() || owner == service {
+        return Ok(None);
+    }
     let text = format!(
         "is {owner:?}, but the check stands in the service {service:?}; remove the key, or move the check"
     );

@@ -33,7 +33,7 @@ pub struct HintSources {
 
 impl Detection {
     fn new(s: &Settings, bind: IpAddr, join: &[String], data_dir: Option<&Path>) -> Option<Self> {
-        let hosts = |all: &[String]| Vec::from_iter(all.iter().filter_map(|it| host_of(it)));
+        let hosts = |all: &[String]| Vec::from_iter(all.iter().filter_map(|entry| host_of(entry)));
         let sources = HintSources {
             members: hosts(join),
             // A server that is alone has the argument of `federation create` only there.
@@ -52,7 +52,9 @@ impl Detection {
 impl HintSources {
     /// The host names among the hints. A plan does not wait for DNS, so it ignores them.
     pub fn host_names(&self) -> impl Iterator<Item = &String> {
-        self.named.iter().filter(|it| it.parse::<IpAddr>().is_err())
+        self.named
+            .iter()
+            .filter(|host| host.parse::<IpAddr>().is_err())
     }
 
     /// The hints, given the addresses of those names.
@@ -102,9 +104,12 @@ pub fn literal_addresses(all: &[String]) -> Vec<IpAddr> {
 /// The address that a gateway announces by default. `detected`: the node's address, unless that is
 /// configured.
 pub(super) fn gateway_ip(s: &Settings, detected: Option<&Choice>, advertise_wan: IpAddr) -> IpAddr {
-    let Some(choice) = detected.filter(|_| !has_wan_address(s)) else {
+    let Some(choice) = detected else {
         return advertise_wan;
     };
+    if has_wan_address(s) {
+        return advertise_wan;
+    }
     let peers = literal_addresses(&s.list(&t::GATEWAY_PEERS));
     advertise::for_gateway(choice, &peers, &Host::read(&peers))
 }

@@ -13,21 +13,24 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::{sleep, timeout};
 
-/// It covers one lost packet.
+/// The timeout of a connection, which covers one lost packet.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The head start of each member over the next, so that usually only one gets a connection.
 const HEAD_START: Duration = Duration::from_millis(100);
 
 /// Connects to the members' ports of gossip. `unreached`: the address at which no gossip arrives.
 pub(super) async fn run(probe: &Probe, all: &[Member], unreached: Option<IpAddr>) -> Finding {
-    let mut members = Vec::from_iter(all.iter().filter(|it| probe.members.contains(&it.ip())));
+    let mut members = Vec::from_iter(
+        all.iter()
+            .filter(|member| probe.members.contains(&member.ip())),
+    );
     // A member with the other version of IP cannot be probed from that address.
-    members.retain(|it| it.addr.is_ipv4() == probe.source.is_ipv4());
+    members.retain(|member| member.addr.is_ipv4() == probe.source.is_ipv4());
     if any_accepts(Some(probe.source), &members).await {
         return Finding::Reached;
     }
     // A client may advertise a VPN that accepts only its own addresses, and reach this host another way.
-    members.retain(|it| it.is_server());
+    members.retain(|member| member.is_server());
     if unreached == Some(probe.source) || any_accepts(None, &members).await {
         return Finding::Unreached;
     }

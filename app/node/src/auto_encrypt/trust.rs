@@ -36,10 +36,11 @@ const KEY_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Lets agents with certificates of the servers connect to this node, unless they are locked out.
 pub(crate) fn accept_agents(shared: &Shared, servers: &Servers, gossip: &Gossip) {
-    let (materials, is_server) = (&shared.materials, shared.plan.server);
-    let of_server = materials.rpc.as_ref().filter(|_| is_server);
-    let Some(material) = materials.gateway.as_ref().or(of_server) else {
-        return;
+    let is_server = shared.plan.server;
+    let material = match (&shared.materials.gateway, &shared.materials.rpc) {
+        (Some(gateway), _) => gateway,
+        (None, Some(rpc)) if is_server => rpc,
+        _ => return,
     };
     shared.spawn(announce(material.clone(), gossip.clone()));
     if !is_server {
@@ -76,8 +77,8 @@ fn enforced(material: &Material) -> u64 {
 /// The last lock-out that one of these members announces as a live server.
 fn announced<'a>(members: impl IntoIterator<Item = &'a Member>) -> u64 {
     let members = members.into_iter();
-    let servers = members.filter(|it| it.is_server() && it.is_alive());
-    let serials = servers.filter_map(|it| it.tag(tag::LOCK_OUT).parse().ok());
+    let servers = members.filter(|member| member.is_server() && member.is_alive());
+    let serials = servers.filter_map(|member| member.tag(tag::LOCK_OUT).parse().ok());
     serials.max().unwrap_or(0)
 }
 
@@ -138,7 +139,8 @@ impl Follower {
     }
 
     async fn fetch_until_current(&self) -> Duration {
-        let (mut failures, mut last_error) = (0_u32, String::new());
+        let mut failures = 0_u32;
+        let mut last_error = String::new();
         loop {
             let reason = match self.fetch().await {
                 Ok(lifetime) => return lifetime,
@@ -168,7 +170,9 @@ impl Follower {
         let mut servers = Vec::from_iter(self.servers.addresses());
         servers.sort_by_key(|address| {
             Reverse(announced(
-                members.iter().filter(|it| it.rpc_addr() == Some(*address)),
+                members
+                    .iter()
+                    .filter(|member| member.rpc_addr() == Some(*address)),
             ))
         });
         let csr = KeyRequest::new(None)?.csr;

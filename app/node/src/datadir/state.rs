@@ -78,7 +78,7 @@ fn forbidden(path: PathBuf, depth: usize) -> Option<PathBuf> {
 }
 
 fn has_extension(path: &Path, extension: &str) -> bool {
-    path.extension().is_some_and(|it| it == extension)
+    path.extension().is_some_and(|own| own == extension)
 }
 
 /// The kinds of damaged files that lie in a data directory.

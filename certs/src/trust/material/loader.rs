@@ -114,11 +114,15 @@ fn read(files: &Files) -> Result<FileContents, LoadError> {
             .map(|p| read_file(p).map(|bytes| (p.clone(), bytes)))
             .transpose()
     };
-    let (mut cert, mut key) = (one(&files.cert)?, one(&files.key)?);
+    let mut cert = one(&files.cert)?;
+    let mut key = one(&files.key)?;
     // Files with one data directory share one reading of its ledger. That of the CAs comes last.
-    let (mut ledger, mut directory) = (in_force::Ledger::default(), None);
+    let mut ledger = in_force::Ledger::default();
+    let mut ledger_directory = None;
     for (path, bytes) in cert.iter_mut().chain(&mut key).chain(&mut ca) {
-        if directory.replace(in_force::data_dir(path)) != directory {
+        let directory = Some(in_force::data_dir(path));
+        if directory != ledger_directory {
+            ledger_directory = directory;
             ledger = in_force::ledger_of(path).map_err(|error| LoadError(error.to_string()))?;
         }
         if let Some(text) = ledger.apply(&String::from_utf8_lossy(bytes)) {

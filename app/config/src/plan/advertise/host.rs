@@ -58,7 +58,7 @@ impl Kind {
         // Docker appends the ID of a network. A bridge such as `br-mgmt` is a real network.
         let is_dockers = name
             .strip_prefix("br-")
-            .is_some_and(|id| id.len() == 12 && id.bytes().all(|it| it.is_ascii_hexdigit()));
+            .is_some_and(|id| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit()));
         if SHARED.contains(&name) {
             Self::Shared
         } else if is_dockers || is_among(BRIDGES) {
@@ -88,7 +88,7 @@ impl Address {
     }
 }
 
-/// See the module.
+/// The addresses and routes of this host at one moment.
 #[derive(Debug, Clone)]
 pub struct Host {
     pub(super) addresses: Vec<Address>,
@@ -102,18 +102,22 @@ impl Host {
         // The file is missing without IPv6.
         let table = std::fs::read_to_string("/proc/self/net/if_inet6").unwrap_or_default();
         let temporary = temporary_addresses(&table);
-        let found = if_addrs::get_if_addrs().unwrap_or_default();
-        let addresses = found.into_iter().map(|it| Address {
-            ip: it.ip(),
-            kind: match Kind::of_interface(&it.name) {
-                _ if temporary.contains(&it.ip()) => Kind::Temporary,
-                Kind::Stable if it.is_p2p() => Kind::Tunnel,
+        let mut addresses = Vec::new();
+        for interface in if_addrs::get_if_addrs().unwrap_or_default() {
+            let ip = interface.ip();
+            let kind = match Kind::of_interface(&interface.name) {
+                _ if temporary.contains(&ip) => Kind::Temporary,
+                Kind::Stable if interface.is_p2p() => Kind::Tunnel,
                 kind => kind,
-            },
-            interface: it.name,
-            is_default: false,
-        });
-        Self::new(addresses.collect(), targets, route_source)
+            };
+            addresses.push(Address {
+                ip,
+                interface: interface.name,
+                kind,
+                is_default: false,
+            });
+        }
+        Self::new(addresses, targets, route_source)
     }
 
     /// Completes what the interfaces say with the routes.
@@ -122,16 +126,18 @@ impl Host {
         targets: &[IpAddr],
         route_source: impl Fn(IpAddr) -> Option<IpAddr>,
     ) -> Self {
-        // The route to a member on this host, or to a floating address, says nothing.
-        let is_elsewhere = |ip: &IpAddr| addresses.iter().all(|it| it.ip != *ip);
-        let targets = targets.iter().copied().chain(ROUTE_PROBES);
-        let routes = targets.filter(is_elsewhere).filter_map(|target| {
-            let source = route_source(target)?;
-            Some((target, lasting(source, &addresses).unwrap_or(source)))
-        });
-        let sources = BTreeMap::from_iter(routes);
+        let mut sources = BTreeMap::new();
+        for target in targets.iter().copied().chain(ROUTE_PROBES) {
+            // The route to a member on this host, or to a floating address, says nothing.
+            if addresses.iter().any(|address| address.ip == target) {
+                continue;
+            }
+            if let Some(source) = route_source(target) {
+                sources.insert(target, lasting(source, &addresses).unwrap_or(source));
+            }
+        }
 
-        addresses.retain(|it| is_reachable(it.ip));
+        addresses.retain(|address| is_reachable(address.ip));
         for address in &mut addresses {
             let leads_to = |target: &IpAddr| sources.get(target) == Some(&address.ip);
             address.is_default = ROUTE_PROBES.iter().any(leads_to);
@@ -149,8 +155,8 @@ impl Host {
     }
 
     pub(super) fn address(&self, ip: IpAddr) -> Option<&Address> {
-        let all = self.addresses.iter().filter(|it| it.ip == ip);
-        all.min_by_key(|it| it.kind)
+        let all = self.addresses.iter().filter(|address| address.ip == ip);
+        all.min_by_key(|address| address.kind)
     }
 
     /// The source of the route to another host, if that route was read.
@@ -167,29 +173,39 @@ impl Host {
 
 /// The stable address from which a temporary one is derived, which has the same first 64 bits.
 fn lasting(ip: IpAddr, all: &[Address]) -> Option<IpAddr> {
-    let prefix = |ip: IpAddr| match ip {
+    let temporary = all
+        .iter()
+        .find(|address| address.kind == Kind::Temporary && address.ip == ip)?;
+    let stable = all.iter().find(|address| {
+        address.kind != Kind::Temporary
+            && address.interface == temporary.interface
+            && prefix_64(address.ip) == prefix_64(ip)
+    })?;
+    Some(stable.ip)
+}
+
+fn prefix_64(ip: IpAddr) -> Option<u128> {
+    match ip {
         IpAddr::V4(_) => None,
         IpAddr::V6(ip) => Some(ip.to_bits() >> 64),
-    };
-    let (temporary, others): (Vec<_>, Vec<_>) =
-        all.iter().partition(|it| it.kind == Kind::Temporary);
-    let temporary = temporary.into_iter().find(|it| it.ip == ip)?;
-    let stable = others
-        .into_iter()
-        .find(|it| it.interface == temporary.interface && prefix(it.ip) == prefix(ip))?;
-    Some(stable.ip)
+    }
 }
 
 /// Parses `/proc/net/if_inet6`, whose columns are the address, the interface's number, the length of the
 /// prefix, the scope, the flags and the interface's name.
 fn temporary_addresses(table: &str) -> Vec<IpAddr> {
-    let temporary = |line: &str| {
-        let mut columns = line.split_whitespace();
-        let ip = u128::from_str_radix(columns.next()?, 16).ok()?;
-        let flags = u32::from_str_radix(columns.nth(3)?, 16).ok()?;
-        (flags & TEMPORARY_FLAG != 0).then(|| IpAddr::from(Ipv6Addr::from_bits(ip)))
-    };
-    table.lines().filter_map(temporary).collect()
+    table.lines().filter_map(temporary_address).collect()
+}
+
+/// The address in a line of that table, if it is a temporary one.
+fn temporary_address(line: &str) -> Option<IpAddr> {
+    let mut columns = line.split_whitespace();
+    let ip = u128::from_str_radix(columns.next()?, 16).ok()?;
+    let flags = u32::from_str_radix(columns.nth(3)?, 16).ok()?;
+    if flags & TEMPORARY_FLAG == 0 {
+        return None;
+    }
+    Some(IpAddr::from(Ipv6Addr::from_bits(ip)))
 }
 
 /// The source address of the route to an address. Connecting a UDP socket consults the routing table and
@@ -215,10 +231,12 @@ pub fn default_route_sources() -> Vec<IpAddr> {
 
 /// The address from which this host reaches other datacenters, given the addresses of their gateways.
 pub fn outward(gateways: &[IpAddr]) -> Option<IpAddr> {
-    Host::read(gateways).outward(gateways).map(|it| it.ip)
+    Host::read(gateways)
+        .outward(gateways)
+        .map(|address| address.ip)
 }
 
 /// Whether an interface of this host has the address.
 pub fn is_own(ip: IpAddr) -> bool {
-    sockaddr::host(None).iter().any(|it| it.ip == ip)
+    sockaddr::host(None).iter().any(|address| address.ip == ip)
 }

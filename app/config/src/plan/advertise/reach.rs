@@ -35,10 +35,13 @@ pub struct Probe {
     pub members: Vec<IpAddr>,
 }
 
-/// See the module.
+/// Tracks whether the members reach an address that the routes to them bypass.
 #[derive(Debug, Default)]
-pub struct Reach(Option<Bypassed>);
+pub struct Reach {
+    bypassed: Option<Bypassed>,
+}
 
+/// An address that no route to a member has as its source, and the state of its probes.
 #[derive(Debug)]
 struct Bypassed {
     probe: Probe,
@@ -52,24 +55,29 @@ impl Reach {
     /// Follows the host's routes. An address that one of them has as its source is never left, so a
     /// firewall alone moves nothing.
     pub fn watch(&mut self, now: Instant, current: &Choice, hints: &Hints, host: &Host) {
-        let may_leave = (current.basis <= Basis::Proven).then_some(current.ip);
+        let source = match self.unreached() {
+            Some(ip) => ip,
+            None if current.basis <= Basis::Proven => current.ip,
+            // A node never leaves an address that is named or inherited.
+            None => {
+                self.bypassed = None;
+                return;
+            }
+        };
         let members = hints.witnesses(host);
-        let sources = Vec::from_iter(members.iter().filter_map(|ip| host.source_for(*ip)));
-        let is_bypassed = |ip: &IpAddr| {
-            let is_source = sources.iter().any(|it| it.ip == *ip);
-            host.address(*ip).is_some() && !sources.is_empty() && !is_source
-        };
-        let Some(source) = self.unreached().or(may_leave).filter(is_bypassed) else {
-            self.0 = None;
+        if !is_bypassed(source, members, host) {
+            self.bypassed = None;
             return;
-        };
+        }
 
         let members = members.to_vec();
-        if let Some(known) = self.0.as_mut().filter(|it| it.probe.source == source) {
+        if let Some(known) = &mut self.bypassed
+            && known.probe.source == source
+        {
             known.probe.members = members;
             return;
         }
-        self.0 = Some(Bypassed {
+        self.bypassed = Some(Bypassed {
             probe: Probe { source, members },
             patience: SHORT_PATIENCE,
             next_probe: now,
@@ -80,13 +88,15 @@ impl Reach {
 
     /// The probe that is due.
     pub fn due(&self, now: Instant) -> Option<Probe> {
-        let due = self.0.as_ref().filter(|it| now >= it.next_probe)?;
-        Some(due.probe.clone())
+        match &self.bypassed {
+            Some(bypassed) if now >= bypassed.next_probe => Some(bypassed.probe.clone()),
+            _ => None,
+        }
     }
 
     /// Notes the result of the probe that was due.
     pub fn note(&mut self, now: Instant, finding: Finding) {
-        let Some(bypassed) = &mut self.0 else {
+        let Some(bypassed) = &mut self.bypassed else {
             return;
         };
         match finding {
@@ -108,7 +118,17 @@ impl Reach {
 
     /// The address that counts as absent.
     pub fn unreached(&self) -> Option<IpAddr> {
-        let left = self.0.as_ref().filter(|it| it.is_left)?;
-        Some(left.probe.source)
+        match &self.bypassed {
+            Some(bypassed) if bypassed.is_left => Some(bypassed.probe.source),
+            _ => None,
+        }
     }
+}
+
+/// Whether the host has this address and routes to the members, but none with the address as its source.
+fn is_bypassed(ip: IpAddr, members: &[IpAddr], host: &Host) -> bool {
+    let sources = Vec::from_iter(members.iter().filter_map(|member| host.source_for(*member)));
+    host.address(ip).is_some()
+        && !sources.is_empty()
+        && sources.iter().all(|source| source.ip != ip)
 }

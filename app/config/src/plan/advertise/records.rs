@@ -29,7 +29,7 @@ pub fn machine_text(host_id: &str, ip: IpAddr, basis: Option<Basis>) -> String {
 
 /// The content of [`PROOFS_FILE`].
 pub fn proofs_text(proofs: &[Proof]) -> String {
-    let line = |it: &Proof| format!("{} {}\n", it.ip, it.interface);
+    let line = |proof: &Proof| format!("{} {}\n", proof.ip, proof.interface);
     proofs.iter().map(line).collect()
 }
 
@@ -38,20 +38,21 @@ pub fn load(data_dir: &Path) -> Hints {
     let previous = previous(data_dir);
     let inherited = previous.filter(|(_, basis)| *basis == Basis::Inherited);
     let proofs = files::read_text(data_dir.join(PROOFS_FILE)).unwrap_or_default();
-    let proof = |line: &str| {
-        let (ip, interface) = line.split_once(' ')?;
-        Some(Proof {
-            ip: ip.parse().ok()?,
-            interface: interface.to_owned(),
-        })
-    };
-    let proofs = Vec::from_iter(proofs.lines().filter_map(proof));
+    let proofs = Vec::from_iter(proofs.lines().filter_map(parse_proof));
     Hints {
         inherited: inherited.map(|(ip, _)| ip),
-        previous: previous.or(proofs.first().map(|it| (it.ip, Basis::Proven))),
+        previous: previous.or(proofs.first().map(|proof| (proof.ip, Basis::Proven))),
         proofs,
         ..Hints::default()
     }
+}
+
+fn parse_proof(line: &str) -> Option<Proof> {
+    let (ip, interface) = line.split_once(' ')?;
+    Some(Proof {
+        ip: ip.parse().ok()?,
+        interface: interface.to_owned(),
+    })
 }
 
 fn previous(data_dir: &Path) -> Option<(IpAddr, Basis)> {
