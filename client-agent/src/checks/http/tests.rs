@@ -78,6 +78,18 @@ async fn statuses() {
 }
 
 #[tokio::test]
+async fn headers_that_pass_in_consul_pass() {
+    let many = (0..120)
+        .map(|number| format!("X-{number}: 1\r\n"))
+        .collect();
+    for headers in ["Served By: one\r\n".to_owned(), many] {
+        let addr = server(move |_| response("200 OK", &headers, "")).await;
+        let outcome = go(&check(format!("http://{addr}/"))).await;
+        assert_eq!(outcome.status, Status::Passing, "{}", outcome.output);
+    }
+}
+
+#[tokio::test]
 async fn nobody_listens() {
     // Bound without listening, so that no other process gets the port.
     let refuses = tokio::net::TcpSocket::new_v4().unwrap();

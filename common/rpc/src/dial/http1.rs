@@ -12,6 +12,9 @@ use tokio::task::JoinSet;
 
 use crate::stream::{AnyStream, Stream};
 
+/// Go limits only the size of all headers, and hyper's default of 100 is too few for some services.
+const MAX_HEADERS: usize = 1000;
+
 /// The body of a response. Dropping it closes the connection.
 #[derive(Debug)]
 pub struct ResponseBody {
@@ -41,6 +44,8 @@ async fn send(
         .title_case_headers(true)
         .allow_spaces_after_header_name_in_responses(true)
         .allow_obsolete_multiline_headers_in_responses(true)
+        .ignore_invalid_headers_in_responses(true)
+        .max_headers(MAX_HEADERS)
         .handshake(TokioIo::new(stream))
         .await?;
     let mut tasks = JoinSet::new();
