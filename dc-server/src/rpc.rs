@@ -67,7 +67,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use crate::access::RightsChanged;
-use crate::access::acl::Acls;
+use crate::access::acl::{Acls, Credential};
 use crate::access::exports::Sharing;
 use crate::access::exports::enforcer::Exports;
 use crate::access::machines::SecretsSource;
@@ -303,6 +303,19 @@ impl<L: Log> Handlers<L> {
             filtered: false,
             token_version: None,
         }
+    }
+
+    /// A token from another datacenter arrives in a form that is valid only here. The primary would
+    /// answer a forwarded write with "ACL not found".
+    fn check_token_reaches_primary(&self, meta: &Meta, primary: &str) -> Result<(), Status> {
+        if self.acls.is_some() && matches!(Credential::of(meta), Credential::Derived(_)) {
+            return Err(Reason::Refused.status(format!(
+                "this is written in the primary datacenter {primary}: send the request there; {} \
+                 cannot forward your token",
+                self.datacenter
+            )));
+        }
+        Ok(())
     }
 
     /// Reads, as a blocking query if the request's headers ask for one.

@@ -661,3 +661,32 @@ fn no_acknowledged_write_is_lost() {
     println!("{total} acknowledged writes, none lost");
     assert!(total >= 200);
 }
+
+#[test]
+fn a_config_write_for_a_secondary_is_sent_back_to_the_primary() {
+    const ROOT: &str = "6a1253d2-1785-24fd-91c2-f8e78c745511";
+    let mut federation = Federation::prepare("config-elsewhere", 2, 1);
+    federation.configure(|_| {
+        let tokens = json!({"master": ROOT, "agent": ROOT, "replication": ROOT, "default": ROOT});
+        json!({"primary_datacenter": "dc1", "acl": {
+            "enabled": true, "default_policy": "deny", "tokens": tokens,
+        }})
+    });
+    federation.nodes.iter_mut().for_each(Node::start);
+    federation.settle();
+    let entry = json!({"Kind": "service-resolver", "Name": "web"}).to_string();
+    federation
+        .agent("dc2")
+        .put("/v1/config", &entry)
+        .ok()
+        .unwrap();
+
+    let refusal = federation
+        .agent("dc1")
+        .put("/v1/config?dc=dc2", &entry)
+        .text();
+    assert!(
+        refusal.contains("written in the primary datacenter dc1"),
+        "{refusal}"
+    );
+}

@@ -55,13 +55,7 @@ impl<L: Log> Service<L> {
         if local {
             return Ok(None);
         }
-        if let Credential::Derived(_) = Credential::of(meta) {
-            return Err(Reason::Refused.status(format!(
-                "this is written in the primary datacenter {primary}: send the request there; {} \
-                 cannot forward your token",
-                self.datacenter
-            )));
-        }
+        self.check_token_reaches_primary(meta, &primary)?;
         if handed_on {
             return Err(not_the_primary(&self.datacenter, &primary));
         }

@@ -86,6 +86,7 @@ impl<L: Log> Config for Service<L> {
             if request.handed_on {
                 return Err(not_the_primary(&self.datacenter, &primary));
             }
+            self.check_token_reaches_primary(&meta, &primary)?;
 
             let meta = Meta {
                 datacenter: Some(primary.clone()),
