@@ -78,6 +78,7 @@ groups:
         annotations:
           summary: '{{ $labels.service }} has failed over from {{ $labels.dc }} to {{ $labels.datacenter }}. `causeway resolve {{ $labels.service }}` shows why.'
       # The delay lets the few refusals of a deploy pass.
+      # The window needs a scrape interval of one minute or less. One of five minutes would fire for a single deploy.
       - alert: CausewayConnectionsRefused
         expr: 'sum by (dc, side, datacenter, service) (increase(causeway_flows_refused_total{why!="withdrawn"}[2m]) > 0 or (causeway_flows_refused_total{why!="withdrawn"} > 0 unless causeway_flows_refused_total offset 2m))'
         for: 5m
