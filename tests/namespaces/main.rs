@@ -14,6 +14,7 @@ mod private_addresses;
 mod proven_address;
 mod roaming;
 mod segments;
+mod tutorial;
 
 use causeway_testkit::{disturbance, harness, lab};
 
