@@ -46,7 +46,7 @@ pub(crate) struct Failover {
     /// Since when each datacenter has had a healthy instance in a current view.
     healthy_since: BTreeMap<usize, Duration>,
     /// How often each datacenter has become unreachable, and whether it is now.
-    lapses: BTreeMap<usize, (u32, bool)>,
+    path_failures: BTreeMap<usize, (u32, bool)>,
     trace: Trace,
 }
 
@@ -96,7 +96,7 @@ impl Failover {
             machine,
             chosen: own,
             healthy_since,
-            lapses: BTreeMap::new(),
+            path_failures: BTreeMap::new(),
             trace,
         }
     }
@@ -114,7 +114,7 @@ impl Failover {
         }
         if self.incarnation != datacenters[self.own].incarnation(AGENT) {
             (self.incarnation, self.chosen) = (datacenters[self.own].incarnation(AGENT), self.own);
-            (self.machine, self.healthy_since, self.lapses) = Default::default();
+            (self.machine, self.healthy_since, self.path_failures) = Default::default();
         }
 
         let known = |datacenter: usize| {
@@ -157,7 +157,7 @@ impl Failover {
                 || is_trusted(views[datacenter].seen()) && known[datacenter].linked
         };
         for datacenter in 0..datacenters.len() {
-            let (count, was_lost) = self.lapses.entry(datacenter).or_default();
+            let (count, was_lost) = self.path_failures.entry(datacenter).or_default();
             let is_lost = had_one(datacenter) && !is_current(datacenter);
             *count += u32::from(is_lost && !*was_lost);
             *was_lost = is_lost;
@@ -194,7 +194,7 @@ impl Failover {
         // A datacenter that was lost more than once may be on probation for seven periods.
         let probation = |datacenter: usize| {
             let was_flapping = self
-                .lapses
+                .path_failures
                 .get(&datacenter)
                 .is_some_and(|(count, _)| *count > 1);
             HYSTERESIS * if was_flapping { 7 } else { 0 }

@@ -1,4 +1,5 @@
-//! Drains, shares and the forecast of a loss, as `docs/resolving.md` describes them.
+//! Drains, shares and the forecast of a loss, as `docs/resolving.md` and
+//! `docs/reference/service-resolver.md` describe them.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
