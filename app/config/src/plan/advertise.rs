@@ -372,7 +372,7 @@ pub fn for_gateway(node: &Choice, peers: &[IpAddr], host: &Host) -> IpAddr {
         return node.ip;
     }
     let is_public = |address: &&Address| {
-        address.kind == Kind::Stable
+        (address.kind == Kind::Stable || address.is_point_to_point_uplink())
             && !sockaddr::is_private(address.ip)
             && (address.ip.is_ipv4() || node.ip.is_ipv6())
     };

@@ -86,6 +86,13 @@ impl Address {
     pub(super) fn is_makeshift(&self) -> bool {
         self.kind > Kind::Tunnel
     }
+
+    /// Whether it is the host's own line, such as PPPoE, which is point-to-point like a VPN.
+    pub(super) fn is_point_to_point_uplink(&self) -> bool {
+        self.kind == Kind::Tunnel
+            && self.is_default
+            && Kind::of_interface(&self.interface) == Kind::Stable
+    }
 }
 
 /// The addresses and routes of this host at one moment.

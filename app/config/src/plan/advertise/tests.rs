@@ -33,6 +33,8 @@ fn host(text: &str, targets: &[IpAddr]) -> Host {
             interface: interface.to_owned(),
             kind: match marked.contains('~') {
                 true => Kind::Temporary,
+                // The kernel marks it as point-to-point.
+                false if interface == "ppp0" => Kind::Tunnel,
                 false => Kind::of_interface(interface),
             },
             is_default: false,
@@ -387,6 +389,9 @@ fn a_gateway_announces_the_address_of_its_node_or_a_public_one() {
         ("10.1.0.9 *8.8.4.4", Named, "9.9.9.9", "10.1.0.9"),
         ("10.1.0.9 *10.2.0.9", Proven, "9.9.9.9", "10.1.0.9"),
         ("10.1.0.9 100.101.0.5@tailscale0>9.9.9.9", Proven, "9.9.9.9", "10.1.0.9"),
+        ("10.1.0.9 *8.8.4.4@ppp0", Proven, "9.9.9.9", "8.8.4.4"),
+        ("10.1.0.9 8.8.4.4@ppp0>9.9.9.9", Proven, "9.9.9.9", "10.1.0.9"),
+        ("10.1.0.9 *8.8.4.4@tun0", Proven, "9.9.9.9", "10.1.0.9"),
         ("10.1.0.9 *2001:4860::7", Proven, "", "10.1.0.9"),
         ("172.17.0.1@docker0", Proven, "9.9.9.9", "10.1.0.9"),
     ] {
