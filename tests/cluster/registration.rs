@@ -119,3 +119,22 @@ fn a_client_finds_what_it_registered_as_soon_as_it_is_answered() {
     put(agent, "/v1/agent/maintenance?enable=false", &Value::Null);
     assert_eq!(seen(agent, "own-1"), [1, 1, 1], "and out of it");
 }
+
+#[test]
+fn a_service_that_the_agent_shows_can_be_registered_again() {
+    const REGISTER: &str = "/v1/agent/service/register";
+    let federation = Federation::start("write-back", 1, 1);
+    let agent = federation.agent("dc1");
+    put(agent, REGISTER, &json!({"Name": "web", "Port": 80}));
+    let read = || agent.get("/v1/agent/service/web").json().unwrap();
+
+    let mut service = read();
+    assert_eq!(service["Datacenter"], "dc1");
+    service["Name"] = service.as_object_mut().unwrap().remove("Service").unwrap();
+    service["Tags"] = json!(["new"]);
+    put(agent, REGISTER, &service);
+    assert_eq!(read()["Tags"], json!(["new"]));
+
+    service["Datacenter"] = json!("dc2");
+    assert_eq!(agent.put(REGISTER, &service.to_string()).code, 400);
+}

@@ -178,9 +178,19 @@ fn replaced_checks(known: &Local, mut service: ServiceDefinition) -> Vec<String>
         .collect()
 }
 
+/// The agent adds its datacenter to the services that it shows, and scripts write those back. Another
+/// datacenter stays in the body and is refused, because the service would not be registered there.
+fn without_own_datacenter(mut body: serde_json::Value, own: &str) -> serde_json::Value {
+    if let Some(fields) = body.as_object_mut() {
+        fields.retain(|key, value| !(key.eq_ignore_ascii_case("Datacenter") && *value == own));
+    }
+    body
+}
+
 pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
     let token = super::token(call)?;
     let (mut service, body) = decode::parse(&call.body)
+        .map(|body| without_own_datacenter(body, &call.ctx.info.datacenter))
         .and_then(|body| Ok((decode::service(&body)?, body)))
         .map_err(|error| match error.0.as_str() {
             decode::BAD_SERVICE_CHECK_STATUS
