@@ -6,6 +6,7 @@
 use std::fs;
 
 use causeway_testkit::deployment::{Deployment, Machine, Options, copy_directory, printed};
+use causeway_testkit::harness::http::Answer;
 use causeway_testkit::harness::{TEST_TIMEOUT, wait, wait_for_log};
 use serde_json::{Value, json};
 
@@ -37,96 +38,151 @@ enum Report {
     Doctor(&'static str),
 }
 
-impl Report {
-    /// `Ok` if the report says that all is well. The error has what it says instead.
-    fn read(self, machine: &Machine, token: &str) -> Result<(), String> {
-        let get = |path: &str| machine.get(path, token);
-        let holds = |is_good: bool, text: &dyn ToString| {
-            if is_good {
-                Ok(())
-            } else {
-                Err(text.to_string())
-            }
-        };
-        let json = |path: &str, is_good: &dyn Fn(&Value) -> bool| {
-            get(path)
-                .json()
-                .and_then(|value| holds(is_good(&value), &value))
-        };
-        let any = |list: &Value, is_wanted: &dyn Fn(&Value) -> bool| {
-            list.as_array().into_iter().flatten().any(is_wanted)
-        };
-        let has_leader = |value: &Value| any(&value["Servers"], &|server| server["Leader"] == true);
-        let gauge = |name: &str, label: &str| {
-            let is_one = |gauge: &Value| {
-                gauge["Name"]
-                    .as_str()
-                    .is_some_and(|found| found.replace('.', "_").ends_with(name))
-                    && gauge["Labels"].to_string().contains(label)
-                    && gauge["Value"].as_f64() == Some(1.0)
-            };
-            json("/v1/agent/metrics", &|metrics| {
-                any(&metrics["Gauges"], &is_one)
-            })
-        };
-        let has_line = |args: &[&str], is_wanted: &dyn Fn(&str) -> bool| {
-            let text = printed(&machine.cli_as(token, args));
-            holds(text.lines().any(is_wanted), &text)
-        };
-        let knows_leader = |path: &str| {
-            let answer = get(path).ok()?;
-            holds(
-                answer.header("x-consul-knownleader") == Some("true"),
-                &format!("{:?}", answer.headers),
-            )
-        };
+/// The meaning of a report, with its text.
+#[derive(Debug)]
+enum Reading {
+    AllIsWell,
+    /// It says that something is wrong or unknown.
+    Trouble(#[allow(dead_code, reason = "a failed wait prints it")] String),
+    /// It says neither, as a cut response, a refused token or an unexpected document do.
+    Broken(#[allow(dead_code, reason = "a failed wait prints it")] String),
+}
 
-        match self {
-            StatusLeader => json("/v1/status/leader", &|leader| leader != ""),
-            KnownLeaderHeader => knows_leader("/v1/catalog/nodes?stale"),
-            AgentSelfLeader => json("/v1/agent/self", &|own| {
-                own["Stats"]["consul"]["leader"] == "true"
-            }),
-            IsLeaderMetric => gauge("server_isLeader", ""),
-            RaftConfiguration => get("/v1/operator/raft/configuration").ok().map(drop),
-            StaleRaftConfiguration => json("/v1/operator/raft/configuration?stale", &has_leader),
-            ListPeers => has_line(&["operator", "raft", "list-peers", "-stale"], &|line| {
-                line.contains(" leader ")
-            }),
-            AutopilotHealth => get("/v1/operator/autopilot/health").ok().map(drop),
-            AutopilotState => json("/v1/operator/autopilot/state", &|state| {
-                state["Leader"] != ""
-            }),
-            AclReplication => json("/v1/acl/replication", &|state| {
-                state["Running"] == true && state["LastErrorMessage"].is_null()
-            }),
-            LinkState(other) => json("/v1/federation/sites", &|all| {
-                any(all, &|one| {
-                    one["Datacenter"] == other && one["State"] == "linked"
-                })
-            }),
-            Peering(other) => json(&format!("/v1/peering/{other}"), &|peer| {
-                peer["State"] == "ACTIVE"
-            }),
-            LinkMetric(other) => gauge("gateway_site_linked", other),
-            FederationList(other) => has_line(&["federation", "list"], &|line| {
-                line.starts_with(other) && line.contains(" linked ")
-            }),
-            RemoteRead(other) => knows_leader(&format!("/v1/health/service/web?stale&dc={other}")),
-            Doctor(check) => json(
-                &format!("/v1/federation/doctor/{}", machine.datacenter),
-                &|findings| {
-                    // The check `servers` appears only when it fails.
-                    let is_bad = any(findings, &|finding| {
-                        finding["Check"] == check && finding["Verdict"] != "PASS"
-                    });
-                    !is_bad
-                        && (check == "servers"
-                            || any(findings, &|finding| finding["Check"] == check))
-                },
-            ),
+impl Reading {
+    /// `is_well`: `None` if the text is not what this report looks like.
+    fn new(is_well: Option<bool>, text: String) -> Self {
+        match is_well {
+            Some(true) => Self::AllIsWell,
+            Some(false) => Self::Trouble(text),
+            None => Self::Broken(text),
         }
     }
+}
+
+/// The values of `X-Causeway-Reason` with which an error reports an outage.
+const OUTAGES: [&str; 3] = ["no-leader", "unreachable", "deadline"];
+
+/// Asks one machine.
+struct Reader<'a> {
+    machine: &'a Machine,
+    token: &'a str,
+}
+
+impl Reader<'_> {
+    fn response(&self, path: &str, is_well: impl Fn(&Answer) -> Option<bool>) -> Reading {
+        let answer = self.machine.get(path, self.token);
+        let reason = answer.header("x-causeway-reason").unwrap_or_default();
+        let text = format!("{} {reason} {}", answer.code, answer.text());
+        match answer.code {
+            // Autopilot sends its usual document with 429 while a server is unhealthy.
+            200 | 429 => Reading::new(is_well(&answer), text),
+            500 if OUTAGES.contains(&reason) => Reading::Trouble(text),
+            _ => Reading::Broken(text),
+        }
+    }
+
+    fn json(&self, path: &str, is_well: impl Fn(&Value) -> Option<bool>) -> Reading {
+        self.response(path, |answer| {
+            is_well(&serde_json::from_slice(&answer.body).ok()?)
+        })
+    }
+
+    fn knows_leader(&self, path: &str) -> Reading {
+        self.response(path, |answer| {
+            answer.header("x-consul-knownleader")?.parse().ok()
+        })
+    }
+
+    /// The gauge must exist: an alert on its value would not fire without it.
+    fn gauge_is_one(&self, name: &str, label: &str) -> Reading {
+        self.json("/v1/agent/metrics", |metrics| {
+            let gauge = metrics["Gauges"].as_array()?.iter().find(|gauge| {
+                let found = gauge["Name"].as_str().unwrap_or_default().replace('.', "_");
+                found.ends_with(name) && gauge["Labels"].to_string().contains(label)
+            })?;
+            Some(gauge["Value"].as_f64()? == 1.0)
+        })
+    }
+
+    /// Runs a command that prints a table with this heading, or passes on the agent's error.
+    fn table(&self, args: &[&str], heading: &str, is_well: impl Fn(&str) -> bool) -> Reading {
+        let output = self.machine.cli_as(self.token, args);
+        let text = printed(&output);
+        if text.lines().any(|line| line.starts_with(heading)) {
+            return Reading::new(Some(text.lines().any(is_well)), text);
+        }
+        if output.status.code() == Some(1) && text.contains("response code: 500") {
+            return Reading::Trouble(text);
+        }
+        Reading::Broken(text)
+    }
+
+    fn read(&self, report: Report) -> Reading {
+        let has_leader = |configuration: &Value| {
+            let servers = configuration["Servers"].as_array()?;
+            Some(servers.iter().any(|server| server["Leader"] == true))
+        };
+        match report {
+            StatusLeader => self.json("/v1/status/leader", |leader| {
+                Some(!leader.as_str()?.is_empty())
+            }),
+            KnownLeaderHeader => self.knows_leader("/v1/catalog/nodes?stale"),
+            AgentSelfLeader => self.json("/v1/agent/self", |own| {
+                own["Stats"]["consul"]["leader"].as_str()?.parse().ok()
+            }),
+            IsLeaderMetric => self.gauge_is_one("server_isLeader", ""),
+            RaftConfiguration => self.json("/v1/operator/raft/configuration", has_leader),
+            StaleRaftConfiguration => {
+                self.json("/v1/operator/raft/configuration?stale", has_leader)
+            }
+            ListPeers => {
+                let args = ["operator", "raft", "list-peers", "-stale"];
+                self.table(&args, "Node", |line| line.contains(" leader "))
+            }
+            AutopilotHealth => self.json("/v1/operator/autopilot/health", |health| {
+                health["Healthy"].as_bool()
+            }),
+            AutopilotState => self.json("/v1/operator/autopilot/state", |state| {
+                Some(!state["Leader"].as_str()?.is_empty())
+            }),
+            AclReplication => self.json("/v1/acl/replication", |state| {
+                Some(state["Running"].as_bool()? && state["LastErrorMessage"].is_null())
+            }),
+            LinkState(other) => self.json("/v1/federation/sites", |sites| {
+                let mut sites = sites.as_array()?.iter();
+                let site = sites.find(|site| site["Datacenter"] == other)?;
+                Some(site["State"].as_str()? == "linked")
+            }),
+            Peering(other) => self.json(&format!("/v1/peering/{other}"), |peer| {
+                Some(peer["State"].as_str()? == "ACTIVE")
+            }),
+            LinkMetric(other) => self.gauge_is_one("gateway_site_linked", other),
+            FederationList(other) => self.table(&["federation", "list"], "Datacenter", |line| {
+                line.starts_with(other) && line.contains(" linked ")
+            }),
+            RemoteRead(other) => {
+                self.knows_leader(&format!("/v1/health/service/web?stale&dc={other}"))
+            }
+            Doctor(check) => {
+                let path = format!("/v1/federation/doctor/{}", self.machine.datacenter);
+                self.json(&path, |findings| doctor_passes(findings, check))
+            }
+        }
+    }
+}
+
+fn doctor_passes(findings: &Value, check: &str) -> Option<bool> {
+    let mut verdicts = Vec::new();
+    for finding in findings.as_array()? {
+        if finding["Check"] == check {
+            verdicts.push(finding["Verdict"].as_str()?);
+        }
+    }
+    // The check `servers` appears only when it fails. Another one that is missing says nothing.
+    if verdicts.is_empty() && check != "servers" {
+        return None;
+    }
+    Some(verdicts.iter().all(|verdict| *verdict == "PASS"))
 }
 
 /// Reports, each at the machine of this name.
@@ -141,17 +197,17 @@ fn await_reports(deployment: &Deployment, reports: Reports<'_>, are_good: bool, 
             .iter()
             .flat_map(|(name, reports)| reports.iter().map(move |report| (name, report)))
         {
-            let token = &token;
+            let reader = Reader {
+                machine: deployment.machine(name),
+                token: &token,
+            };
             scope.spawn(move || {
-                wait(
-                    &format!("{report:?} at {name} {when}"),
-                    TEST_TIMEOUT,
-                    || match (report.read(deployment.machine(name), token), are_good) {
-                        (Ok(()), false) => Err("it says that all is well".to_owned()),
-                        (Err(_), false) => Ok(()),
-                        (result, true) => result,
-                    },
-                );
+                let subject = format!("{report:?} at {name} {when}");
+                wait(&subject, TEST_TIMEOUT, || match reader.read(*report) {
+                    Reading::AllIsWell if are_good => Ok(()),
+                    Reading::Trouble(_) if !are_good => Ok(()),
+                    other => Err(format!("{other:?}")),
+                });
             });
         }
     });
