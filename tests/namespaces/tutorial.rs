@@ -80,7 +80,8 @@ impl Shell {
         bash.stdin(Stdio::piped()).process_group(0);
         let bash = space.within(|| bash.spawn().unwrap());
         let mut shell = Self { bash, directory };
-        shell.run("sleep() { command sleep 0.1; }");
+        // The page's load generator needs a short pause, and no other step needs one.
+        shell.run("function sleep { command sleep 0.1; }");
         shell
     }
 

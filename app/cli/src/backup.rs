@@ -1,4 +1,4 @@
-//! What the commands that write a backup have in common.
+//! The parts that the commands for backups have in common.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
