@@ -229,7 +229,7 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
     for mistake in &definitions.mistakes {
         warned.tolerate(mistake.clone());
     }
-    let config_entries = definitions::config_entries(s, &mut warned)?;
+    let config_entries = definitions::config_entries(s, &datacenter, &mut warned)?;
     mistakes::names(s, &mut warned)?;
     let mut warnings = definitions.warnings.clone();
     let exports = exports::exports(s, &datacenter)?;

@@ -794,7 +794,8 @@ impl Plan {
             let is_always_followed = self.shares.contains_key(&*id.datacenter)
                 || rule.nearest
                     && serving.is_some_and(|current| current.datacenter == id.datacenter);
-            if fallbacks.len() >= MAX_FALLBACKS && !is_always_followed {
+            let is_itself = id == from;
+            if fallbacks.len() >= MAX_FALLBACKS && !is_always_followed && !is_itself {
                 if !errors.contains(&RuleError::TooManyTargets) {
                     errors.push(RuleError::TooManyTargets);
                 }
@@ -844,6 +845,27 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_list_of_nine_is_followed_in_full_by_each_datacenter_on_it() {
+        let nine = Vec::from_iter((1..=9).map(|n| format!("dc{n}")));
+        let stored = [Entry {
+            kind: SERVICE_RESOLVER.into(),
+            name: "web".into(),
+            other: json!({"Failover": {"*": {"Datacenters": nine}}}).to_string(),
+            ..Entry::default()
+        }];
+        for (own, expected) in [
+            ("dc1", vec![]),
+            ("dc9", vec![]),
+            ("dc10", vec![RuleError::TooManyTargets]),
+        ] {
+            let rules = Arc::new(Rules::new(own, &stored, None));
+            let plan = rules.plan(&Request::plain("web")).unwrap();
+            let (fallbacks, errors) = plan.fallbacks(&[]);
+            assert_eq!((fallbacks.len(), errors), (8, expected), "{own}");
+        }
+    }
 
     #[test]
     fn an_entry_has_one_budget_and_is_compiled_once_on_demand() {

@@ -121,7 +121,7 @@ fn config_entries(consul: &End<'_>, findings: &mut Findings) -> Result<(), Impor
     for entry in read(consul, Kind::ConfigEntry)?.into_values() {
         let name = format!("config entry {}", entry.name);
         let parsed = config_entry(&entry.body);
-        match parsed.and_then(|entry| effect::check(&entry).map(|()| entry)) {
+        match parsed.and_then(|entry| effect::check(&entry, &consul.datacenter).map(|()| entry)) {
             Err(error) => {
                 let reason = error.0.split_whitespace().collect::<Vec<_>>().join(" ");
                 findings.add(Topic::Refused, format!("{name}: {reason}"));

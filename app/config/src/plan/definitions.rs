@@ -129,6 +129,7 @@ pub fn node_locality(settings: &Settings) -> Option<Locality> {
 /// files written for Consul work. A start leaves an invalid entry out.
 pub fn config_entries(
     settings: &Settings,
+    datacenter: &str,
     warned: &mut Settings,
 ) -> Result<Vec<Entry>, ConfigError> {
     let mut out = Vec::new();
@@ -146,7 +147,9 @@ pub fn config_entries(
             }
             match causeway_api::config_entry::config_entry(&Value::Object(object.clone())) {
                 Ok(entry) => {
-                    if let Err(error) = causeway_api::config_entry::effect::check(&entry) {
+                    if let Err(error) =
+                        causeway_api::config_entry::effect::check(&entry, datacenter)
+                    {
                         warned.tolerate(fail(&format!("the entry {:?}: {error}", entry.name)));
                     }
                     out.push(entry);
@@ -488,7 +491,7 @@ mod tests {
         let entries = |text: &str, hcl| {
             let mut settings = Settings::default();
             settings.read_text("x", text, hcl).unwrap();
-            let entries = config_entries(&settings.clone(), &mut settings).unwrap();
+            let entries = config_entries(&settings.clone(), "dc1", &mut settings).unwrap();
             let refusal = settings.refuse_mistakes().map_err(|e| e.to_string());
             refusal.map(|()| entries)
         };
@@ -527,7 +530,7 @@ mod tests {
         let mut settings = Settings::default();
         let text = r#"config_entries { bootstrap = [{ kind = "proxy-defaults" name = "global" }, { kind = "service-resolver" name = "web" }] }"#;
         settings.read_text("x.hcl", text, true).unwrap();
-        let entries = config_entries(&settings.clone(), &mut settings).unwrap();
+        let entries = config_entries(&settings.clone(), "dc1", &mut settings).unwrap();
         let warnings = settings.warnings();
         assert_eq!((entries.len(), warnings.len()), (2, 1));
         assert!(

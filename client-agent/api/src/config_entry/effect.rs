@@ -11,8 +11,8 @@ use super::steering::META_KEYS;
 use crate::decode::DecodeError;
 use crate::values;
 
-/// Checks an entry that is about to be written.
-pub fn check(entry: &Entry) -> Result<(), DecodeError> {
+/// Checks an entry that is about to be written in `datacenter`.
+pub fn check(entry: &Entry, datacenter: &str) -> Result<(), DecodeError> {
     if entry.kind != kinds::SERVICE_RESOLVER {
         return Ok(());
     }
@@ -25,12 +25,19 @@ pub fn check(entry: &Entry) -> Result<(), DecodeError> {
         check_service("Service", &target.service)?;
     }
     for (subset, rule) in &routing.failover {
-        let count = rule.listed().len();
+        // One entry serves all datacenters, so it may list each of them. None falls back on itself.
+        let mut targets = rule.listed();
+        targets.retain(|to| {
+            !to.place().eq_ignore_ascii_case(datacenter)
+                || to.leaves(&entry.name)
+                || !to.service_subset.is_empty()
+        });
+        let count = targets.len();
         // With `Nearest`, each datacenter follows those of the list that are nearest to it.
         if count > MAX_FALLBACKS && !rule.nearest {
             return Err(DecodeError(format!(
-                "Failover[{subset:?}] lists {count} targets, and agents follow only the first \
-                 {MAX_FALLBACKS}: shorten the list, or set Nearest = true"
+                "Failover[{subset:?}] lists {count} targets besides {datacenter} itself, and agents \
+                 follow only the first {MAX_FALLBACKS}: shorten the list, or set Nearest = true"
             )));
         }
     }
@@ -62,6 +69,7 @@ mod tests {
         let datacenters = |count| Vec::from_iter((1..=count).map(|n| format!("dc{n}")));
         let failover = |rule: Value| json!({"Failover": {"*": rule}});
         let other = json!([{"Service": "db"}]);
+        let own = json!([{"Datacenter": "home"}]);
         for (mut fields, refusal) in [
             (json!({"Name": "*"}), None),
             (json!({"Name": "my.service.v2"}), None),
@@ -75,6 +83,10 @@ mod tests {
             (failover(json!({"Datacenters": datacenters(8)})), None),
             (
                 failover(json!({"Datacenters": datacenters(9), "Nearest": true})),
+                None,
+            ),
+            (
+                failover(json!({"Datacenters": datacenters(8), "Targets": own})),
                 None,
             ),
             (
@@ -92,7 +104,7 @@ mod tests {
             }
             let entry = config_entry(&fields).unwrap();
             assert!(Routing::of(&entry).is_ok(), "{fields}");
-            match (check(&entry), refusal) {
+            match (check(&entry, "home"), refusal) {
                 (Ok(()), None) => {}
                 (Err(error), Some(text)) if error.0.contains(text) => {}
                 (result, _) => panic!("{fields}: {result:?}"),

@@ -27,7 +27,8 @@ fn malformed(error: DecodeError) -> Failure {
 pub(crate) async fn write(call: &Call<'_>) -> Result<Reply, Failure> {
     let value = decode::parse(&call.body).map_err(malformed)?;
     let entry = config_entry(&value).map_err(malformed)?;
-    effect::check(&entry).map_err(|error| Failure::bad(format!("Bad request: {error}")))?;
+    effect::check(&entry, &call.ctx.info.datacenter)
+        .map_err(|error| Failure::bad(format!("Bad request: {error}")))?;
     let cas = call.params.number("cas")?;
     let verb = if cas.is_some() { Verb::Cas } else { Verb::Set };
     let meta = call.meta()?;
