@@ -492,8 +492,9 @@ impl<C: StreamSource> FlowTask<C> {
 #[cfg(test)]
 mod tests {
     use socket2::SockRef;
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
     use tokio::net::TcpListener;
+    use tokio::task::JoinHandle;
 
     use super::*;
     use crate::carrier::memory_budget::Budgets;
@@ -535,21 +536,32 @@ mod tests {
     async fn start(
         end: FlowTask<SingleStream>,
         stream: TunnelStream,
-    ) -> (TcpStream, tokio::task::JoinHandle<Outcome>) {
+    ) -> (TcpStream, JoinHandle<Outcome>) {
+        let (program, socket) = connection().await;
+        (program, spawn(end, socket, stream))
+    }
+
+    /// Both sockets of a connection.
+    async fn connection() -> (TcpStream, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let program = TcpStream::connect(listener.local_addr().unwrap())
             .await
             .unwrap();
         let (socket, _) = listener.accept().await.unwrap();
-        let metrics = Metrics::new(Side::Caller, &Host::new("dc2", Kind::Service, "db"));
-        (
-            program,
-            tokio::spawn(async move { end.run(socket, stream, &metrics).await }),
-        )
+        (program, socket)
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn a_connection_may_be_idle_for_a_month() {
+    fn spawn(
+        end: FlowTask<SingleStream>,
+        socket: TcpStream,
+        stream: TunnelStream,
+    ) -> JoinHandle<Outcome> {
+        let metrics = Metrics::new(Side::Caller, &Host::new("dc2", Kind::Service, "db"));
+        tokio::spawn(async move { end.run(socket, stream, &metrics).await })
+    }
+
+    /// Runs both ends of a flow between two sockets.
+    fn carry(near_socket: TcpStream, far_socket: TcpStream) -> [JoinHandle<Outcome>; 2] {
         let ((near_out, near_body), (far_out, far_body)) = (outgoing(), outgoing());
         let mut near = Flow::new(0);
         let mut far = Flow::new(0);
@@ -559,8 +571,55 @@ mod tests {
             out,
             incoming: Incoming::from_body(body),
         };
-        let (mut program, near) = start(end_of(near), stream(near_out, far_body)).await;
-        let (mut service, far) = start(end_of(far), stream(far_out, near_body)).await;
+        [
+            spawn(end_of(near), near_socket, stream(near_out, far_body)),
+            spawn(end_of(far), far_socket, stream(far_out, near_body)),
+        ]
+    }
+
+    #[tokio::test]
+    async fn a_response_arrives_whole_after_its_sender_has_forgotten_the_connection() {
+        for writes_again in [false, true] {
+            let (mut program, near_socket) = connection().await;
+            let (mut service, far_socket) = connection().await;
+            service.write_all(b"response").await.unwrap();
+            service.shutdown().await.unwrap();
+            // This stands for the answer to a keepalive probe.
+            reset(service);
+            far_socket.ready(Interest::ERROR).await.unwrap();
+
+            let [near, far] = carry(near_socket, far_socket);
+            let mut response = String::new();
+            program.read_to_string(&mut response).await.unwrap();
+            assert_eq!(response, "response");
+            let expected = if writes_again {
+                program.write_all(b"request").await.unwrap();
+                Outcome::Reset
+            } else {
+                program.shutdown().await.unwrap();
+                Outcome::Regular
+            };
+            assert_eq!(near.await.unwrap(), expected);
+            assert_eq!(far.await.unwrap(), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn the_first_write_to_a_service_that_has_closed_resets_the_connection() {
+        let (mut program, near_socket) = connection().await;
+        let (service, far_socket) = connection().await;
+        let [near, _far] = carry(near_socket, far_socket);
+        drop(service);
+        assert_eq!(program.read(&mut [0]).await.unwrap(), 0);
+        program.write_all(b"request").await.unwrap();
+        assert_eq!(near.await.unwrap(), Outcome::Reset);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_may_be_idle_for_a_month() {
+        let (mut program, near_socket) = connection().await;
+        let (mut service, far_socket) = connection().await;
+        let [near, far] = carry(near_socket, far_socket);
         for _ in 0..3 {
             program.write_all(b"select 1").await.unwrap();
             service.read_exact(&mut [0; 8]).await.unwrap();

@@ -1,4 +1,5 @@
 //! Moves bytes between a flow and the TCP connection of a program or service.
+#![allow(clippy::disallowed_methods, reason = "reads the clock")]
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::net::Shutdown;
@@ -8,6 +9,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{Interest, Ready};
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 
 use super::metrics::Metrics;
 use super::tcp_progress::TcpProgress;
@@ -16,6 +18,8 @@ use crate::frame::MAX_DATA_BYTES;
 
 /// Maximum number of buffers per write to the program.
 const MAX_WRITE_SLICES: usize = 16;
+/// A reset within this time after a write answers that write. Keepalive probes begin later.
+const WRITE_ANSWER_TIME: Duration = Duration::from_secs(10);
 
 /// Prepares the connection of a program or service. From now on it ends with a reset unless
 /// [`close`] ends it, also if this process is killed. So a cut stream never looks complete.
@@ -57,6 +61,9 @@ pub(crate) struct Program {
     /// Whether its receiving half was closed.
     write_shut_down: bool,
     has_written: bool,
+    last_write: Option<Instant>,
+    /// Whether it closed regularly, and its machine has since forgotten the connection.
+    is_forgotten: bool,
 }
 
 impl Program {
@@ -67,6 +74,8 @@ impl Program {
             finished: false,
             write_shut_down: false,
             has_written: false,
+            last_write: None,
+            is_forgotten: false,
         }
     }
 
@@ -91,6 +100,13 @@ impl Program {
         if self.health != Health::Open {
             return self.can_read(flow).then_some(Interest::READABLE);
         }
+        if self.is_forgotten {
+            // The socket would show its past error for ever. A write fails, and so ends the flow.
+            if flow.has_inbox() {
+                return Some(Interest::WRITABLE);
+            }
+            return self.can_read(flow).then_some(Interest::READABLE);
+        }
         let mut interest = Interest::ERROR;
         if self.can_read(flow) {
             interest |= Interest::READABLE;
@@ -110,12 +126,27 @@ impl Program {
         };
     }
 
+    /// Handles an error that the socket reports between reads and writes.
+    fn note_error(&mut self, error: &io::Error) {
+        // A machine forgets a closed connection after a minute, and answers the next keepalive
+        // probe with a reset. Linux reports a reset that follows a regular end as a broken pipe.
+        // The program's bytes are then complete, and a slow reader must still get all of them.
+        let answers_write = self
+            .last_write
+            .is_some_and(|at| at.elapsed() < WRITE_ANSWER_TIME);
+        if error.kind() == ErrorKind::BrokenPipe && !answers_write {
+            self.is_forgotten = true;
+            return;
+        }
+        self.fail(error);
+    }
+
     /// Moves as much as possible without waiting.
     pub(crate) fn transfer(&mut self, ready: Ready, flow: &mut Flow, metrics: &Metrics) {
         if ready.is_error()
             && let Ok(Some(error)) | Err(error) = self.socket.take_error()
         {
-            self.fail(&error);
+            self.note_error(&error);
         }
         if ready.is_writable() || ready.is_write_closed() {
             self.write(flow, metrics);
@@ -143,6 +174,7 @@ impl Program {
         {
             Ok(taken) => {
                 self.has_written = true;
+                self.last_write = Some(Instant::now());
                 flow.consume(taken);
                 metrics.received(taken);
                 return taken > 0;
