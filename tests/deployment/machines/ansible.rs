@@ -351,6 +351,30 @@ fn a_fresh_checkout_rebuilds_a_server_after_all_rotations() {
 
 #[test]
 #[ignore = "on request: .ci/nightly automation"]
+fn a_server_is_rebuilt_with_its_own_ca_file_and_a_service_whose_token_does_not_exist_yet() {
+    let fleet = Fleet::deploy("ansible-own-files");
+    for server in SERVERS {
+        let copy = "install -m 644 /etc/causeway/dc?/consul-agent-ca.pem /etc/clients.pem";
+        fleet.on(server, copy);
+    }
+    let own_ca = "tls: { https: { ca_file: /etc/clients.pem } }";
+    assert_eq!(fleet.play(&with_server_settings(own_ca)), SERVERS.len());
+
+    let rebuilt = "dc1-server-2";
+    fleet.on(
+        rebuilt,
+        "systemctl stop causeway; rm -r /etc/causeway/dc? /var/lib/causeway/* /var/lib/causeway-playbook
+         echo '# its own' >>/etc/clients.pem",
+    );
+    let service = "{ name: exporter, port: 9100, token: 5ec2e700-0000-4000-8000-000000000002 }";
+    fleet.play(&with_server_settings(&format!(
+        "{own_ca}, services: [{service}]"
+    )));
+    fleet.on(rebuilt, "grep 'its own' /etc/clients.pem");
+}
+
+#[test]
+#[ignore = "on request: .ci/nightly automation"]
 fn a_typo_in_the_settings_of_servers_restarts_nothing() {
     let fleet = Fleet::deploy("ansible-typo");
     fleet.started();

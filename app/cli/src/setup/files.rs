@@ -356,12 +356,14 @@ impl Placement {
 
         let mut others = take_other_files(bundle, &plan);
         others.retain(|path, file| !has_content(path, file));
-        if others.keys().any(|path| !is_free(path)) {
-            others.retain(|path, _| !is_free(path));
-            return Err(format!(
-                "the archive has other versions of {}. Move this machine's files away, or make them equal",
-                listed(others.keys())
-            ));
+        // Such a file may belong to this machine alone, or be a newer bundle of CAs.
+        let kept = BTreeMap::from_iter(others.extract_if(.., |path, _| !is_free(path)));
+        if !kept.is_empty() {
+            eprintln!(
+                "Note: this machine keeps its own {}. To use the archive's, move those files away, and \
+                 run this command again.",
+                listed(kept.keys())
+            );
         }
         if !others.is_empty() && !input.bool("other-files") {
             return Err(format!(

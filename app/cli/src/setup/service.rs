@@ -42,20 +42,32 @@ fn own_unit(name: &str) -> PathBuf {
     Path::new(UNIT_DIRECTORIES[0]).join(name)
 }
 
-/// The directory with which the text of a unit starts the agent. `None`: the agent has further flags,
-/// so the files alone do not show what it is.
+/// The directory with which the text of a unit starts the agent. `None`: the agent has flags that
+/// may change what it is, so the files alone do not show that.
 fn config_directory(unit: &str) -> Option<PathBuf> {
     let unit = unit.replace("\\\n", " ");
     let command = unit.lines().rfind(|line| line.starts_with("ExecStart="))?;
-    let command = command
-        .replace(" -hcl=skip_leave_on_interrupt=true", "")
-        .replace("-config-dir=", "-config-dir ");
-    match Vec::from_iter(command.split_whitespace()).as_slice() {
-        [_, "agent", "-config-dir", path] => {
-            Some(Path::new(path.trim_matches('"')).components().collect())
-        }
-        _ => None,
+    let mut words = command.split_whitespace().skip(1);
+    if words.next()? != "agent" {
+        return None;
     }
+    let mut directory = None;
+    while let Some(word) = words.next() {
+        let (flag, attached) = match word.split_once('=') {
+            Some((flag, value)) => (flag, Some(value)),
+            None => (word, None),
+        };
+        let mut value = || attached.or_else(|| words.next());
+        match flag {
+            "-config-dir" if directory.is_none() => directory = Some(value()?),
+            "-hcl" if attached == Some("skip_leave_on_interrupt=true") => {}
+            "-log-json" | "-syslog" | "-ui" => {}
+            _ if flag.starts_with("-log-") => _ = value()?,
+            _ => return None,
+        }
+    }
+    let directory = Path::new(directory?.trim_matches('"'));
+    Some(directory.components().collect())
 }
 
 pub(super) fn systemctl(arguments: &[&str]) -> io::Result<()> {
@@ -122,8 +134,9 @@ impl Service {
         }
         service.directory = Some(config_directory(&text).ok_or_else(|| {
             format!(
-                "{} is masked, or gives the agent other flags than one -config-dir. Move those settings \
-                 into the configuration files, or keep managing this machine without this command",
+                "{} is masked, or it or a drop-in gives the agent other flags than one -config-dir and \
+                 those for logging. `systemctl cat causeway` shows them. Move those settings into the \
+                 configuration files",
                 unit.display()
             )
         })?);
@@ -339,6 +352,14 @@ mod tests {
             (&changed, Some("/etc/consul.d")),
             (
                 "ExecStart=causeway agent -config-dir=/etc/causeway -server",
+                None,
+            ),
+            (
+                "ExecStart=causeway agent -log-level warn -config-dir=/srv/dc1 -log-json -ui",
+                Some("/srv/dc1"),
+            ),
+            (
+                "ExecStart=causeway agent -config-dir=/a -config-dir=/b",
                 None,
             ),
             ("", None),

@@ -179,8 +179,9 @@ impl Observer<'_> {
         {
             return pending("the servers do not see this node alive in gossip");
         }
-        // A service that the token may not read would look as if it were missing.
-        if is_filtered {
+        // A service that the token may not read would look as if it were missing. A server's
+        // services need tokens, which can only be created once the servers are set up.
+        if is_filtered || self.plan.server {
             return Ok(None);
         }
         for defined in &self.plan.definitions.services {
@@ -330,7 +331,7 @@ pub(super) fn until_member(
             Ok(State::Unregistered(service)) => {
                 let reason = format!(
                     "the service {service} is not registered as its file says. A joined machine needs a join token \
-                     with -service {}, and a server needs a token in the definition and a reload",
+                     with -service {}, or a valid token in the definition",
                     shell::word(&service)
                 );
                 if reason == current
