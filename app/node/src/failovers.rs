@@ -188,7 +188,7 @@ fn unchecked(own: &str, name: &str, error: Option<&Status>) -> Option<Finding> {
             .because(reason)
             .costs(
                 "A missing export or permission goes unnoticed",
-                format!("Try them with `causeway federation what-if -connect {own}`"),
+                format!("Try them with `causeway federation what-if -connect` in {own}"),
             ),
     )
 }

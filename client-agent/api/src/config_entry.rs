@@ -316,6 +316,10 @@ mod tests {
                 "Bad Failover[\"v1\"]: not a valid subset",
             ),
             (
+                json!({"Kind": RESOLVER, "Name": "w", "Failover": {"Datacenters": ["dc2"]}}),
+                "the keys of Failover name subsets",
+            ),
+            (
                 json!({"Kind": RESOLVER, "Name": "w", "Failover": {"*": {"ServiceSubset": "x"}}}),
                 "ServiceSubset \"x\" is not a valid subset",
             ),

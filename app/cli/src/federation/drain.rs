@@ -78,24 +78,28 @@ impl Order {
             });
         }
 
-        let time =
-            u64::try_from(input.duration("for", DEFAULT_DURATION_NS)?).map(Duration::from_nanos);
-        let time = time
-            .ok()
-            .filter(|time| (Duration::from_secs(1)..=MAX_DURATION).contains(time))
-            .map(duration::format)
-            .ok_or("-for must be between 1s and 72h")?;
+        // Go's "parse error" would not say that there is no unit for days.
+        let nanoseconds = input.duration("for", DEFAULT_DURATION_NS).unwrap_or(0);
+        let time = Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(0));
+        if !(Duration::from_secs(1)..=MAX_DURATION).contains(&time) {
+            return Err("-for must be between 1s and 72h, such as 30m or 24h".to_owned());
+        }
+        let time = duration::format(time);
         let keep = input.value("keep").unwrap_or("0").trim_end_matches('%');
         let keep = keep.parse::<u32>().ok().filter(|keep| *keep < 100);
         let keep = keep.ok_or("-keep must be a whole percentage below 100, such as 10%")?;
         let body = json!({
             "Datacenter": drained, "Service": service, "Reason": input.value("reason"), "KeepPercent": keep, "Duration": time,
         });
+        let mut result = format!("avoids {subject} for {time}");
+        if keep > 0 {
+            result += &format!(", except for {keep}% of the lookups");
+        }
         Ok(Self {
             method: "PUT",
             params: String::new(),
             body: body.to_string(),
-            result: format!("avoids {subject} for {time}"),
+            result,
         })
     }
 }
@@ -141,7 +145,9 @@ fn ask_all(
         }
     });
     if is_denied {
-        eprintln!("Every datacenter checks the token, so pass a global one with -token-file");
+        eprintln!(
+            "Every datacenter checks the token, so pass one with rights in all of them with -token-file"
+        );
     }
     match failures {
         0 => ExitCode::SUCCESS,

@@ -212,7 +212,9 @@ impl Rehearsed<'_> {
             return Some(finding.summary.clone());
         }
         if let Some(name) = trials.without_standby.first() {
-            return Some(format!("{name} has no healthy standby"));
+            return Some(format!(
+                "{name} has no standby that is healthy and not drained"
+            ));
         }
         if count > results.untried {
             return None;
@@ -297,7 +299,7 @@ fn run(input: &Input) -> Outcome {
         _ => return fail("Name one datacenter, or rehearse all failovers with -connect"),
     };
     if input.value("datacenter").is_some() {
-        return fail("-datacenter has no meaning here: the command asks every datacenter");
+        return fail("-datacenter has no meaning here: name the datacenter after the flags");
     }
     client::run(input, "Error reading the federation", |api| {
         // A program gets everything.

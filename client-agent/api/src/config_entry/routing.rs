@@ -143,6 +143,13 @@ fn blocks<T>(
             )));
         };
         for (key, value) in map {
+            let first = value.get(0).unwrap_or(value);
+            if !first.is_object() {
+                return Err(DecodeError(format!(
+                    "the keys of {field} name subsets, so {key:?} must be an object. A failover of \
+                     the whole service is Failover = {{ \"*\" = {{ Datacenters = [...] }} }}"
+                )));
+            }
             parsed.insert(key.clone(), parse(&block(value)?)?);
         }
     }
@@ -374,7 +381,9 @@ impl Routing {
         for (subset, rule) in &self.failover {
             let field = format!("Bad Failover[{subset:?}]");
             if subset != ANY_SUBSET && !self.subsets.contains_key(subset) {
-                return refuse(format!("{field}: not a valid subset"));
+                return refuse(format!(
+                    "{field}: not a valid subset; \"*\" stands for the whole service"
+                ));
             }
             // The servers check the typed form, with their own texts.
             if subset == ANY_SUBSET && self.typed_failover(service).is_some() {

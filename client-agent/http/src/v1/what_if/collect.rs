@@ -32,7 +32,7 @@ use crate::v1::{federation, verdict};
 const MAX_PARALLEL: usize = 32;
 /// The number of instances that one datacenter may claim. Each takes memory in the forecast.
 const MAX_INSTANCES: u64 = 1_000_000;
-const IS_FILTERED: &str = "the token may not read all its services and nodes; use a global one";
+const IS_FILTERED: &str = "the token may not read all its services and nodes; use one with those rights in every datacenter";
 
 /// The parts that could not be read, by datacenter.
 #[derive(Default)]
