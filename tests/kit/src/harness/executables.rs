@@ -43,6 +43,8 @@ fn build(cargo: &OsStr, directory: &Path) {
 
     // Cargo has described the test's package in these variables. The build script of ring watches
     // some of them, so they would cause a rebuild of nearly everything.
+    // So would the variable with which `.ci/times` starts a test.
+    command.env_remove("RUSTC_BOOTSTRAP");
     for (name, _) in env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
