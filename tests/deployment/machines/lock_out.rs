@@ -111,6 +111,17 @@ fn carries([near, far]: &mut [TcpStream; 2]) -> bool {
     near.write_all(b"?").is_ok() && far.read_exact(&mut [0]).is_ok()
 }
 
+/// Whether a connection carries a byte while another one with the same way carries a thousand, one
+/// after the other. The ends of a dead connection wait for its return, so no event shows that it is dead.
+fn carries_beside([near, far]: &mut [TcpStream; 2], working: &mut [TcpStream; 2]) -> bool {
+    let is_sent = near.write_all(b"?").is_ok();
+    for _ in 0..1000 {
+        assert!(carries(working));
+    }
+    far.set_nonblocking(true).unwrap();
+    is_sent && far.read_exact(&mut [0]).is_ok()
+}
+
 #[test]
 fn a_lock_out_ends_connections_and_streams_before_the_command_returns() {
     let mut deployment = start("lock-out-connections", &[1, 1], 2);
@@ -131,7 +142,7 @@ fn a_lock_out_ends_connections_and_streams_before_the_command_returns() {
     }
     await_instances(machine, 2);
     let [mut stolen, mut honest] = [machine, other].map(|one| connect(&deployment, one));
-    assert!(carries(&mut stolen) && carries(&mut honest));
+    assert!(carries(&mut stolen) && carries_beside(&mut stolen, &mut honest));
     let certificate = std::fs::read(machine.config_dir.join("data/auto-encrypt.pem")).unwrap();
     assert!(accepts(gateway, server, &certificate));
 
@@ -164,6 +175,6 @@ fn a_lock_out_ends_connections_and_streams_before_the_command_returns() {
     register("news-after");
     await_news(other, "news-after");
     let is_informed = news(machine).contains("news-after");
-    assert_eq!([is_accepted, is_informed, carries(&mut stolen)], [false; 3]);
-    assert!(carries(&mut honest));
+    let is_carried = carries_beside(&mut stolen, &mut honest);
+    assert_eq!([is_accepted, is_informed, is_carried], [false; 3]);
 }
