@@ -360,8 +360,8 @@ impl Placement {
         let kept = BTreeMap::from_iter(others.extract_if(.., |path, _| !is_free(path)));
         if !kept.is_empty() {
             eprintln!(
-                "Note: this machine keeps its own {}. To use the archive's, move those files away, and \
-                 run this command again.",
+                "Note: this machine keeps its own {}. To use the archive's, unpack them from its \
+                 directory \"other\", and restart the agent.",
                 listed(kept.keys())
             );
         }
