@@ -131,8 +131,8 @@ impl Stage {
         }
         // A page without an agent cannot be loaded.
         if !expected.is_empty() {
-            self.browser.go("about:blank");
-            compare(&self.browser, agent, verdicts, true);
+            // A reload would still find the answers from before the outage in the shared worker.
+            compare(&Browser::start(), agent, verdicts, true);
         }
     }
 

@@ -104,6 +104,12 @@ export function Datacenters() {
   const gateway = from ? '' : answer?.data?.Gateway;
   const rows = [...all].sort((a, b) => byTone(a.state.tone, b.state.tone));
   const height = all.length <= 8 ? 380 : Math.max(480, Math.min(760, innerHeight - 170));
+  const map = html`<${FederationMap} all=${all} height=${all.length > 1 ? height : 200} />
+    <p class="legend" aria-hidden="true">
+      <span><i class="quic"></i>QUIC</span><span><i class="tcp"></i>TCP or a proxy</span><span><i class="theirs"></i>links between other datacenters</span><span><i class="cut"></i>unreachable</span>
+    </p>`;
+  // Only a gateway reports links. If none answers, the map still shows the datacenters that the verdict names.
+  const lacksLinks = answer !== undefined && answer.data === undefined && answer.status !== 403;
   const minutes = Number.isNaN(at) ? 0 : Math.min(BACK, Math.round((Date.now() - at) / 60_000));
   const back = (/** @type {number} */ n) => setTime(n ? new Date(Date.now() - n * 60_000).toISOString() : '');
   return html`
@@ -122,12 +128,7 @@ export function Datacenters() {
       ? html`<p class="note" role="alert">${from} did not report its links: ${answer.error}</p>`
       : html`<${Unasked} askAll=${states.askAll} />${!answer?.data && answer?.error === NO_PATH && own[0].state.word !== 'cut off'
       ? html`<p class="note">No gateway runs in ${config.datacenter}, so it has no links. To run a gateway, add a <code>gateway</code> block to an agent’s configuration.</p>`
-      : html`<${Answers} of=${[answer]} what="the links of this datacenter">
-      <${FederationMap} all=${all} height=${all.length > 1 ? height : 200} />
-      <p class="legend" aria-hidden="true">
-        <span><i class="quic"></i>QUIC</span><span><i class="tcp"></i>TCP or a proxy</span><span><i class="theirs"></i>links between other datacenters</span><span><i class="cut"></i>unreachable</span>
-      </p>
-    <//>`}
+      : html`<${Answers} of=${[answer]} what="the links of this datacenter">${map}<//>${lacksLinks && all.length > 1 && map}`}
     ${elsewhere.length > 0 && html`<p class="acts">See also: ${elsewhere.map(([name, url]) => html`<a key=${name} href=${url} target="_blank" rel="noreferrer">${name}</a>`)}</p>`}
     <${Table} label="Datacenters" columns=${[...COLUMNS, ...graphs]} rows=${rows} id=${(/** @type {Datacenter} */ dc) => dc.name} />
     ${all.length > 1 && graphs.length > 0 && html`<div class="wide"><${TimelineLegend} /></div>`}
