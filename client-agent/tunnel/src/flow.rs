@@ -65,6 +65,14 @@
 //! | `OPEN_TIMEOUT` | 10 s | the program has to learn that nobody accepts its flow |
 //! | `RESUME_TIMEOUT` | 15 min | without a stream, a flow lasts about as long as TCP retransmits |
 //! | `LINGER_TIMEOUT` | 5 s | the last frames, or an abort, need time to reach the other end |
+//! | `ORPHAN_TIMEOUT` | 10 min | the bytes of a program that has gone do not wait for ever for a reader |
+//!
+//! # A program that has closed
+//!
+//! `Fin` does not say whether a program still reads. Its end learns that it has gone when its machine
+//! forgets the connection, and aborts the flow as soon as the `Fin` is acknowledged. The other end
+//! then has a complete stream ([`Flow::has_only_listened`]). It delivers the rest of it and closes
+//! regularly, since a reset would discard what the kernel has not delivered yet.
 //!
 //! # Failures
 //!
@@ -431,6 +439,8 @@ pub struct Flow {
     receive: ReceiveHalf,
     reset: Reset,
     connected: bool,
+    /// The number of bytes that this end's program had written when the other end's `Fin` arrived.
+    written_before_fin: Option<u64>,
 }
 
 impl Flow {
@@ -445,6 +455,7 @@ impl Flow {
             receive,
             reset: Reset::No,
             connected: false,
+            written_before_fin: None,
         }
     }
 
@@ -559,6 +570,17 @@ impl Flow {
         self.receive.finished && self.receive.inbox.is_empty()
     }
 
+    /// Whether the other end's data has arrived completely, and this end's program has written
+    /// nothing since. A `Reset` is then no answer to a write of that program.
+    pub fn has_only_listened(&self) -> bool {
+        self.reset == Reset::No && self.written_before_fin == Some(self.send.end)
+    }
+
+    /// Whether the other end has acknowledged all bytes of the program, and their end.
+    pub fn is_acknowledged(&self) -> bool {
+        self.send.is_over()
+    }
+
     /// Handles a frame. Frames that start or accept a stream must be handled by its owner.
     pub fn receive(&mut self, frame: Frame) -> Result<(), Violation> {
         match (frame, self.reset) {
@@ -573,6 +595,7 @@ impl Flow {
             (Frame::Fin, Reset::No) => {
                 self.receive.finished = true;
                 self.receive.received += 1;
+                self.written_before_fin = Some(self.send.end);
             }
             (Frame::Ack(at), Reset::No) => self.send.acknowledge(at, self.send.next)?,
             (Frame::Blocked, _) => self.receive.tuning.on_blocked(self.receive.received),

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::memory_budget::{Budget, BudgetShare};
 use super::metrics::Metrics;
 use super::outcome::Outcome;
-use super::program::{Health, Program, close, program_ready, reset};
+use super::program::{Health, LastReader, ORPHAN_TIMEOUT, Program, close, program_ready, reset};
 use super::recency::LastUse;
 use super::silence::{SILENCE_TIMEOUT, Silence};
 use super::stream::{StreamError, TunnelStream};
@@ -155,7 +155,29 @@ impl<C: StreamSource> FlowTask<C> {
     ) -> Outcome {
         let mut program = Some(Program::new(socket));
         let mut stream = Some(stream);
-        let ended = self.relay(&mut program, &mut stream, metrics).await;
+        let mut last_reader = None;
+        let mut share = BudgetShare::new(self.budget.clone());
+        let mut ended = self
+            .relay(
+                &mut program,
+                &mut stream,
+                &mut last_reader,
+                &mut share,
+                metrics,
+            )
+            .await;
+        if let Some(reader) = last_reader {
+            ended = match self
+                .withdrawn
+                .run_until_cancelled(reader.deliver(metrics))
+                .await
+            {
+                Some(true) => Outcome::Regular,
+                Some(false) => Outcome::Reset,
+                None => Outcome::Withdrawn,
+            };
+        }
+        drop(share);
         if !self.accepted {
             self.streams.set_failed(&ended);
         }
@@ -181,13 +203,14 @@ impl<C: StreamSource> FlowTask<C> {
         &mut self,
         program: &mut Option<Program>,
         stream: &mut Option<TunnelStream>,
+        last_reader: &mut Option<LastReader>,
+        share: &mut BudgetShare,
         metrics: &Metrics,
     ) -> Outcome {
         let mut next_stream: Option<NextStream> = None;
         // The reason of an abort that the other end does not know yet.
         let mut aborted: Option<Outcome> = None;
         let began = Instant::now();
-        let mut share = BudgetShare::new(self.budget.clone());
         let mut last_use = LastUse::new(began);
         let mut acknowledge_at: Option<Instant> = None;
         let mut give_up_at = if self.accepted {
@@ -215,7 +238,10 @@ impl<C: StreamSource> FlowTask<C> {
                     self.abort(program, &mut aborted, &mut give_up_at, Outcome::Reset);
                     reset_at = None;
                 }
-                Some(_) => reset_at = reset_at.or_else(|| Some(Instant::now() + LINGER_TIMEOUT)),
+                Some(_) => {
+                    let latest = Instant::now() + LINGER_TIMEOUT;
+                    reset_at = Some(reset_at.unwrap_or(latest).min(latest));
+                }
             }
             if self.flow.is_aborted_by_peer()
                 && let Some(Program { socket, .. }) = program.take()
@@ -234,6 +260,23 @@ impl<C: StreamSource> FlowTask<C> {
 
             let now = Instant::now();
             last_use.update(now, self.flow.bytes_carried());
+            if let Some(gone) = program
+                && gone.is_forgotten
+                && gone.health == Health::Open
+            {
+                // The other program might never close. If it has closed or written, the flow ends by
+                // itself. An abort without a stream could get lost, and would then look like a failure.
+                if self.flow.is_acknowledged()
+                    && self.flow.is_connected()
+                    && !self.flow.has_inbox()
+                    && !self.flow.is_received()
+                {
+                    self.abort(program, &mut aborted, &mut give_up_at, Outcome::Regular);
+                    reset_at = None;
+                } else {
+                    reset_at = Some(last_use.at() + ORPHAN_TIMEOUT);
+                }
+            }
             if next_stream.is_none() && (stream.is_none() || self.streams.is_passive()) {
                 // If the other end opens the streams, it is told the position on arrival.
                 let at = if self.streams.is_passive() {
@@ -338,6 +381,12 @@ impl<C: StreamSource> FlowTask<C> {
                     Ok(Frame::Reset) => {
                         // The bytes before the reset may say why.
                         while program.as_mut().is_some_and(|program| program.write(&mut self.flow, metrics)) {}
+                        if self.flow.has_only_listened()
+                            && let Some(Program { socket, .. }) = program.take_if(|program| program.health == Health::Open)
+                        {
+                            let rest = Vec::from_iter(self.flow.inbox().cloned());
+                            *last_reader = Some(LastReader { socket, rest });
+                        }
                         if let Err(error) = self.flow.receive(Frame::Reset) {
                             return Outcome::Lost(error.to_string());
                         }
@@ -493,7 +542,7 @@ impl<C: StreamSource> FlowTask<C> {
 mod tests {
     use socket2::SockRef;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpSocket};
     use tokio::task::JoinHandle;
 
     use super::*;
@@ -577,31 +626,90 @@ mod tests {
         ]
     }
 
+    /// Small enough for the first window, and too large for the buffers of [`narrow_connection`].
+    const RESPONSE_BYTES: usize = 60_000;
+
+    /// Both sockets of a connection that holds few bytes for a program that does not read.
+    async fn narrow_connection() -> (TcpStream, TcpStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let program = TcpSocket::new_v4().unwrap();
+        program.set_recv_buffer_size(4096).unwrap();
+        let program = program
+            .connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
+        let (socket, _) = listener.accept().await.unwrap();
+        SockRef::from(&socket).set_send_buffer_size(4096).unwrap();
+        // As in the product, a socket that is only dropped resets its connection.
+        SockRef::from(&socket)
+            .set_linger(Some(Duration::ZERO))
+            .unwrap();
+        (program, socket)
+    }
+
+    /// A caller that has read nothing, and its end of a flow. The service has responded and closed,
+    /// and its machine has forgotten the connection.
+    async fn caller_of_forgotten_service(response: &[u8]) -> (TcpStream, JoinHandle<Outcome>) {
+        let (program, near_socket) = narrow_connection().await;
+        let (mut service, far_socket) = connection().await;
+        service.write_all(response).await.unwrap();
+        service.shutdown().await.unwrap();
+        while !far_socket
+            .ready(Interest::READABLE)
+            .await
+            .unwrap()
+            .is_read_closed()
+        {
+            tokio::task::yield_now().await;
+        }
+        // This stands for the answer to a keepalive probe.
+        reset(service);
+        far_socket.ready(Interest::ERROR).await.unwrap();
+
+        let [near, far] = carry(near_socket, far_socket);
+        let ended = tokio::time::timeout(Duration::from_secs(120), far).await;
+        assert_eq!(
+            ended
+                .expect("the service's end must not wait for the caller")
+                .unwrap(),
+            Outcome::Regular
+        );
+        (program, near)
+    }
+
+    #[tokio::test]
+    async fn a_flow_ends_with_its_service_although_the_caller_keeps_the_connection() {
+        let (mut program, near) = caller_of_forgotten_service(b"response").await;
+        assert_eq!(near.await.unwrap(), Outcome::Regular);
+        let mut response = String::new();
+        program.read_to_string(&mut response).await.unwrap();
+        assert_eq!(response, "response");
+    }
+
     #[tokio::test]
     async fn a_response_arrives_whole_after_its_sender_has_forgotten_the_connection() {
-        for writes_again in [false, true] {
-            let (mut program, near_socket) = connection().await;
-            let (mut service, far_socket) = connection().await;
-            service.write_all(b"response").await.unwrap();
-            service.shutdown().await.unwrap();
-            // This stands for the answer to a keepalive probe.
-            reset(service);
-            far_socket.ready(Interest::ERROR).await.unwrap();
+        let sent = vec![7; RESPONSE_BYTES];
+        let (mut program, near) = caller_of_forgotten_service(&sent).await;
+        let mut response = Vec::new();
+        program.read_to_end(&mut response).await.unwrap();
+        assert!(response == sent, "{} bytes arrived", response.len());
+        assert_eq!(near.await.unwrap(), Outcome::Regular);
+    }
 
-            let [near, far] = carry(near_socket, far_socket);
-            let mut response = String::new();
-            program.read_to_string(&mut response).await.unwrap();
-            assert_eq!(response, "response");
-            let expected = if writes_again {
-                program.write_all(b"request").await.unwrap();
-                Outcome::Reset
-            } else {
-                program.shutdown().await.unwrap();
-                Outcome::Regular
-            };
-            assert_eq!(near.await.unwrap(), expected);
-            assert_eq!(far.await.unwrap(), expected);
-        }
+    #[tokio::test]
+    async fn a_caller_that_writes_instead_of_reading_the_last_bytes_is_reset() {
+        let (mut program, near) = caller_of_forgotten_service(&vec![7; RESPONSE_BYTES]).await;
+        program.write_all(b"request").await.unwrap();
+        assert_eq!(near.await.unwrap(), Outcome::Reset);
+    }
+
+    #[tokio::test]
+    async fn the_last_bytes_do_not_wait_for_ever() {
+        let (mut program, near) = caller_of_forgotten_service(&vec![7; RESPONSE_BYTES]).await;
+        tokio::time::pause();
+        assert_eq!(near.await.unwrap(), Outcome::Reset);
+        let error = program.read_to_end(&mut Vec::new()).await.unwrap_err();
+        assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
     }
 
     #[tokio::test]
@@ -662,7 +770,10 @@ mod tests {
             let ((out, _sent), (_, closed)) = (outgoing(), outgoing());
             let incoming = Incoming::from_body(closed);
             let mut stream = Some(TunnelStream { out, incoming });
-            let ended = end.relay(&mut None, &mut stream, &metrics).await;
+            let mut share = BudgetShare::new(end.budget.clone());
+            let ended = end
+                .relay(&mut None, &mut stream, &mut None, &mut share, &metrics)
+                .await;
             assert!(matches!(ended, Outcome::Lost(_)), "{ended:?}");
             assert_eq!(start.elapsed().as_secs(), ends_after);
         }
@@ -718,7 +829,15 @@ mod tests {
         let withdrawn = end.withdrawn.clone();
         let metrics = Metrics::new(Side::Caller, &Host::new("dc2", Kind::Service, "db"));
         let (mut program, mut stream) = (Some(Program::new(socket)), None);
-        let mut relay = Box::pin(end.relay(&mut program, &mut stream, &metrics));
+        let mut last_reader = None;
+        let mut share = BudgetShare::new(end.budget.clone());
+        let mut relay = Box::pin(end.relay(
+            &mut program,
+            &mut stream,
+            &mut last_reader,
+            &mut share,
+            &metrics,
+        ));
         let early = tokio::time::timeout(LINGER_TIMEOUT, &mut relay).await;
         assert_eq!(early.ok(), None);
         withdrawn.cancel();

@@ -5,11 +5,11 @@ use std::io::{self, ErrorKind, IoSlice};
 use std::net::Shutdown;
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{Interest, Ready};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest, Ready};
 use tokio::net::TcpStream;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::metrics::Metrics;
 use super::tcp_progress::TcpProgress;
@@ -20,6 +20,9 @@ use crate::frame::MAX_DATA_BYTES;
 const MAX_WRITE_SLICES: usize = 16;
 /// A reset within this time after a write answers that write. Keepalive probes begin later.
 const WRITE_ANSWER_TIME: Duration = Duration::from_secs(10);
+/// How long the bytes of a program that has gone wait for a reader that takes none of them. Linux
+/// gives a closed connection less time.
+pub(crate) const ORPHAN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Prepares the connection of a program or service. From now on it ends with a reset unless
 /// [`close`] ends it, also if this process is killed. So a cut stream never looks complete.
@@ -63,7 +66,7 @@ pub(crate) struct Program {
     has_written: bool,
     last_write: Option<Instant>,
     /// Whether it closed regularly, and its machine has since forgotten the connection.
-    is_forgotten: bool,
+    pub(crate) is_forgotten: bool,
 }
 
 impl Program {
@@ -218,6 +221,46 @@ impl Program {
             // Fails if the program has gone. Its socket error then ends the flow.
             let _ = SockRef::from(&self.socket).shutdown(Shutdown::Write);
         }
+    }
+}
+
+/// A program that has yet to get the last bytes of a flow that is over.
+pub(crate) struct LastReader {
+    pub(crate) socket: TcpStream,
+    pub(crate) rest: Vec<Bytes>,
+}
+
+impl LastReader {
+    /// Writes the rest and closes regularly. Returns `false` if it has reset the connection instead.
+    pub(crate) async fn deliver(mut self, metrics: &Metrics) -> bool {
+        let (mut reader, mut writer) = self.socket.split();
+        // Nobody would read these bytes. As in TCP, they cause a reset, which also frees a program
+        // that writes before it reads.
+        let program_writes = async {
+            if matches!(reader.read(&mut [0]).await, Ok(0)) {
+                std::future::pending::<()>().await;
+            }
+        };
+        let write_rest = async {
+            for mut chunk in self.rest {
+                while chunk.has_remaining() {
+                    let taken = timeout(ORPHAN_TIMEOUT, writer.write_buf(&mut chunk)).await??;
+                    metrics.received(taken);
+                }
+            }
+            io::Result::Ok(())
+        };
+        let is_delivered = tokio::select! {
+            biased;
+            () = program_writes => false,
+            written = write_rest => written.is_ok(),
+        };
+        if is_delivered {
+            close(self.socket);
+        } else {
+            reset(self.socket);
+        }
+        is_delivered
     }
 }
 
