@@ -28,9 +28,10 @@ pub fn check(entry: &Entry, datacenter: &str) -> Result<(), DecodeError> {
         // One entry serves all datacenters, so it may list each of them. None falls back on itself.
         let mut targets = rule.listed();
         targets.retain(|to| {
+            let is_other_subset = !to.service_subset.is_empty() && to.service_subset != *subset;
             !to.place().eq_ignore_ascii_case(datacenter)
                 || to.leaves(&entry.name)
-                || !to.service_subset.is_empty()
+                || is_other_subset
         });
         let count = targets.len();
         // With `Nearest`, each datacenter follows those of the list that are nearest to it.
@@ -70,7 +71,17 @@ mod tests {
         let failover = |rule: Value| json!({"Failover": {"*": rule}});
         let other = json!([{"Service": "db"}]);
         let own = json!([{"Datacenter": "home"}]);
+        let of_v1 = |subset: &str| {
+            let mut list = datacenters(8);
+            list.push("home".to_owned());
+            json!({
+                "Subsets": {"v1": {}, "v2": {}},
+                "Failover": {"v1": {"ServiceSubset": subset, "Datacenters": list}},
+            })
+        };
         for (mut fields, refusal) in [
+            (of_v1("v1"), None),
+            (of_v1("v2"), Some("lists 9 targets")),
             (json!({"Name": "*"}), None),
             (json!({"Name": "my.service.v2"}), None),
             (json!({"Name": "web-*"}), Some("is a pattern")),

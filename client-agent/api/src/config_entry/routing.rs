@@ -123,10 +123,15 @@ fn block(value: &Value) -> Result<Fields<'_>, DecodeError> {
     }
 }
 
+const SUBSET_EXAMPLE: &str = r#"A subset is Subsets = { v1 = { Filter = "..." } }"#;
+const FAILOVER_EXAMPLE: &str =
+    r#"A failover of the whole service is Failover = { "*" = { Datacenters = [...] } }"#;
+
 /// Parses a map of blocks, which HCL may represent as a list of maps.
 fn blocks<T>(
     entry: &Fields<'_>,
     field: &str,
+    example: &str,
     parse: impl Fn(&Fields<'_>) -> Result<T, DecodeError>,
 ) -> Result<BTreeMap<String, T>, DecodeError> {
     let maps = match entry.get(field) {
@@ -146,8 +151,7 @@ fn blocks<T>(
             let first = value.get(0).unwrap_or(value);
             if !first.is_object() {
                 return Err(DecodeError(format!(
-                    "the keys of {field} name subsets, so {key:?} must be an object. A failover of \
-                     the whole service is Failover = {{ \"*\" = {{ Datacenters = [...] }} }}"
+                    "the keys of {field} name subsets, so {key:?} must be an object. {example}"
                 )));
             }
             parsed.insert(key.clone(), parse(&block(value)?)?);
@@ -294,12 +298,12 @@ impl Routing {
     pub(super) fn parse(entry: &Fields<'_>) -> Result<Self, DecodeError> {
         Ok(Self {
             default_subset: entry.text("DefaultSubset")?,
-            subsets: blocks(entry, "Subsets", Subset::parse)?,
+            subsets: blocks(entry, "Subsets", SUBSET_EXAMPLE, Subset::parse)?,
             redirect: entry
                 .get("Redirect")
                 .map(Reference::parse_target)
                 .transpose()?,
-            failover: blocks(entry, "Failover", FailoverRule::parse)?,
+            failover: blocks(entry, "Failover", FAILOVER_EXAMPLE, FailoverRule::parse)?,
             shares: parse_shares(entry)?,
             last_resort: entry.flag("LastResort")?,
             listed: entry.flag("Listed")?,

@@ -27,11 +27,15 @@ fn malformed(error: DecodeError) -> Failure {
 pub(crate) async fn write(call: &Call<'_>) -> Result<Reply, Failure> {
     let value = decode::parse(&call.body).map_err(malformed)?;
     let entry = config_entry(&value).map_err(malformed)?;
-    effect::check(&entry, &call.ctx.info.datacenter)
+    let meta = call.meta()?;
+    let datacenter = meta
+        .datacenter
+        .as_ref()
+        .unwrap_or(&call.ctx.info.datacenter);
+    effect::check(&entry, datacenter)
         .map_err(|error| Failure::bad(format!("Bad request: {error}")))?;
     let cas = call.params.number("cas")?;
     let verb = if cas.is_some() { Verb::Cas } else { Verb::Set };
-    let meta = call.meta()?;
     let name = format!("{}/{}", entry.kind, entry.name);
     let notice = no_effect::of_config_entry(&entry);
     let request = ApplyRequest {
