@@ -52,6 +52,27 @@ fn an_agent_that_the_catalog_refuses_is_named_and_stays_in_dns() {
     await_green(&deployment);
 }
 
+#[test]
+fn a_token_that_may_not_see_the_gateways_gets_no_guess_at_the_cause_of_an_outage() {
+    let deployment = start("hidden-gateways");
+    let narrow = deployment.create_token(
+        r#"node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#,
+    );
+    deployment.server("dc2").kill();
+    let text = wait("the silence of dc2", TEST_TIMEOUT, || {
+        let answer = deployment
+            .server("dc1")
+            .get("/v1/health/verdict", &narrow.secret);
+        let text = answer.text();
+        if text.contains("dc2 cannot be reached from dc1") {
+            Ok(text)
+        } else {
+            Err(text)
+        }
+    });
+    assert!(!text.contains("no leader"), "{text}");
+}
+
 /// A signal has no exit code, so `systemctl reload` succeeds.
 #[test]
 fn a_client_whose_reload_has_failed_is_named() {

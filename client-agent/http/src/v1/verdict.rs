@@ -300,9 +300,24 @@ fn not_known(name: &str, own: &str, outage: &Finding) -> Report {
     Report::of(&finding)
 }
 
+/// The answer that stands for a silent datacenter, if the caller may not see where the fault is.
+fn unexplained(name: &str, own: &str, failure: &Failure) -> Report {
+    let summary = format!("{name} cannot be reached from {own}");
+    let finding = Finding::new(Kind::Link, Severity::Failure, name, summary)
+        .because(&failure.text)
+        .costs(
+            "Failures there go unnoticed here",
+            format!(
+                "The fault may be in either datacenter. To see where, use a token with operator:read in {own}"
+            ),
+        );
+    Report::of(&finding)
+}
+
 /// Replaces the silence of other datacenters by its cause, if the report of this one has it.
 fn explain_silence(own: &str, here: &Answer, others: &mut BTreeMap<String, Answer>) {
     let outage = own_outage(own, here);
+    let are_gateways_hidden = here.as_ref().is_ok_and(|report| report.is_denied);
     for (name, answer) in others {
         if !is_silent(answer) {
             continue;
@@ -311,6 +326,12 @@ fn explain_silence(own: &str, here: &Answer, others: &mut BTreeMap<String, Answe
             *answer = Ok(Report::of(link));
         } else if let Some(outage) = &outage {
             *answer = Ok(not_known(name, own, outage));
+        } else if are_gateways_hidden
+            && name != UNLISTED
+            && let Err(failure) = &*answer
+            && failure.reason != Some(Reason::NoLeader.as_str())
+        {
+            *answer = Ok(unexplained(name, own, failure));
         }
     }
 }
