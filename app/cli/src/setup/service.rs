@@ -29,6 +29,8 @@ pub(super) struct Service {
     pub(super) has_systemd: bool,
     /// The configuration directory that the installed unit names.
     directory: Option<PathBuf>,
+    /// A drop-in with a command, which would also override that of a new unit.
+    drop_in: Option<PathBuf>,
 }
 
 fn find_unit(name: &str) -> Option<PathBuf> {
@@ -115,6 +117,7 @@ impl Service {
         let mut service = Self {
             has_systemd: Path::new("/run/systemd/system").is_dir(),
             directory: None,
+            drop_in: None,
         };
         let Some(unit) = find_unit(UNIT_FILE) else {
             return Ok(service);
@@ -130,7 +133,11 @@ impl Service {
         drop_ins.sort();
         let mut text = String::new();
         for path in [&unit].into_iter().chain(&drop_ins) {
-            text += &(std::fs::read_to_string(path).map_err(at(path))? + "\n");
+            let part = std::fs::read_to_string(path).map_err(at(path))?;
+            if *path != unit && part.lines().any(|line| line.starts_with("ExecStart=")) {
+                service.drop_in = Some(path.clone());
+            }
+            text += &(part + "\n");
         }
         service.directory = Some(config_directory(&text).ok_or_else(|| {
             format!(
@@ -171,6 +178,17 @@ impl Service {
             return Err(format!(
                 "-{flag} needs systemd. Without it, run `causeway reach enable` at each boot, and \
                  `causeway snapshot save -retain 48 DIRECTORY` from cron"
+            ));
+        }
+        if let Some(drop_in) = &self.drop_in
+            && self.has_systemd
+            && self.directory() != Some(&target.directory)
+        {
+            return Err(format!(
+                "{} would start the agent with another directory. Change its -config-dir to {}, or \
+                 remove its ExecStart lines",
+                drop_in.display(),
+                target.directory.display()
             ));
         }
         if input.bool("reach") && run("nft", &["--version"]).is_err() {
@@ -339,6 +357,24 @@ fn install_agent_unit(target: &Target, changes: &mut Changes) -> Result<(), Stri
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_drop_in_that_would_override_the_new_unit_is_refused() {
+        let service = Service {
+            has_systemd: true,
+            directory: Some(CONFIG_ROOT.into()),
+            drop_in: Some("logging.conf".into()),
+        };
+        let target = Target {
+            directory: "/srv/dc1".into(),
+            datacenter: "dc1".to_owned(),
+            is_server: true,
+            is_member: false,
+        };
+        let error = service.check(&target, &Input::default()).unwrap_err();
+        assert!(error.contains("logging.conf"), "{error}");
+        assert!(error.contains("-config-dir to /srv/dc1"), "{error}");
+    }
 
     #[test]
     fn the_last_command_of_a_unit_names_its_directory() {
