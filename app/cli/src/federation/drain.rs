@@ -78,8 +78,7 @@ impl Order {
             });
         }
 
-        // Go's "parse error" would not say that there is no unit for days.
-        let nanoseconds = input.duration("for", DEFAULT_DURATION_NS).unwrap_or(0);
+        let nanoseconds = input.duration("for", DEFAULT_DURATION_NS)?;
         let time = Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(0));
         if !(Duration::from_secs(1)..=MAX_DURATION).contains(&time) {
             return Err("-for must be between 1s and 72h, such as 30m or 24h".to_owned());
