@@ -501,6 +501,11 @@ impl Flow {
         self.send.end + self.receive.received
     }
 
+    /// Number of the program's bytes that the other end has acknowledged.
+    pub fn bytes_acknowledged(&self) -> u64 {
+        self.send.acked
+    }
+
     /// Whether there is a stream.
     pub fn is_connected(&self) -> bool {
         self.connected

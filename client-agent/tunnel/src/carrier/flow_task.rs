@@ -222,6 +222,8 @@ impl<C: StreamSource> FlowTask<C> {
         let mut moved_at: Option<Instant> = None;
         // The time at which the program's reset is passed on, even if its last bytes were not.
         let mut reset_at: Option<Instant> = None;
+        // The bytes that the other end had acknowledged when that time was last postponed.
+        let mut acknowledged = 0;
         let mut receipt = Receipt::default();
         let mut silence = Silence::default();
 
@@ -264,17 +266,21 @@ impl<C: StreamSource> FlowTask<C> {
                 && gone.is_forgotten
                 && gone.health == Health::Open
             {
-                // The other program might never close. If it has closed or written, the flow ends by
-                // itself. An abort without a stream could get lost, and would then look like a failure.
-                if self.flow.is_acknowledged()
-                    && self.flow.is_connected()
+                if !self.flow.is_connected() {
+                    // The reader is not to blame. An abort could also get lost, and would then look
+                    // like a failure.
+                    reset_at = None;
+                } else if self.flow.is_acknowledged()
                     && !self.flow.has_inbox()
                     && !self.flow.is_received()
                 {
+                    // The other program might never close. If it has closed or written, the flow ends
+                    // by itself.
                     self.abort(program, &mut aborted, &mut give_up_at, Outcome::Regular);
                     reset_at = None;
-                } else {
-                    reset_at = Some(last_use.at() + ORPHAN_TIMEOUT);
+                } else if reset_at.is_none() || self.flow.bytes_acknowledged() > acknowledged {
+                    acknowledged = self.flow.bytes_acknowledged();
+                    reset_at = Some(now + ORPHAN_TIMEOUT);
                 }
             }
             if next_stream.is_none() && (stream.is_none() || self.streams.is_passive()) {
@@ -710,6 +716,54 @@ mod tests {
         assert_eq!(near.await.unwrap(), Outcome::Reset);
         let error = program.read_to_end(&mut Vec::new()).await.unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
+    }
+
+    /// Relays the response of a service that has gone, and returns the outcome and its time in minutes.
+    async fn relay_for_forgotten_service(stream: TunnelStream) -> (Outcome, u64) {
+        let (_service, socket) = connection().await;
+        let mut program = Program::new(socket);
+        program.is_forgotten = true;
+        let mut flow = Flow::new(0);
+        flow.connected(Flow::new(0).open()).unwrap();
+        flow.push(vec![7; RESPONSE_BYTES].into());
+        flow.finish();
+
+        let mut end = end_of(flow);
+        let metrics = Metrics::new(Side::Service, &Host::new("dc2", Kind::Service, "db"));
+        let mut share = BudgetShare::new(end.budget.clone());
+        let (mut program, mut stream) = (Some(program), Some(stream));
+        tokio::time::pause();
+        let start = Instant::now();
+        let ended = end
+            .relay(&mut program, &mut stream, &mut None, &mut share, &metrics)
+            .await;
+        (ended, start.elapsed().as_secs() / 60)
+    }
+
+    #[tokio::test]
+    async fn the_last_bytes_wait_as_long_as_some_of_them_arrive() {
+        let ((out, _sent), (far, body)) = (outgoing(), outgoing());
+        let incoming = Incoming::from_body(body);
+        let slow_line = async {
+            for received in [10_000, 20_000, 30_000] {
+                tokio::time::sleep(Duration::from_secs(9 * 60)).await;
+                let mut frames = BytesMut::new();
+                Frame::Ack(Position { received, limit: 0 }).encode(&mut frames);
+                far.send(frames.freeze()).await.unwrap();
+            }
+        };
+        let relay = relay_for_forgotten_service(TunnelStream { out, incoming });
+        let (ended, ()) = tokio::join!(relay, slow_line);
+        assert_eq!(ended, (Outcome::Reset, 3 * 9 + 10));
+    }
+
+    #[tokio::test]
+    async fn the_last_bytes_wait_for_a_stream_as_long_as_any_others() {
+        let ((out, _sent), (_, closed)) = (outgoing(), outgoing());
+        let incoming = Incoming::from_body(closed);
+        let (ended, minutes) = relay_for_forgotten_service(TunnelStream { out, incoming }).await;
+        assert!(matches!(ended, Outcome::Lost(_)), "{ended:?}");
+        assert_eq!(minutes, 15);
     }
 
     #[tokio::test]

@@ -33,10 +33,6 @@ impl LastUse {
         }
     }
 
-    pub(crate) fn at(&self) -> Instant {
-        self.at
-    }
-
     pub(crate) fn watch(&mut self) -> watch::Receiver<Instant> {
         self.watched.insert(watch::Sender::new(self.at)).subscribe()
     }
