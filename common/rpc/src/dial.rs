@@ -234,6 +234,11 @@ const RUSTLS_MANUAL_LINK: &str = ": https://docs.rs/rustls/";
 
 /// Opens a connection from an address of this host. Without one of the right family, the route decides.
 pub async fn connect_from(source: Option<IpAddr>, to: SocketAddr) -> std::io::Result<TcpStream> {
+    socket_from(source, to)?.connect(to).await
+}
+
+/// The socket of [`connect_from`], before it connects.
+pub fn socket_from(source: Option<IpAddr>, to: SocketAddr) -> std::io::Result<TcpSocket> {
     let socket = match to {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
@@ -250,7 +255,7 @@ pub async fn connect_from(source: Option<IpAddr>, to: SocketAddr) -> std::io::Re
         );
         socket.bind(SocketAddr::new(source, 0))?;
     }
-    socket.connect(to).await
+    Ok(socket)
 }
 
 impl Target {

@@ -7,10 +7,11 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use causeway_rpc::dial::connect_from;
+use causeway_rpc::dial::{connect_from, socket_from};
 use parking_lot::Mutex;
+use socket2::SockRef;
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::carrier::datagrams::ServiceSocket;
 
@@ -59,20 +60,37 @@ fn can_show_caller(to: SocketAddr) -> bool {
     cfg!(target_os = "linux") && to.is_ipv4() && is_local(to)
 }
 
+/// Makes one attempt to connect. `None`: the port has neither accepted nor refused by the deadline.
+async fn connect_by(
+    deadline: Instant,
+    source: Option<IpAddr>,
+    to: SocketAddr,
+) -> io::Result<Option<TcpStream>> {
+    let socket = socket_from(source, to)?;
+    let duplicate = SockRef::from(&socket).try_clone()?;
+    if let Ok(connected) = timeout_at(deadline, socket.connect(to)).await {
+        return connected.map(Some);
+    }
+    // On a busy machine, the deadline can pass before this process learns of the handshake. The
+    // service has that connection already, and must not get a second one for the same caller.
+    if duplicate.peer_addr().is_err() {
+        return Ok(None);
+    }
+    TcpStream::from_std(duplicate.into()).map(Some)
+}
+
 /// Repeats an attempt to connect until the port accepts or refuses. `None`: it did neither in time.
-async fn keep_trying<S, F>(time: Duration, connect: impl Fn() -> F) -> io::Result<Option<S>>
+async fn keep_trying<S, F>(time: Duration, connect: impl Fn(Instant) -> F) -> io::Result<Option<S>>
 where
-    F: Future<Output = io::Result<S>>,
+    F: Future<Output = io::Result<Option<S>>>,
 {
     let end = Instant::now() + time;
     while Instant::now() < end {
         let next = Instant::now() + ATTEMPT_INTERVAL;
-        match timeout_at(next, connect()).await {
-            Ok(Ok(socket)) => return Ok(Some(socket)),
-            Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                return Err(error);
-            }
-            Ok(Err(_)) | Err(_) => sleep_until(next).await,
+        match connect(next).await {
+            Ok(Some(socket)) => return Ok(Some(socket)),
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => return Err(error),
+            Ok(None) | Err(_) => sleep_until(next).await,
         }
     }
     Ok(None)
@@ -104,14 +122,14 @@ impl Sockets {
         if !can_show_caller(to) || self.is_forwarded(to) {
             return TcpStream::connect(to).await;
         }
-        let as_caller = || connect_from(Some(caller.into()), to);
         // Without the caller's address, a service on loopback would see a local client.
         if to.ip().is_loopback() {
-            return as_caller().await;
+            return connect_from(Some(caller.into()), to).await;
         }
 
-        self.connect_or_detect(to, as_caller, || TcpStream::connect(to))
-            .await
+        let as_caller = |deadline| connect_by(deadline, Some(caller.into()), to);
+        let as_machine = |deadline| connect_by(deadline, None, to);
+        self.connect_or_detect(to, as_caller, as_machine).await
     }
 
     /// Connects from the caller's address, unless the port turns out to be forwarded.
@@ -121,19 +139,19 @@ impl Sockets {
     async fn connect_or_detect<S, F, G>(
         &self,
         to: SocketAddr,
-        as_caller: impl Fn() -> F,
-        as_machine: impl Fn() -> G,
+        as_caller: impl Fn(Instant) -> F,
+        as_machine: impl Fn(Instant) -> G,
     ) -> io::Result<S>
     where
-        F: Future<Output = io::Result<S>>,
-        G: Future<Output = io::Result<S>>,
+        F: Future<Output = io::Result<Option<S>>>,
+        G: Future<Output = io::Result<Option<S>>>,
     {
         let socket = loop {
             if let Some(socket) = keep_trying(LOCAL_CONNECT_TIMEOUT, &as_caller).await? {
                 return Ok(socket);
             }
-            if let Ok(connected) = timeout(LOCAL_CONNECT_TIMEOUT, as_machine()).await {
-                break connected?;
+            if let Some(socket) = as_machine(Instant::now() + LOCAL_CONNECT_TIMEOUT).await? {
+                break socket;
             }
         };
         if let Some(socket) = keep_trying(LOCAL_CONNECT_TIMEOUT, &as_caller).await? {
@@ -173,6 +191,10 @@ impl Sockets {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+    use tokio::time::timeout;
+
     use super::*;
 
     const PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 5432);
@@ -181,17 +203,18 @@ mod tests {
     /// machine's for these times. Returns the source that it sees, and whether it was marked.
     async fn connect(caller_ms: u64, machine_ms: u64) -> (&'static str, bool) {
         let start = Instant::now();
-        let attempt = |source, silent_ms| async move {
+        let attempt = |source, silent_ms, deadline| async move {
             if start.elapsed() < Duration::from_millis(silent_ms) {
-                std::future::pending::<()>().await;
+                sleep_until(deadline).await;
+                return Ok(None);
             }
-            Ok(source)
+            Ok(Some(source))
         };
         let sockets = Sockets::default();
         let connected = sockets.connect_or_detect(
             PORT,
-            || attempt("caller", caller_ms),
-            || attempt("machine", machine_ms),
+            |deadline| attempt("caller", caller_ms, deadline),
+            |deadline| attempt("machine", machine_ms, deadline),
         );
         let source = timeout(Duration::from_secs(2), connected).await.unwrap();
         (source.unwrap(), sockets.is_forwarded(PORT))
@@ -206,6 +229,20 @@ mod tests {
                 "full for {full_ms} ms"
             );
         }
+    }
+
+    #[tokio::test]
+    async fn a_connection_that_the_service_has_is_kept_after_the_deadline() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let to = listener.local_addr().unwrap();
+        let passed = Instant::now();
+        sleep_until(passed).await;
+
+        let attempt = connect_by(passed, None, to).await.unwrap();
+        let mut socket = attempt.expect("the service has got an empty connection");
+        socket.write_all(b"x").await.unwrap();
+        let (mut service, _) = listener.accept().await.unwrap();
+        assert_eq!(service.read_u8().await.unwrap(), b'x');
     }
 
     #[tokio::test(start_paused = true)]
