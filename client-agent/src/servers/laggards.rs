@@ -18,6 +18,7 @@ use std::time::Duration;
 use causeway_proto::channel::{Channel, Request, Response, TransportError};
 use causeway_proto::in_process::InProcess;
 use causeway_proto::member::{Member, Members, tag};
+use causeway_proto::meta;
 use causeway_proto::status::LeaderRequest;
 use causeway_proto::status::status_client::StatusClient;
 use futures::StreamExt;
@@ -143,6 +144,9 @@ impl Laggards {
     }
 
     /// Makes a call that may last, and ends it when the server is left.
+    ///
+    /// A stranded process serves another datacenter's view only because that has no other link at the
+    /// moment. So the view also ends after [`REVIEW_INTERVAL`], and its gateway chooses a link again.
     pub(super) fn call(
         &self,
         server: ServerKey,
@@ -151,6 +155,8 @@ impl Laggards {
         is_stream: bool,
     ) -> impl Future<Output = Result<Response, TransportError>> + use<> {
         let left = self.departures.write().entry(server).or_default().clone();
+        // Read after the token, so that one of the two has seen the process become stranded.
+        let is_last_resort = self.is_stranded() && request.headers().contains_key(meta::FROM);
         async move {
             let response = left.run_until_cancelled(channel.call(request)).await;
             let response =
@@ -158,8 +164,14 @@ impl Laggards {
             if !is_stream || response.body().is_end_stream() {
                 return Ok(response);
             }
-            let until_left = |body| BodyStream::new(body).take_until(left.cancelled_owned());
-            Ok(response.map(|body| Body::new(StreamBody::new(until_left(body)))))
+            let end = async move {
+                tokio::select! {
+                    () = left.cancelled() => {}
+                    () = sleep(REVIEW_INTERVAL), if is_last_resort => {}
+                }
+            };
+            let until_end = |body| BodyStream::new(body).take_until(end);
+            Ok(response.map(|body| Body::new(StreamBody::new(until_end(body)))))
         }
     }
 

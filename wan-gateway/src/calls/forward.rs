@@ -404,11 +404,15 @@ async fn first_response(
                 Ok(answer) => {
                     let Some(refusal) = answer.refusal() else { return Ok(answer) };
                     let before = call.sent.fetch_sub(usize::from(call.keyed.is_some()), Ordering::Relaxed);
+                    let may_work_elsewhere = Reason::from_status(&refusal) == Reason::Draining;
                     if !attempts_in_flight.is_empty() {
-                        // The same call is in flight on another link, and may succeed there.
+                        // The same call is in flight on another link, and may succeed there. But that
+                        // link may be silent, so the next one takes the place of this one.
+                        if may_work_elsewhere {
+                            hedge_trigger = Box::pin(std::future::ready(()));
+                        }
                         continue;
                     }
-                    let may_work_elsewhere = Reason::from_status(&refusal) == Reason::Draining;
                     if may_work_elsewhere && repeatable && routes.load().pick(target, &tried).is_some() {
                         continue;
                     }
@@ -427,7 +431,8 @@ async fn first_response(
                         tried.push(link.id);
                         attempts += 1;
                         hedge_trigger = Box::pin(should_hedge(Arc::clone(&link), call.is_patient, call.late_response()));
-                        attempts_in_flight.push(attempt(link, call, None, false));
+                        let has_alternative = attempts < MAX_ATTEMPTS && table.pick(target, &tried).is_some();
+                        attempts_in_flight.push(attempt(link, call, None, has_alternative));
                     }
                     // Hedge later: when there is another link, or this one works again.
                     None => {
@@ -889,7 +894,7 @@ fn error_trailers(status: &Status) -> Frame<Bytes> {
 mod tests {
     use std::pin::pin;
 
-    use causeway_proto::meta::DATACENTER;
+    use causeway_proto::meta::{DATACENTER, HAS_ALTERNATIVE};
     use tokio::time::timeout;
 
     use super::*;
@@ -937,6 +942,53 @@ mod tests {
             let is_answered = timeout(MOMENT, &mut response).await.is_ok();
             assert_eq!(is_answered, outcome == State::Up);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_hedged_call_passes_gateways_that_have_only_old_data() {
+        let (mut links, mut far_ends) = (Vec::new(), Vec::new());
+        for id in 1..=4 {
+            let (near, far) = link(id, TransportKind::Tcp).await;
+            near.set_state(State::Up);
+            links.push(near);
+            far_ends.push(Transport::Tcp(Box::new(far)));
+        }
+        let routes = table(&links, &[("dc2".to_owned(), true)].into());
+        let routes = arc_swap::ArcSwap::from_pointee(routes);
+        let request = http::Request::post("/causeway.kv.v1.Kv/Get").header(DATACENTER, "dc2");
+        let request = request.body(Body::empty()).unwrap();
+
+        let gateways = async {
+            let mut arrivals =
+                FuturesUnordered::from_iter(far_ends.iter().map(Transport::accept_bi));
+            let _unanswered = arrivals.next().await;
+            for is_current in [false, false, true] {
+                let (send, receive) = arrivals.next().await.unwrap().unwrap();
+                let mut incoming = Incoming::new(receive, Arc::default());
+                let Ok(Some(Item::Head { headers, .. })) = incoming.next().await else {
+                    panic!("the request has no head");
+                };
+                let status = if is_current {
+                    Status::not_found("current")
+                } else if headers.contains_key(HAS_ALTERNATIVE) {
+                    Reason::Draining.status("refused")
+                } else {
+                    Status::not_found("old")
+                };
+                let answer = status.into_http::<()>();
+                let head = frame::answer_head(answer.status(), answer.headers()).unwrap();
+                let mut out = Outgoing::new(send, 0, Arc::default());
+                out.write(&mut [head]).await.unwrap();
+                out.finish();
+            }
+            std::future::pending().await
+        };
+        let response: Response = tokio::select! {
+            response = call(&routes, "dc1", usize::MAX, request) => response,
+            never = gateways => never,
+        };
+        let status = Status::from_header_map(response.headers()).unwrap();
+        assert_eq!(status.message(), "current");
     }
 
     #[tokio::test(start_paused = true)]

@@ -6,6 +6,7 @@ use causeway_proto::in_process::{Attempt, Progress};
 use causeway_proto::member::tag;
 use causeway_proto::meta::{Consistency, Meta};
 use causeway_proto::{catalog, health, kv};
+use http_body_util::StreamBody;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
@@ -217,6 +218,42 @@ async fn impatient_ones_get_the_old_data_while_the_other_server_is_silent() {
         while tokio::time::timeout(RECENT, node.read()).await != Ok(expected) {
             assert!(ticks.tick().await < end, "no read returns {expected}");
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn another_datacenter_does_not_keep_its_view_at_a_server_that_has_lost_the_others() {
+    let endless = Channel::from_fn(|_| async {
+        let frames = futures::stream::pending::<Result<hyper::body::Frame<Bytes>, Status>>();
+        Ok(Response::new(Body::new(StreamBody::new(frames))))
+    });
+    let unreachable = Fakes::all(|_| Err(TransportError::unsent("no route")));
+    let (servers, members) = unreachable.servers(2, Some(endless));
+    servers.set_own("s1", Server::new(5));
+    members.send_modify(|members| {
+        let members = Arc::make_mut(members);
+        members[0].tags.insert(tag::BEHIND.into(), "1".into());
+        members[1].tags.insert(tag::GATEWAY.into(), "1".into());
+    });
+    let subscribe = async |headers: &[http::HeaderName]| {
+        let mut request = request("/causeway.view.v1.Views/Subscribe");
+        for name in headers {
+            request.headers_mut().insert(name, 1.into());
+        }
+        servers.channel().call(request).await
+    };
+    let mut ticks = tokio::time::interval(RECENT);
+    let end = Instant::now() + TEST_TIMEOUT;
+    while reason(subscribe(&[meta::FROM, meta::HAS_ALTERNATIVE]).await) != Some(Reason::Draining) {
+        assert!(ticks.tick().await < end, "the view is not sent elsewhere");
+    }
+
+    // The process's own views have nowhere else to go.
+    for (headers, must_end) in [(&[meta::FROM][..], true), (&[], false)] {
+        let view = subscribe(headers).await.unwrap();
+        assert_eq!(Status::from_header_map(view.headers()).map(drop), None);
+        let ended = tokio::time::timeout(Duration::from_secs(60), view.into_body().collect()).await;
+        assert_eq!(ended.is_ok(), must_end, "{headers:?}");
     }
 }
 
