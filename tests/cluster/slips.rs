@@ -200,6 +200,7 @@ fn a_rule_that_cannot_apply_is_refused_or_named() {
     let nine = Vec::from_iter((2..=10).map(|n| format!("dc{n}")));
     let long = json!({"Failover": {"*": {"Datacenters": nine}}});
     let stored = json!({"Kind": "service-resolver", "Name": "old-*", "Failover": long["Failover"]});
+    let for_dc2 = json!({"Kind": "service-resolver", "Name": "web", "Failover": long["Failover"]});
     let target = Target::start_with(
         "rule-slips",
         &json!({"config_entries": {"bootstrap": [stored]}}),
@@ -227,6 +228,10 @@ fn a_rule_that_cannot_apply_is_refused_or_named() {
     ] {
         assert_outcome(write_rule(node, name, entry), expected);
     }
+
+    // The list names dc2, which does not count there. So the request is only refused on its way.
+    let answer = node.put("/v1/config?dc=dc2", &for_dc2.to_string()).text();
+    assert!(answer.contains("No path to datacenter"), "{answer}");
 
     // An entry in the files of an earlier release stops no start, and can be read and deleted.
     let path = "/v1/config/service-resolver/old-*";
