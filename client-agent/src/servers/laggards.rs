@@ -22,10 +22,10 @@ use causeway_proto::meta;
 use causeway_proto::status::LeaderRequest;
 use causeway_proto::status::status_client::StatusClient;
 use futures::StreamExt;
-use http_body_util::{BodyStream, StreamBody};
+use http_body_util::{BodyExt, BodyStream, StreamBody};
 use parking_lot::RwLock;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::codegen::Body as _;
@@ -36,6 +36,8 @@ use super::floor::Floor;
 const MOVE_SPREAD: Duration = Duration::from_secs(2);
 /// The interval at which they move the calls that have fallen back to such a server.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(30);
+/// A view that has nothing to send for this long is between two heartbeats, and not within a snapshot.
+const MIN_PAUSE: Duration = Duration::from_millis(200);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Stale reads wait for the server in this process if it is less than this behind. Without a wait,
 /// steady writes would keep the other server ahead for ever.
@@ -164,14 +166,13 @@ impl Laggards {
             if !is_stream || response.body().is_end_stream() {
                 return Ok(response);
             }
-            let end = async move {
-                tokio::select! {
-                    () = left.cancelled() => {}
-                    () = sleep(REVIEW_INTERVAL), if is_last_resort => {}
+            let until_left = |mut body| {
+                if is_last_resort {
+                    body = end_in_pause(body, Instant::now() + REVIEW_INTERVAL);
                 }
+                BodyStream::new(body).take_until(left.cancelled_owned())
             };
-            let until_end = |body| BodyStream::new(body).take_until(end);
-            Ok(response.map(|body| Body::new(StreamBody::new(until_end(body)))))
+            Ok(response.map(|body| Body::new(StreamBody::new(until_left(body)))))
         }
     }
 
@@ -267,6 +268,16 @@ impl Laggards {
             .filter_map(|key| departures.remove(key))
             .for_each(|left| left.cancel());
     }
+}
+
+/// Ends a stream in its first pause after this time, so that a long snapshot still arrives.
+fn end_in_pause(body: Body, not_before: Instant) -> Body {
+    let frames = futures::stream::unfold(body, move |mut body| async move {
+        let deadline = not_before.max(Instant::now() + MIN_PAUSE);
+        let frame = timeout_at(deadline, body.frame()).await.ok()??;
+        Some((frame, body))
+    });
+    Body::new(StreamBody::new(frames))
 }
 
 /// Whether one of these servers answers, and has a leader with a majority.

@@ -342,6 +342,8 @@ async fn first_response(
     let unreachable = || routes.load().unreachable(std::time::Instant::now(), target);
     let mut attempts_in_flight = FuturesUnordered::new();
     let mut tried = Vec::new();
+    // A gateway with old data refuses a call that has alternatives. If they fail, it is asked again.
+    let mut last_resort = None;
     let mut attempts = 0;
     let mut last_failure = Instant::now();
     let mut hedge_trigger: Pin<Box<dyn Future<Output = ()> + Send>> =
@@ -354,7 +356,8 @@ async fn first_response(
             }
             let table = routes.load_full();
             let opening = || table.pick_opening(target, &tried, repeatable.then_some(call.size)?);
-            let Some(link) = table.pick(target, &tried).or_else(opening) else {
+            let again = || table.link(target, last_resort.take()?);
+            let Some(link) = table.pick(target, &tried).or_else(opening).or_else(again) else {
                 let Some(wait) = table.wait_for_link(std::time::Instant::now(), target) else {
                     // A link that broke just now may still be in this table: the next one says
                     // whether to wait for another.
@@ -405,6 +408,11 @@ async fn first_response(
                     let Some(refusal) = answer.refusal() else { return Ok(answer) };
                     let before = call.sent.fetch_sub(usize::from(call.keyed.is_some()), Ordering::Relaxed);
                     let may_work_elsewhere = Reason::from_status(&refusal) == Reason::Draining;
+                    let link = answer.in_flight.link.id;
+                    let is_first_refusal = tried.iter().filter(|id| **id == link).count() == 1;
+                    if may_work_elsewhere && is_first_refusal {
+                        last_resort = Some(link);
+                    }
                     if !attempts_in_flight.is_empty() {
                         // The same call is in flight on another link, and may succeed there. But that
                         // link may be silent, so the next one takes the place of this one.
@@ -423,7 +431,8 @@ async fn first_response(
             },
             () = &mut hedge_trigger, if repeatable && attempts < MAX_ATTEMPTS && attempts_in_flight.len() < MAX_PARALLEL_ATTEMPTS => {
                 let table = routes.load_full();
-                match table.pick(target, &tried) {
+                let again = || table.link(target, last_resort.take()?);
+                match table.pick(target, &tried).or_else(again) {
                     Some(link) => {
                         tracing::debug!(datacenter = target, link = link.id, "hedging a call on another link");
                         metrics::counter!("causeway_gateway_calls_hedged_total", "datacenter" => target.to_owned())
@@ -944,10 +953,19 @@ mod tests {
         }
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn a_hedged_call_passes_gateways_that_have_only_old_data() {
+    /// The gateway at the other end of a link.
+    #[derive(Clone, Copy)]
+    enum Far {
+        Silent,
+        /// It has only old data, and so refuses a call that has an alternative.
+        Stranded,
+        Current,
+    }
+
+    /// The answer to a read whose attempts meet these gateways, over this many links.
+    async fn answer_from(link_count: u64, gateways: &[Far]) -> String {
         let (mut links, mut far_ends) = (Vec::new(), Vec::new());
-        for id in 1..=4 {
+        for id in 1..=link_count {
             let (near, far) = link(id, TransportKind::Tcp).await;
             near.set_state(State::Up);
             links.push(near);
@@ -958,22 +976,25 @@ mod tests {
         let request = http::Request::post("/causeway.kv.v1.Kv/Get").header(DATACENTER, "dc2");
         let request = request.body(Body::empty()).unwrap();
 
-        let gateways = async {
-            let mut arrivals =
-                FuturesUnordered::from_iter(far_ends.iter().map(Transport::accept_bi));
-            let _unanswered = arrivals.next().await;
-            for is_current in [false, false, true] {
-                let (send, receive) = arrivals.next().await.unwrap().unwrap();
+        let respond = async {
+            let mut unanswered = Vec::new();
+            for gateway in gateways {
+                let arrivals = far_ends.iter().map(|far| Box::pin(far.accept_bi()));
+                let (send, receive) = futures::future::select_all(arrivals).await.0.unwrap();
                 let mut incoming = Incoming::new(receive, Arc::default());
                 let Ok(Some(Item::Head { headers, .. })) = incoming.next().await else {
                     panic!("the request has no head");
                 };
-                let status = if is_current {
-                    Status::not_found("current")
-                } else if headers.contains_key(HAS_ALTERNATIVE) {
-                    Reason::Draining.status("refused")
-                } else {
-                    Status::not_found("old")
+                let status = match gateway {
+                    Far::Silent => {
+                        unanswered.push((send, incoming));
+                        continue;
+                    }
+                    Far::Stranded if headers.contains_key(HAS_ALTERNATIVE) => {
+                        Reason::Draining.status("refused")
+                    }
+                    Far::Stranded => Status::not_found("old"),
+                    Far::Current => Status::not_found("current"),
                 };
                 let answer = status.into_http::<()>();
                 let head = frame::answer_head(answer.status(), answer.headers()).unwrap();
@@ -985,10 +1006,22 @@ mod tests {
         };
         let response: Response = tokio::select! {
             response = call(&routes, "dc1", usize::MAX, request) => response,
-            never = gateways => never,
+            never = respond => never,
         };
         let status = Status::from_header_map(response.headers()).unwrap();
-        assert_eq!(status.message(), "current");
+        status.message().to_owned()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_hedged_call_passes_gateways_that_have_only_old_data() {
+        let gateways = [Far::Silent, Far::Stranded, Far::Stranded, Far::Current];
+        assert_eq!(answer_from(4, &gateways).await, "current");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_returns_to_old_data_if_all_other_links_are_silent() {
+        let gateways = [Far::Silent, Far::Stranded, Far::Silent, Far::Stranded];
+        assert_eq!(answer_from(3, &gateways).await, "old");
     }
 
     #[tokio::test(start_paused = true)]

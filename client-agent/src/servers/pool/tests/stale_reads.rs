@@ -223,8 +223,12 @@ async fn impatient_ones_get_the_old_data_while_the_other_server_is_silent() {
 
 #[tokio::test(start_paused = true)]
 async fn another_datacenter_does_not_keep_its_view_at_a_server_that_has_lost_the_others() {
+    const SNAPSHOT_FRAMES: usize = 100;
     let endless = Channel::from_fn(|_| async {
-        let frames = futures::stream::pending::<Result<hyper::body::Frame<Bytes>, Status>>();
+        let frame = Ok::<_, Status>(Bytes::from_static(b"row"));
+        let snapshot = futures::stream::repeat(frame).take(SNAPSHOT_FRAMES);
+        let frames = snapshot.chain(futures::stream::pending());
+        let frames = frames.map(|frame| frame.map(hyper::body::Frame::data));
         Ok(Response::new(Body::new(StreamBody::new(frames))))
     });
     let unreachable = Fakes::all(|_| Err(TransportError::unsent("no route")));
@@ -252,7 +256,13 @@ async fn another_datacenter_does_not_keep_its_view_at_a_server_that_has_lost_the
     for (headers, must_end) in [(&[meta::FROM][..], true), (&[], false)] {
         let view = subscribe(headers).await.unwrap();
         assert_eq!(Status::from_header_map(view.headers()).map(drop), None);
-        let ended = tokio::time::timeout(Duration::from_secs(60), view.into_body().collect()).await;
+        let mut body = view.into_body();
+        // A thin line takes most of a minute for the snapshot.
+        for _ in 0..SNAPSHOT_FRAMES {
+            tokio::time::sleep(RECENT).await;
+            assert!(body.frame().await.is_some(), "the snapshot is cut");
+        }
+        let ended = tokio::time::timeout(Duration::from_secs(60), body.collect()).await;
         assert_eq!(ended.is_ok(), must_end, "{headers:?}");
     }
 }
