@@ -980,13 +980,15 @@ mod tests {
             let mut unanswered = Vec::new();
             for gateway in gateways {
                 let arrivals = far_ends.iter().map(|far| Box::pin(far.accept_bi()));
-                let (send, receive) = futures::future::select_all(arrivals).await.0.unwrap();
+                let (stream, number, _) = futures::future::select_all(arrivals).await;
+                let (send, receive) = stream.unwrap();
                 let mut incoming = Incoming::new(receive, Arc::default());
                 let Ok(Some(Item::Head { headers, .. })) = incoming.next().await else {
                     panic!("the request has no head");
                 };
                 let status = match gateway {
                     Far::Silent => {
+                        links[number].set_state(State::Suspected);
                         unanswered.push((send, incoming));
                         continue;
                     }
