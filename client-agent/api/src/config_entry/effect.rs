@@ -6,7 +6,7 @@
 use causeway_proto::config::Entry;
 use causeway_proto::kinds;
 
-use super::routing::{MAX_FALLBACKS, Routing};
+use super::routing::{ANY_SUBSET, FailoverRule, MAX_FALLBACKS, Reference, Routing};
 use super::steering::META_KEYS;
 use crate::decode::DecodeError;
 use crate::values;
@@ -25,17 +25,11 @@ pub fn check(entry: &Entry, datacenter: &str) -> Result<(), DecodeError> {
         check_service("Service", &target.service)?;
     }
     for (subset, rule) in &routing.failover {
-        // One entry serves all datacenters, so it may list each of them. None falls back on itself.
-        let mut targets = rule.listed();
-        targets.retain(|to| {
-            let is_other_subset = !to.service_subset.is_empty() && to.service_subset != *subset;
-            !to.place().eq_ignore_ascii_case(datacenter)
-                || to.leaves(&entry.name)
-                || is_other_subset
-        });
+        let targets = distinct_targets(entry, &routing, subset, rule, datacenter);
         let count = targets.len();
-        // With `Nearest`, each datacenter follows those of the list that are nearest to it.
-        if count > MAX_FALLBACKS && !rule.nearest {
+        // Agents also follow each target with a share, and with `Nearest` those nearest to them.
+        let has_share = |to: &Reference| routing.shares.contains_key(&to.datacenter);
+        if !rule.nearest && !targets.iter().skip(MAX_FALLBACKS).all(has_share) {
             return Err(DecodeError(format!(
                 "Failover[{subset:?}] lists {count} targets besides {datacenter} itself, and agents \
                  follow only the first {MAX_FALLBACKS}: shorten the list, or set Nearest = true"
@@ -43,6 +37,37 @@ pub fn check(entry: &Entry, datacenter: &str) -> Result<(), DecodeError> {
         }
     }
     Ok(())
+}
+
+/// The targets of the rule for `subset`, each once, as `datacenter` follows them.
+fn distinct_targets(
+    entry: &Entry,
+    routing: &Routing,
+    subset: &str,
+    rule: &FailoverRule,
+    datacenter: &str,
+) -> Vec<Reference> {
+    let own_subset = if subset == ANY_SUBSET {
+        routing.default_subset.as_str()
+    } else {
+        subset
+    };
+    let mut targets = Vec::new();
+    for listed in rule.listed() {
+        let to = Reference {
+            datacenter: listed.place().to_lowercase(),
+            peer: String::new(),
+            ..listed
+        };
+        // One entry serves all datacenters, so it may list each of them. None falls back on itself.
+        let is_itself = to.datacenter.eq_ignore_ascii_case(datacenter)
+            && !to.leaves(&entry.name)
+            && (to.service_subset.is_empty() || to.service_subset == own_subset);
+        if !is_itself && !targets.contains(&to) {
+            targets.push(to);
+        }
+    }
+    targets
 }
 
 /// Services may have almost any name, so this refuses only what is meant as something else.
@@ -79,7 +104,17 @@ mod tests {
                 "Failover": {"v1": {"ServiceSubset": subset, "Datacenters": list}},
             })
         };
+        let mut of_default = of_v1("v1");
+        of_default["DefaultSubset"] = json!("v1");
+        of_default["Failover"] = json!({"*": of_default["Failover"]["v1"]});
+        let nine = datacenters(9);
+        let with_share = |name: &str| json!({"Failover": {"*": {"Datacenters": nine}}, "Shares": {"home": 1, name: 1}});
+        let repeated = [&nine[..8], &nine[..1]].concat();
         for (mut fields, refusal) in [
+            (of_default, None),
+            (with_share(&nine[8]), None),
+            (with_share(&nine[0]), Some("lists 9 targets")),
+            (failover(json!({"Datacenters": repeated})), None),
             (of_v1("v1"), None),
             (of_v1("v2"), Some("lists 9 targets")),
             (json!({"Name": "*"}), None),
