@@ -402,6 +402,9 @@ async fn first_response(
             attempts_in_flight.push(attempt(link, call, rest.take(), has_alternative));
         }
 
+        // The links of two silent gateways would otherwise leave no room for the last resort.
+        let has_room = attempts_in_flight.len() < MAX_PARALLEL_ATTEMPTS || last_resort.is_some();
+        let may_hedge = repeatable && attempts < MAX_ATTEMPTS && has_room;
         let failure = tokio::select! {
             Some(result) = attempts_in_flight.next() => match result {
                 Ok(answer) => {
@@ -429,7 +432,7 @@ async fn first_response(
                 }
                 Err(failure) => failure,
             },
-            () = &mut hedge_trigger, if repeatable && attempts < MAX_ATTEMPTS && attempts_in_flight.len() < MAX_PARALLEL_ATTEMPTS => {
+            () = &mut hedge_trigger, if may_hedge => {
                 let table = routes.load_full();
                 let again = || table.link(target, last_resort.take()?);
                 match table.pick(target, &tried).or_else(again) {
@@ -1022,8 +1025,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_call_returns_to_old_data_if_all_other_links_are_silent() {
-        let gateways = [Far::Silent, Far::Stranded, Far::Silent, Far::Stranded];
-        assert_eq!(answer_from(3, &gateways).await, "old");
+        // Three gateways have two links each.
+        let mut gateways = vec![Far::Silent, Far::Stranded, Far::Stranded];
+        gateways.extend([Far::Silent, Far::Silent, Far::Silent, Far::Stranded]);
+        assert_eq!(answer_from(6, &gateways).await, "old");
     }
 
     #[tokio::test(start_paused = true)]
