@@ -185,8 +185,8 @@ impl Service {
             && self.directory() != Some(&target.directory)
         {
             return Err(format!(
-                "{} would start the agent with another directory. Change its -config-dir to {}, or \
-                 remove its ExecStart lines",
+                "{} would start the agent with another directory. Remove its ExecStart lines, and run \
+                 this again. You can then put them back with the -config-dir {}",
                 drop_in.display(),
                 target.directory.display()
             ));
@@ -373,7 +373,7 @@ mod tests {
         };
         let error = service.check(&target, &Input::default()).unwrap_err();
         assert!(error.contains("logging.conf"), "{error}");
-        assert!(error.contains("-config-dir to /srv/dc1"), "{error}");
+        assert!(error.contains("-config-dir /srv/dc1"), "{error}");
     }
 
     #[test]
