@@ -91,6 +91,14 @@ fn a_storm_of_handshakes_passes() {
             }
             max = max.max(if n % 100 == 0 { resident_kib(node) } else { 0 });
         }
+        // The kernel has queued most of them, and the node accepts them in their order.
+        wait("the answer to a last handshake", TEST_TIMEOUT, || {
+            let mut last = from(Ipv4Addr::new(127, 0, 3, 1), port).ok_or("no connection")?;
+            last.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+            let answer = last.write_all(&hello).and_then(|()| last.read(&mut [0]));
+            answer.map_err(|error| error.to_string())
+        });
+        max = max.max(resident_kib(node));
         drop(connections);
         wait("the other datacenter's answer", TEST_TIMEOUT, || {
             let answer = federation
